@@ -64,7 +64,8 @@ class Machine:
 
     def gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
         """A gossiper that has not started, on whose listener other nodes reach the two services too."""
-        return AsyncGossiper(config, services=[replicas.register, repair.register])
+        # Each call of a client goes on to other nodes, and the event loop of a node never stands still for long.
+        return AsyncGossiper(config, services=[replicas.register, repair.register], own_thread=False)
 
     def replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
         """Calls to the ``ReplicaService`` of other nodes."""

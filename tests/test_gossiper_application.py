@@ -69,8 +69,9 @@ def meet(*members: AsyncGossiper | Gossiper) -> None:
     wait_until(lambda: all(a.is_alive(b.endpoint) for a in members for b in members), "all see all", 30)
 
 
-async def test_who_blocks_its_event_loop_is_up_and_does_not_serve(other: Gossiper) -> None:
-    async with AsyncGossiper(config(other.endpoint)) as g:
+@pytest.mark.parametrize("services", [(), (lambda _server: None,)], ids=["alone", "with services"])
+async def test_who_blocks_its_event_loop_is_up_and_does_not_serve(other: Gossiper, services: Any) -> None:
+    async with AsyncGossiper(config(other.endpoint), services=services) as g:
         meet(other, g)
         events = other.events()
         # As a handler does that calls time.sleep or computes: nothing of this loop runs meanwhile.
@@ -298,6 +299,45 @@ async def test_a_message_that_the_application_refuses_is_freed_at_once() -> None
                     await asyncio.sleep(0.05)
         finally:
             gc.enable()
+
+
+async def test_the_application_may_use_a_call_that_its_client_has_given_up() -> None:
+    """gRPC has freed it by then, and a busy event loop learns that later. Whoever reads freed memory crashes."""
+    outcomes: list[str] = []
+    begun, given_up, done = threading.Event(), threading.Event(), asyncio.Event()
+
+    async def busy(request: bytes, context: Any) -> bytes:
+        begun.set()
+        given_up.wait(30)
+        wait_until(lambda: context.ended, "the server knows", 30)
+        for _ in range(10):  # until it is through with the call
+            g._loop.call(lambda: None)
+        assert context.peer().startswith("ipv4:127.0.0.1:")
+        for use in (context.read, lambda: context.write(b"late"), lambda: context.abort(grpc.StatusCode.ABORTED)):
+            try:
+                await use()
+            except asyncio.CancelledError:
+                outcomes.append("cancelled")
+        done.set()
+        return request
+
+    def register(server: grpc.aio.Server) -> None:
+        methods: dict[str, Any] = {"Busy": grpc.unary_unary_rpc_method_handler(busy)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
+
+    def give_up() -> None:
+        with grpc.insecure_channel(g.endpoint) as channel:
+            call: Any = channel.unary_unary("/shop.Shop/Busy")
+            answer = call.future(b"a")
+            begun.wait(30)
+            answer.cancel()
+        given_up.set()
+
+    async with AsyncGossiper(config(), services=[register]) as g:
+        await asyncio.to_thread(give_up)
+        async with asyncio.timeout(30):
+            await done.wait()
+    assert outcomes == ["cancelled"] * 3
 
 
 # -- what members look like elsewhere ----------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import os
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
@@ -41,6 +41,9 @@ from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport
+
+if TYPE_CHECKING:
+    import grpc.aio
 
 #: Polls that must agree before the cluster counts as settled (Cassandra's default).
 SETTLE_POLLS: Final = 3
@@ -75,8 +78,9 @@ class AsyncGossiper(GossiperBase):
     Args:
         config: Its settings.
         services: Each is called with the gRPC server of this node before that starts, to add services of the
-            application to it. A server has one event loop, so the protocol shares that of the caller then: while it
-            stands still, others see the node as down.
+            application to it. They are served on the event loop in which the gossiper was started.
+        own_thread: False: the protocol shares the event loop of the caller. Calls to ``services`` then take less CPU,
+            but while that loop stands still, others see the node as down.
         transport: Carries the messages, on the event loop of the caller; default: gRPC. For tests.
         clock: Gives both clocks; for tests.
         metrics: The counters of this node; the same that the transport has.
@@ -87,12 +91,16 @@ class AsyncGossiper(GossiperBase):
         config: GossipConfig,
         *,
         services: Services = (),
+        own_thread: bool = True,
         transport: Transport | None = None,
         clock: Clock = system_clock,
         metrics: GossipMetrics | None = None,
     ) -> None:
         metrics = GossipMetrics() if metrics is None else metrics
-        own_thread = transport is None and not services
+        own_thread = own_thread and transport is None
+        self._application_loop: asyncio.AbstractEventLoop
+        if own_thread:
+            services = [functools.partial(self._register, service) for service in services]
         runner = ProtocolRunner(config, services=services, transport=transport, clock=clock, metrics=metrics)
         if own_thread:
             runner.application = ApplicationWatch(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
@@ -115,14 +123,20 @@ class AsyncGossiper(GossiperBase):
             JoinError: the cluster does not take this node, or (unless it is a seed) no member could be reached.
             NotRunningError: ``stop`` was called meanwhile.
         """
+        self._application_loop = asyncio.get_running_loop()
         if self._runner.application is not None and not self._loop.is_running_here():
             patience_seconds = max(1.0, self.config.acceptable_pause_seconds)
-            self._runner.application.follow(asyncio.get_running_loop(), patience_seconds)
+            self._runner.application.follow(self._application_loop, patience_seconds)
         try:
             await self._loop.run(self._runner.start)
         except asyncio.CancelledError:
             await self.stop()  # until everything is closed
             raise
+
+    def _register(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
+        from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
+
+        service(cast("grpc.aio.Server", ApplicationServer(server, self._application_loop)))
 
     async def stop(self) -> None:
         """Tell live peers, wait for them up to ``shutdown_grace_seconds``, and close everything. Idempotent.
