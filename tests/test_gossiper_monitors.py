@@ -7,10 +7,10 @@ import pytest
 from engine_cluster import Cluster
 
 from gossiper.core.events import EndpointDead
-from gossiper.core.io import RequestReceived, TimerDue
+from gossiper.core.io import ConnectionEnded, RequestReceived, Send, TimerDue
 from gossiper.core.liveness.local_health import SCORE_MAX, LocalHealth
 from gossiper.core.liveness.monitors import OBSERVERS_MAX, MonitorPolicy
-from gossiper.core.messages import GossipDigestAck2, Sender, Suspicion
+from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Sender, Suspicion
 
 A, B, C = (f"10.0.0.{number}:7000" for number in range(3))
 
@@ -90,10 +90,50 @@ def test_a_process_that_ended_is_known_to_all_sooner_than_a_host(size: int) -> N
     assert sorted(observer for observer, _ in deaths(cluster)) == sorted(cluster.engines)
 
 
+def kill_and_reset(cluster: Cluster, killed: str) -> None:
+    """End a process, and with it its connections."""
+    cluster.kill(killed)
+    for observer in cluster.engines:
+        cluster.do(observer, ConnectionEnded(killed))
+
+
+@pytest.mark.parametrize("size", [2, 3, 20])
+def test_a_process_whose_connections_end_is_known_to_all_within_a_second(size: int) -> None:
+    cluster = monitored(size)
+    cluster.sent.clear()
+    kill_and_reset(cluster, B)
+    cluster.pass_time(0.9)
+    assert sorted(observer for observer, _ in deaths(cluster)) == sorted(cluster.engines)
+    assert cluster.sent["GossipDigestAck2"] <= 7 * size, "the suspicions travel together"
+
+
+def test_a_monitor_that_is_always_called_knows_the_last_heartbeat_without_digests() -> None:
+    """With an old one in its suspicion, whoever knows a newer one would take the endpoint for alive."""
+    cluster = monitored(12)
+    cluster.lost.add(GossipDigestSyn)
+    cluster.run(5)
+    cluster.effects.clear()
+    last_heartbeat = cluster.engines[B].heartbeat
+    kill_and_reset(cluster, B)
+    cluster.pass_time(0.9)
+    told = [effect.request for effect in cluster.effects if isinstance(effect, Send)]
+    words = [word for message in told if isinstance(message, GossipDigestAck2) for word in message.suspicions]
+    assert min(word.heartbeat for word in words) >= last_heartbeat - 1
+
+
+def test_a_connection_that_ends_while_the_process_lives_costs_one_echo() -> None:
+    cluster = monitored(3)
+    cluster.sent.clear()
+    cluster.do(A, ConnectionEnded(B))
+    assert cluster.sent == {"EchoRequest": 1}
+    cluster.run(5)
+    assert "EndpointSuspected" not in cluster.kinds(A, B)
+
+
 @pytest.mark.parametrize("seconds", [0.1, 0.5, 0.74])
 def test_a_process_that_is_back_at_once_was_never_dead(seconds: float) -> None:
     cluster = monitored(12)
-    cluster.kill(C)
+    kill_and_reset(cluster, C)
     cluster.pass_time(seconds)
     cluster.refused.clear()
     cluster.add(C)

@@ -523,6 +523,19 @@ async def test_the_status_of_a_refusal(grpc_world: GrpcWorld, reason: str, statu
     assert len(details) == 300
 
 
+async def test_the_end_of_a_connection_is_told_unless_this_node_has_closed_it(grpc_world: GrpcWorld) -> None:
+    ended: list[str] = []
+    client, _, _ = await grpc_world.start(on_ended=ended.append)
+    (_, closed, _), (stopping, stopped, _), (_, living, _) = [await grpc_world.start() for _ in range(3)]
+    for peer in (closed, stopped, living):
+        await client.send(peer, ACK2, TIMEOUT_SECONDS)
+    await client.disconnect(closed)
+    await stopping.stop(0)
+    await until(lambda: bool(ended))
+    await client.stop(0)
+    assert ended == [stopped]
+
+
 async def test_foreign_services_share_the_listener(grpc_world: GrpcWorld) -> None:
     async def shout(request: bytes, _: Any) -> bytes:
         return request.upper()

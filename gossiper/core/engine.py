@@ -48,6 +48,7 @@ from gossiper.core.io import (
     Broadcast,
     ChangeHealth,
     ChangeStatus,
+    ConnectionEnded,
     Count,
     Effect,
     EnableRequested,
@@ -260,6 +261,9 @@ class GossipEngine:
                 return self._take_reply(event)
             case SendFailed():
                 return self._send_failed(event)
+            case ConnectionEnded(peer):
+                row = self.state.table.row(peer)
+                return [] if self.stopped or row is None or row not in self.monitors.watched else self.monitors.ask(row)
             case GenerationPersisted(generation):
                 self.local.generation_persisted(generation)
                 return []
@@ -515,6 +519,7 @@ class GossipEngine:
             self.state.echo_failed(row, event.request.generation)
             if event.reason == CONNECTION_REFUSED and not self.stopped:
                 effects += self.monitors.refused(row)
+                self._rumours.tell_suspicions(self.monitors.decide())
         return effects
 
     # -- the application and operators -------------------------------------------------------------------------------

@@ -51,6 +51,13 @@ class SendFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class ConnectionEnded:
+    """The connection to ``peer`` has ended, and this node did not close it. Perhaps its process has ended."""
+
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
 class GenerationPersisted:
     """The generation of a ``PersistGeneration`` is on disk."""
 
@@ -163,6 +170,7 @@ EngineEvent = (
     | RequestReceived
     | ReplyReceived
     | SendFailed
+    | ConnectionEnded
     | GenerationPersisted
     | GenerationNotPersisted
     | Publish

@@ -29,6 +29,7 @@ from gossiper.core.io import (
     Answered,
     AskAll,
     ChangeHealth,
+    ConnectionEnded,
     Count,
     Effect,
     EnableRequested,
@@ -114,7 +115,9 @@ class ProtocolRunner:
         if transport is None:
             from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
 
-            transport = GrpcTransport(config.listen, metrics=metrics, services=services, tls=config.credentials())
+            transport = GrpcTransport(
+                config.listen, metrics=metrics, services=services, tls=config.credentials(), on_ended=self._ended
+            )
         self.transport = transport
         self.lock = threading.RLock()
         """Held while the engine changes, and by other threads that read it. Nothing waits or logs under it."""
@@ -484,6 +487,10 @@ class ProtocolRunner:
     def _timer_due(self) -> None:
         if self.running:
             self.report(TimerDue())
+
+    def _ended(self, peer: str) -> None:
+        if self.running:
+            self.report(ConnectionEnded(peer))
 
     def _seeds_changed(self, result: ReloadResult) -> None:
         if self.running:  # else the engine will begin with them

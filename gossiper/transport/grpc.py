@@ -12,6 +12,7 @@ import functools
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -97,6 +98,8 @@ class _Peer:
     channel: grpc.aio.Channel
     calls: dict[str, _Call]
     under_way: int = 0
+    watch: asyncio.Task[None] | None = None
+    """Waits for the end of the connection."""
 
 
 class GrpcTransport:
@@ -107,6 +110,7 @@ class GrpcTransport:
         metrics: The counters of the node.
         services: Each is called with the server before it starts, to add an application's own services to it.
         tls: For encrypted connections; only nodes of the cluster may call.
+        on_ended: Told the peer when a connection to it ends that this node has not closed.
         channels_max: Beyond it, the channels that were not used for longest are closed.
     """
 
@@ -117,6 +121,7 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
+        on_ended: Callable[[str], None] = lambda _peer: None,
         channels_max: int = limits.CHANNELS_MAX,
     ) -> None:
         self._listen = listen
@@ -124,6 +129,8 @@ class GrpcTransport:
         self._coder = MessageCoder(metrics)
         self._services = tuple(services)
         self._tls = tls
+        self._on_ended = on_ended
+        self._watches: set[asyncio.Task[None]] = set()
         self._channels_max = channels_max
         self._server: grpc.aio.Server | None = None
         self._peers: OrderedDict[str, _Peer] = OrderedDict()
@@ -185,6 +192,10 @@ class GrpcTransport:
             if self._server is not None:
                 ends.append(stop_server(self._server, grace_seconds))
             await asyncio.gather(*ends)
+            # A closed channel keeps its connection for as long as anything refers to one of its calls.
+            for watch in self._watches:
+                watch.cancel()
+            await asyncio.gather(*self._watches, return_exceptions=True)
             self._peers.clear()
             self._metrics.set("gossiper_channels", 0)
 
@@ -217,7 +228,7 @@ class GrpcTransport:
         entry = self._peer(peer, credentials)
         entry.under_way += 1
         try:
-            return await entry.calls[kind](data, timeout=timeout_seconds, compression=_compression(data))
+            answer = await entry.calls[kind](data, timeout=timeout_seconds, compression=_compression(data))
         except grpc.aio.AioRpcError as error:
             # Not after a deadline: a slow connection may be there for the next call.
             failed = error.code() is grpc.StatusCode.UNAVAILABLE
@@ -236,11 +247,24 @@ class GrpcTransport:
                 raise
             # Nobody cancelled the caller: stop() closed the channel below it.
             raise TransportError(f"{peer}: this node stopped", reason="unavailable", retriable=False) from None
+        else:
+            if entry.watch is None or entry.watch.done():
+                entry.watch = asyncio.create_task(self._watch(peer, entry), name=f"connection to {peer}")
+                self._watches.add(entry.watch)
+                entry.watch.add_done_callback(self._watches.discard)
+            return answer
         finally:
             entry.under_way -= 1
             if not entry.under_way and self._peers.get(peer) is not entry:
                 await entry.channel.close()
             await self._close_surplus()
+
+    async def _watch(self, peer: str, entry: _Peer) -> None:
+        """Tell when a connection ends."""
+        with suppress(grpc.aio.UsageError):  # the channel is closed
+            await entry.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+        if self._running and self._peers.get(peer) is entry:
+            self._on_ended(peer)
 
     def _peer(self, peer: str, credentials: grpc.ChannelCredentials | None) -> _Peer:
         """The channel of a peer, as the one used last."""

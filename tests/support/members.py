@@ -46,6 +46,7 @@ from gossiper import (
     StateChanged,
     UserEvent,
 )
+from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.endpoints import parse_endpoint
 from gossiper.core.io import EngineEvent, RoundDue
 from gossiper.testing import MemoryCluster, run
@@ -267,6 +268,8 @@ def check_order(events: Iterable[Event], local: str = "") -> None:
         if isinstance(event, LocalStopped | EventsMissed | UserEvent | Query):
             continue
         endpoint = event.endpoint
+        if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:
+            continue  # it was gone before the subscription began
         assert (endpoint in generations) != isinstance(event, EndpointJoined), f"joins once, and first: {event}"
         if isinstance(event, EndpointForgotten):
             assert endpoint not in alive, f"forgotten alive: {event}"

@@ -3,8 +3,8 @@
 The monitors of an endpoint are its four neighbours in the circle of names. Each sends it an ECHO in every interval,
 unless it has just called itself, and never two at once. When an endpoint falls silent, at an interval of 1 s:
 
-    at once       if its host refuses connections, the monitor asks the other monitors to send it an ECHO, too
-    0.75 s later  if none of them reached it, its process has ended: the monitor suspects it, and need not wait longer
+    at once       if its connection ends, the monitor sends it an ECHO; if that is refused, the other monitors do, too
+    0.75 s later  if it is still refused and none of them reached it, its process has ended: the monitor suspects it
     after 1.4 s   the monitor asks three random peers to send it an ECHO, too
     after 4.3 s   phi is above the threshold: the monitor suspects the endpoint, and tells the other monitors and it
     then          three monitors suspect it: it is down, and everybody is told
@@ -221,9 +221,7 @@ class Monitors:
 
     def patience(self, rows: Rows) -> NDArray[np.float64]:
         """The silence after which each watched endpoint is suspected, in the present local health."""
-        usual = self.detector.patience_seconds(rows) * self.health.multiplier
-        refused_at = np.array([self.watched[row].refused_at for row in rows.tolist()])
-        return np.minimum(usual, self.silence(rows, refused_at) + REFUSED_INTERVALS * self._interval_seconds)
+        return self.detector.patience_seconds(rows) * self.health.multiplier
 
     # -- ECHOs -------------------------------------------------------------------------------------------------------
 
@@ -246,6 +244,9 @@ class Monitors:
         if not len(silent):
             return []
         self.due = min(self.due, now + self._interval_seconds / REPEATS_PER_INTERVAL)
+        for row in silent.tolist():
+            if (last_try := self._last_try(self.watched[row])) > now + TIMER_SECONDS_MIN:
+                self.due = min(self.due, last_try)
         effects: list[Effect] = [effect for row in silent.tolist() for effect in self.ask(row)]
         silence = self.silence(silent, now)
         missed = silence > MISSED_INTERVALS * self._interval_seconds
@@ -281,7 +282,9 @@ class Monitors:
         """Suspect endpoints, and tell them and their other monitors; one message to each peer."""
         state, told = self._state, dict[str, dict[Suspicion, None]]()
         for row in rows:
-            endpoint, heartbeat = state.table.endpoint(row), int(state.table.heartbeat[row])
+            endpoint = state.table.endpoint(row)
+            # Its calls tell no heartbeat. With the older one from digests, others would take the suspicion for refuted.
+            heartbeat = self._heartbeat_at(row, float(state.table.answered_at[row]))
             self.watched[row].suspected = True
             self._add(Suspicion(endpoint, self.watched[row].generation, heartbeat, state.endpoint))
             state.suspect(row)
@@ -321,14 +324,21 @@ class Monitors:
         watched.answered, watched.refused_at, watched.heard_at = True, math.inf, now
 
     def refused(self, row: int) -> list[Effect]:
-        """Nothing listens at the address of an endpoint. Once per interval, have its other monitors ask it, too."""
-        watched = self.watched.get(row)
-        if watched is None:
+        """Nothing listens at the address of an endpoint: have its other monitors ask it, and suspect it at last."""
+        watched, now = self.watched.get(row), self._state.now.monotonic
+        if watched is None or watched.suspected:
             return []
-        watched.refused_at = min(watched.refused_at, self._state.now.monotonic)
+        if now >= self._last_try(watched) - TIMER_SECONDS_MIN:
+            return self._suspect([row])
+        watched.answered, watched.refused_at = False, min(watched.refused_at, now)
+        self.due = min(self.due, self._last_try(watched))
         if watched.relays:
             return []
         return self._ask_others(row, (peer for peer in self.monitors_of(row) if peer != self._state.endpoint))
+
+    def _last_try(self, watched: Watched) -> float:
+        """When one more refusal is enough to suspect an endpoint."""
+        return watched.refused_at + REFUSED_INTERVALS * self._interval_seconds
 
     def others_reach(self, message: GossipDigestAck2) -> None:
         """Who was asked for help has reached an endpoint: if it refuses this node, only the way to it is bad."""
@@ -389,7 +399,8 @@ class Monitors:
             if row is None or told.generation != int(table.generation[row]):
                 continue
             # Else no sign of life could ever refute it.
-            suspicion = replace(told, heartbeat=min(told.heartbeat, self._latest_heartbeat(row)))
+            latest = self._heartbeat_at(row, state.now.monotonic) + SUSPECTED_AHEAD_MAX
+            suspicion = replace(told, heartbeat=min(told.heartbeat, latest))
             if row == state.local_row or self._has_lived_since(row, suspicion.heartbeat):
                 refuted[row] = None
             elif table.liveness[row] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
@@ -405,8 +416,8 @@ class Monitors:
     def decide(self) -> list[Suspicion]:
         """Trust suspects that have given a new sign of life, then convict those on whom enough monitors agree.
 
-        Returns the suspicions that led to a conviction. After a pause of this process nobody is convicted for a while:
-        signs of life from that time may still arrive.
+        Returns the suspicions that led to a conviction. After a pause of this process nobody is convicted for as long
+        again, up to ``fresh_seconds``: signs of life from that time may still arrive.
         """
         state, now = self._state, self._state.now.monotonic
         for endpoint in self.suspects():
@@ -418,7 +429,7 @@ class Monitors:
                 state.trust(row)
                 if row in self.watched:
                     self.watched[row].suspected = False
-        if now - self.health.awake_since < self.policy.fresh_seconds:
+        if now - self.health.awake_since < min(self.health.paused_seconds or math.inf, self.policy.fresh_seconds):
             return []
         convicting: list[Suspicion] = []
         for endpoint in self.suspects():
@@ -439,12 +450,11 @@ class Monitors:
         self._suspicions[suspicion.endpoint] = {**known, suspicion.observer: suspicion}
         return before is None or before.generation != suspicion.generation
 
-    def _latest_heartbeat(self, row: int) -> int:
-        """The greatest heartbeat that anybody can have heard of by now."""
+    def _heartbeat_at(self, row: int, monotonic: float) -> int:
+        """The heartbeat that an endpoint had at some time, if it lived until then; at least the known one."""
         table = self._state.table
-        age_seconds = min(self._state.now.monotonic - float(table.made_at[row]), GENERATION_AHEAD_SECONDS_MAX)
-        ticks = int(age_seconds * 1000 / max(1, int(table.interval_ms[row])))
-        return int(table.heartbeat[row]) + ticks + SUSPECTED_AHEAD_MAX
+        seconds = min(max(0.0, monotonic - float(table.made_at[row])), GENERATION_AHEAD_SECONDS_MAX)
+        return int(table.heartbeat[row]) + int(seconds * 1000 / max(1, int(table.interval_ms[row])))
 
     def _has_lived_since(self, row: int, heartbeat: int) -> bool:
         """Whether an endpoint has given a new sign of life since an observer that knew ``heartbeat`` suspected it."""

@@ -231,9 +231,11 @@ class Rumours:
         names = [self._state.table.endpoint(row) for row in self._rng.sample(live, min(len(live), self._fanout + 2))]
         peers = [name for name in names if name not in known_by][: self._fanout]
         now = self._state.now.monotonic
+        # The same for all: what has travelled together goes to the neighbours in one message, too.
+        due = now + NEIGHBOUR_DELAY_SECONDS * (0.5 + self._rng.random())
         for rumour in news.values():
             rumour.known_by.update(peers)
-            rumour.due = now + NEIGHBOUR_DELAY_SECONDS * (0.5 + self._rng.random())
+            rumour.due = due
         self._told.update(news)
         self._next_message_at = now + GATHER_SECONDS
         message = self._message(news)
