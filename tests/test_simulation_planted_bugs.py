@@ -79,7 +79,7 @@ GOSSIP = (
     ),
     Planted(
         "no gaps: a first partial state does not count as whole",
-        9,
+        10,
         "no_gap",
         Removal(
             ClusterState,
@@ -121,7 +121,7 @@ GOSSIP = (
     ),
     Planted(
         "an older generation is ignored",
-        1,
+        31,
         "generation_went_back",
         Removal(ClusterState, "_apply_one", ("if state.generation > known:", "if state.generation != known:")),
     ),
@@ -133,7 +133,7 @@ GOSSIP = (
     ),
     Planted(
         "ECHO retry: neither a failed nor an overdue ECHO blocks the next",
-        12,
+        0,
         "core_not_alive",
         Removal(
             GossipEngine,
@@ -159,7 +159,7 @@ GOSSIP = (
     ),
     Planted(
         "quarantine: a replaced generation does not come back",
-        2,
+        3,
         "removed_generation_lives",
         Removal(Quarantine, "refuses", ("refused is not None and", "False and")),
     ),
