@@ -1,7 +1,7 @@
 """Parsing protobuf messages of strangers.
 
-An empty message inside of a message takes 2 bytes on the wire and some 100 in memory: 4 MB become 200 MB. So they are
-counted before anything is parsed.
+An empty message inside of a message takes 2 bytes on the wire and some 100 in memory: 4 MB become 200 MB. Empty texts
+and small numbers grow, too. So the parts of a message are counted before anything is parsed.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any, Final, TypeVar
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
-#: Messages inside of one: digests of 100,000 endpoints, and some more. They take 15 MB.
+#: Parts of one message: digests of 100,000 endpoints, and some more. They take 15 MB.
 PARTS_MAX: Final = 1 << 17
+#: A list of numbers is one more part for so many of its bytes: each byte may become eight.
+_LIST_BYTES_PER_PART: Final = 16
 #: Shorter ones are not worth counting.
 _COUNTED_BYTES_MIN: Final = 64 * 1024
 
-#: By tag: the type of the messages that a field holds, or None when these hold no further ones.
-_Parts = dict[int, "Descriptor | None"]
 _M = TypeVar("_M", bound=Message)
 
 
@@ -27,10 +27,10 @@ def parse(kind: type[_M], data: bytes) -> _M:
     """The message in ``data``.
 
     Raises:
-        DecodeError: it is none of this kind, or holds too many messages.
+        DecodeError: it is none of this kind, or has too many parts.
     """
     if len(data) >= _COUNTED_BYTES_MIN and count_parts(kind.DESCRIPTOR, data) > PARTS_MAX:
-        raise DecodeError(f"more than {PARTS_MAX} messages in one")
+        raise DecodeError(f"more than {PARTS_MAX} parts in one message")
     return kind.FromString(data)
 
 
@@ -41,23 +41,27 @@ def parser_of(method: Any) -> Callable[[bytes], Any]:
 
 
 def count_parts(descriptor: Any, data: bytes) -> int:
-    """How many messages ``data`` holds, at all depths. It stops counting after ``PARTS_MAX``, or at a damaged one."""
+    """How many fields ``data`` has, known or not, with those of messages inside that may hold lists or messages.
+
+    It stops counting after ``PARTS_MAX``, or at a damaged one. So it never takes long.
+    """
     count = 0
     waiting = [(descriptor, 0, len(data))]
     try:
         while waiting and count <= PARTS_MAX:
             kind, at, end = waiting.pop()
-            parts = _parts_of(kind)
+            inner, lists = _tags_of(kind)
             while at < end and count <= PARTS_MAX:
                 tag, at = _varint(data, at)
+                count += 1
                 wire_type = tag & 7
                 if wire_type == 2:
                     size, at = _varint(data, at)
-                    if tag in parts:
-                        count += 1
-                        inner = parts[tag]
-                        if inner is not None and size:
-                            waiting.append((inner, at, min(end, at + size)))
+                    size = max(0, min(size, end - at))
+                    if tag in inner and size:
+                        waiting.append((inner[tag], at, at + size))
+                    elif tag in lists:
+                        count += size // _LIST_BYTES_PER_PART
                     at += size
                 elif wire_type == 0:
                     _, at = _varint(data, at)
@@ -84,10 +88,13 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 @cache
-def _parts_of(descriptor: Descriptor) -> _Parts:
-    kinds = {field.number << 3 | 2: field.message_type for field in descriptor.fields}
-    return {tag: kind if _holds_messages(kind) else None for tag, kind in kinds.items() if kind is not None}
+def _tags_of(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
+    """The tags of messages that have to be looked into, with their types; and those of lists of numbers."""
+    fields = {field.number << 3 | 2: field for field in descriptor.fields}
+    inner = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
+    lists = {tag for tag, field in fields.items() if field.is_packed}
+    return {tag: kind for tag, kind in inner.items() if _can_grow(kind)}, lists
 
 
-def _holds_messages(descriptor: Descriptor) -> bool:
-    return any(field.message_type is not None for field in descriptor.fields)
+def _can_grow(descriptor: Any) -> bool:
+    return any(field.message_type is not None or field.is_repeated for field in descriptor.fields)

@@ -12,8 +12,8 @@ import grpc.aio
 import pytest
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.channels import new_server
-from peerkit.entrance import LONG_BYTES_MAX
+from peerkit.channels import new_server, open_channel
+from peerkit.entrance import LONG_BYTES_MAX, STRANGER_READS_MAX
 from peerkit.health import answer_tools
 
 NOISE = b"\xff\xff\xff\xff noise"
@@ -33,6 +33,8 @@ class Peer:
 
     async def Compare(self, request: Any, context: Any) -> Any:  # noqa: N802 - generated name
         self.seen.append(request)
+        if getattr(request, "owner", ""):
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no such owner")
         if getattr(request, "keyspace", ""):
             await self.may_answer.wait()
         return repair_pb2.CompareResponse()
@@ -59,8 +61,8 @@ class World:
         peer: Any = self.peer
         repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, self.server)
         answer_tools(self.server, lambda: "")
-        port = self.server.add_insecure_port("127.0.0.1:0")
-        self.channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=[("grpc.enable_http_proxy", 0)])
+        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.channel = open_channel(self.address)
 
 
 @pytest.fixture
@@ -123,13 +125,50 @@ async def test_calls_of_one_service_leave_room_for_others(world: World) -> None:
         call.cancel()
 
 
-async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(world: World) -> None:
+@pytest.mark.parametrize(
+    ("nonsense", "refusal"),
+    [
+        (b"\xff" * 100_000, "not the protobuf message"),
+        (repair_pb2.CompareRequest(owner="x" * 100_000).SerializeToString(), "no such owner"),
+    ],
+    ids=["no protobuf", "refused by its service"],
+)
+async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
+    world: World, nonsense: bytes, refusal: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Reading it costs the node far more than sending it."""
-    compare: Any = world.channel.unary_unary(ROOTS)
-    for details in "not the protobuf message", "wait a second":
-        with pytest.raises(grpc.aio.AioRpcError, match=details):
-            await compare(b"\xff" * 100_000, timeout=10)
-    assert await compare(b"", timeout=10) == b""
+    monkeypatch.setattr("peerkit.entrance.WRONG_PAUSE_SECONDS", 60.0)
+    async with open_channel(world.address) as channel:
+        compare: Any = world.channel.unary_unary(ROOTS)
+        peer: Any = channel.unary_unary(ROOTS)
+        for call in (compare, peer):
+            await call(b"", timeout=10)
+        for details in refusal, "wait a second":
+            with pytest.raises(grpc.aio.AioRpcError, match=details):
+                await compare(nonsense, timeout=10)
+        assert await peer(repair_pb2.CompareRequest(keyspace="x" * 100_000).SerializeToString(), timeout=10) == b""
+        assert await compare(b"", timeout=10) == b""
+
+
+async def test_strangers_of_all_methods_take_turns_and_hold_up_no_peer_that_is_connected(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peerkit.entrance.PATIENCE_SECONDS", 60.0)
+    peer: Any = world.channel.unary_unary(ROOTS)
+    await peer(b"", timeout=10)
+    async with open_channel(world.address) as channel:
+        strangers: Any = channel
+        slow = [strangers.stream_unary(PUSH)(timeout=60) for _ in range(STRANGER_READS_MAX)]
+        await asyncio.gather(*(call.wait_for_connection() for call in slow))
+        for _ in range(20):
+            assert await peer(b"", timeout=10) == b""
+        waiting = asyncio.ensure_future(strangers.unary_unary(ROOTS)(b"", timeout=60))
+        for _ in range(20):
+            assert await peer(b"", timeout=10) == b""
+        assert not waiting.done()
+        for call in slow:
+            await call.done_writing()
+        assert await waiting == b""
 
 
 async def test_long_messages_of_many_callers_take_turns_and_hold_up_no_others(world: World) -> None:

@@ -1,4 +1,4 @@
-"""Messages inside of messages are counted before they are parsed."""
+"""The parts of messages are counted before they are parsed."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ def parts_of(message: Message) -> int:
     """The same, after parsing."""
     count = 0
     for field, value in message.ListFields():
-        if field.message_type is not None:
-            inner = value if field.is_repeated else [value]
-            count += len(inner) + sum(map(parts_of, inner))
+        parts = value if field.is_repeated else [value]
+        count += len(parts)
+        if field.message_type is not None and field.message_type.name not in {"Sender", "Value"}:
+            count += sum(map(parts_of, parts))
     return count
 
 
 @given(messages)
-def test_all_messages_inside_are_counted(message: pb.GossipDigestAck2) -> None:
+def test_all_parts_are_counted(message: pb.GossipDigestAck2) -> None:
     assert count_parts(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == parts_of(message)
 
 
@@ -49,8 +50,17 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
         EMPTY_STATE * (PARTS_MAX + 1),
         (b"\x12\x80\x80\x04" + EMPTY_VALUE * 2**15) * 5,
         b"\x12\x02\x10\x01" * (PARTS_MAX + 1),
+        b"\x78\x00" * (PARTS_MAX + 1),
+        pb.GossipDigestAck2(user_events=[{"query": {"endpoints": [""] * PARTS_MAX}}]).SerializeToString(),
     ],
+    ids=["empty states", "empty values", "short states", "unknown fields", "empty texts"],
 )
 def test_too_many_are_refused_unparsed(data: bytes) -> None:
-    with pytest.raises(DecodeError, match="more than 131072 messages in one"):
+    with pytest.raises(DecodeError, match="more than 131072 parts"):
         parse(pb.GossipDigestAck2, data)
+
+
+def test_a_long_list_of_small_numbers_is_refused_unparsed() -> None:
+    data = pb.GossipDigestSyn(compact=pb.CompactDigests(escapes=bytes(4_000_000))).SerializeToString()
+    with pytest.raises(DecodeError, match="parts"):
+        parse(pb.GossipDigestSyn, data)
