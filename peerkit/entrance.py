@@ -17,6 +17,7 @@ import traceback
 import urllib.parse
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
@@ -143,14 +144,15 @@ class Entrance(grpc.aio.ServerInterceptor):
             finally:
                 leave(context)
 
-        async def many(_: object, context: Any) -> AsyncIterator[Any]:
+        async def many(_: object, context: Any) -> None:
             await self._enter(service, context)
             try:
                 request = messages(context) if method.request_streaming else parse(await read(context))
-                async for response in answer(request, context):
-                    room.leave(context)
-                    self._know(context.peer())
-                    yield response
+                async with aclosing(answer(request, context)) as responses:
+                    async for response in responses:
+                        room.leave(context)
+                        self._know(context.peer())
+                        await context.write(response)
             except Exception as error:
                 await self._failed(name, context, error, is_long=context in room)
                 raise
@@ -196,6 +198,8 @@ class Entrance(grpc.aio.ServerInterceptor):
             if len(self._wrong) >= _WRONG_HOSTS_MAX:
                 self._wrong.clear()
             self._wrong[host_of(context.peer())] = time.monotonic() + WRONG_PAUSE_SECONDS
+        if type(error).__name__ == "ExecuteBatchError":  # the caller has hung up; gRPC would log a traceback
+            raise asyncio.CancelledError from None
         if isinstance(error, DecodeError):
             await self._refuse(name, context, "the request is not the protobuf message of this method")
 

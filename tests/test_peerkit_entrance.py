@@ -30,6 +30,7 @@ class Peer:
         self.seen: list[Any] = []
         self.may_answer = asyncio.Event()
         self.may_answer.set()
+        self.has_fetched = asyncio.Event()
 
     async def Compare(self, request: Any, context: Any) -> Any:  # noqa: N802 - generated name
         self.seen.append(request)
@@ -41,8 +42,11 @@ class Peer:
 
     async def Fetch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802 - generated name
         self.seen.append(request)
-        yield repair_pb2.RowColumns()
-        yield repair_pb2.RowColumns()
+        try:
+            for _ in range(request.session or 2):
+                yield repair_pb2.RowColumns(content=bytes(request.session))
+        finally:
+            self.has_fetched.set()
 
     async def Push(self, requests: Any, context: Any) -> Any:  # noqa: N802 - generated name
         async for request in requests:
@@ -106,6 +110,17 @@ async def test_noise_is_refused(world: World, caplog: pytest.LogCaptureFixture, 
     assert len(world.peer.seen) == (3 if method == PUSH else 0), "what came before the noise"
     (line,) = caplog.messages
     assert line.startswith(f"refused a call of {method} from ipv4:127.0.0.1:")
+
+
+async def test_a_caller_that_hangs_up_is_no_error(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(5):
+        world.peer.has_fetched.clear()
+        async with open_channel(world.address, None, **{"http2.bdp_probe": 0}) as channel:
+            stub: Any = repair_pb2_grpc.RepairPeerServiceStub(channel)
+            unread = stub.Fetch(repair_pb2.FetchRequest(session=1_000_000), timeout=10)
+            await unread.initial_metadata()
+        await asyncio.wait_for(world.peer.has_fetched.wait(), 10)
+    assert not caplog.messages
 
 
 async def test_calls_of_one_service_leave_room_for_others(world: World) -> None:
