@@ -63,11 +63,12 @@ class Removal:
 class Planted:
     """A guard, a seed that finds that it is missing, and by which invariant."""
 
-    def __init__(self, guard: str, seed: int, caught_by: str, *removals: Removal) -> None:
+    def __init__(self, guard: str, seed: int, caught_by: str, *removals: Removal, seconds: float = 0) -> None:
         self.guard = guard
         self.seed = seed
         self.caught_by = caught_by
         self.removals = removals
+        self.seconds = seconds
 
 
 GOSSIP = (
@@ -248,7 +249,7 @@ STORE = (
     ),
     Planted(
         "a quorum read takes the newest row",
-        0,
+        1,
         "lost_write",
         Removal(replication.Coordinator, "_agree", ("or (row != known and row.wins_over(known))", "")),
     ),
@@ -259,6 +260,21 @@ STORE = (
         Removal(
             replication.Coordinator, "_write_all", ("1 + max(newest[mutation.key] for mutation in mutations)", "0")
         ),
+    ),
+    Planted(
+        "a majority has the row that a read shows",
+        1,
+        "lost_write",
+        Removal(replication.Coordinator, "_agree", ("if behind:", "if False:")),
+    ),
+    Planted(
+        "the smaller side of a broken network replaces nobody",
+        928,
+        "returned_row",
+        Removal(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
+        # Five minutes do not fit into a run. This alone breaks nothing in that seed.
+        Removal(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_PATIENCE_SECONDS", "waited_seconds >= 5.0")),
+        seconds=45,
     ),
     Planted(
         "rows are applied by compare-and-set",
@@ -295,8 +311,9 @@ def find(planted: Planted, monkeypatch: pytest.MonkeyPatch, *, store: bool) -> N
     for removal in planted.removals:
         removal.plant(monkeypatch)
     found: list[str] = []
+    seconds = planted.seconds or (30 if store else 45)
     for seed in (planted.seed, *OTHER_SEEDS):
-        violation = run_seed(Options(seed=seed, store=store, seconds=30 if store else 45)).violation
+        violation = run_seed(Options(seed=seed, store=store, seconds=seconds)).violation
         if violation is not None and violation.invariant == planted.caught_by:
             return
         found.append(str(violation))

@@ -354,6 +354,16 @@ async def replace_alive(world: World, machine: Machine, rng: Random, _seconds: f
         world.network.cut_off(*sides, "both", heal=True)
 
 
+async def half_writes(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
+    """The rows that it sends are lost, as long packets may be: its writes reach its own replica, and fail."""
+    assert isinstance(machine, StoreMachine)
+    machine.sends_rows = False
+    try:
+        await world.last(seconds)
+    finally:
+        machine.sends_rows = True
+
+
 async def lose_rows(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
     """The disk with its rows is lost; one at a time, as two may have had the only copies of a row."""
     await machine.crash()
@@ -373,6 +383,6 @@ FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, links, slow, crash, stop, pause, clock, full_disk),
-        *(publish, purge, disable, join, leave, remove, replace, replace_alive, lose_rows),
+        *(publish, purge, disable, join, leave, remove, replace, replace_alive, half_writes, lose_rows),
     )
 }

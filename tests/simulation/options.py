@@ -77,6 +77,7 @@ STORE_RATES: Final[Mapping[str, Rate]] = {
     "lose_rows": Rate(0.6, 0.05, 0.2),
     "replace": Rate(0.4, 0.02, 0.1),
     "replace_alive": Rate(0.3, 0.02, 0.1),
+    "half_writes": Rate(0.4, 0.03, 0.15),
 }
 
 

@@ -83,6 +83,8 @@ class StoreMachine(Machine, surroundings.Machine):
         self.random = rng
         self.is_whole = True
         """All that was acknowledged here is still here, or here again."""
+        self.sends_rows = True
+        """False: the rows of its writes do not reach other replicas."""
         self._rows = rows
         self._lmdb = lmdb
         self._memory = MemoryRowStore()
@@ -177,7 +179,7 @@ class StoreMachine(Machine, surroundings.Machine):
 
     def replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
         """Calls over the simulated network."""
-        return SimulatedReplicaTransport(self.network, self.endpoint, self._rows)
+        return SimulatedReplicaTransport(self, self._rows)
 
     def repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
         """A repair service on the simulated network."""
@@ -298,10 +300,9 @@ class _Context:
 class SimulatedReplicaTransport(ReplicaTransport):
     """Calls over the simulated network."""
 
-    def __init__(self, network: SimulatedNetwork, endpoint: str, rows: Rows) -> None:
+    def __init__(self, machine: StoreMachine, rows: Rows) -> None:
         super().__init__()
-        self._network = network
-        self._endpoint = endpoint
+        self._machine = machine
         self._rows = rows
 
     async def call(self, endpoint: str, method: str, request: Message, timeout_seconds: float) -> Any:
@@ -309,10 +310,12 @@ class SimulatedReplicaTransport(ReplicaTransport):
         if isinstance(request, pb.ApplyRowsRequest):
             for row in rows_of(request.rows):
                 self._rows.sent(row)
-        data = request.SerializeToString()
+        data, machine = request.SerializeToString(), self._machine
         try:
             async with asyncio.timeout(timeout_seconds):
-                answer = await self._network.call(self._endpoint, endpoint, _REPLICATION, method, data)
+                if isinstance(request, pb.ApplyRowsRequest) and not machine.sends_rows:
+                    await asyncio.Event().wait()
+                answer = await machine.network.call(machine.endpoint, endpoint, _REPLICATION, method, data)
         except TimeoutError:
             raise UnreachableError(f"no answer from {endpoint} in time") from None
         except ConnectionError as error:
