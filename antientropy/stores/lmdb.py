@@ -9,10 +9,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Final, NamedTuple
 
 import lmdb
 import numpy as np
@@ -45,8 +44,7 @@ from antientropy.stores.lmdb_files import (
 from antientropy.stores.turns import ROWS_PER_TURN, WriteTurns
 
 
-@dataclass(frozen=True, slots=True)
-class HashedRow:
+class HashedRow(NamedTuple):
     """A row, hashed, as it will be stored."""
 
     token: int
