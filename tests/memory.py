@@ -20,8 +20,9 @@ from kvstore import AsyncKeyValueClient, KvStoreError
 from kvstore.cluster import LocalNode, start_cluster, stop_cluster
 
 KEYS: Final = 100
-VALUE_BYTES: Final = 30_000
-CLIENTS: Final = 16
+#: Of values: one of ten is long.
+VALUE_BYTES: Final = (30_000, *[100] * 9)
+CLIENTS: Final = 32
 #: Python and gRPC give some memory back late; a leaked call keeps 16 kB.
 GROWTH_BYTES_MAX: Final = 16 * 1024 * 1024
 
@@ -46,8 +47,8 @@ async def call(address: str, calls: int) -> int:
                 try:
                     if (chance := rng.random()) < 0.8:
                         await client.get(key)
-                    elif chance < 0.99:
-                        await client.put(key, rng.randbytes(VALUE_BYTES))
+                    elif chance < 0.998:
+                        await client.put(key, rng.randbytes(rng.choice(VALUE_BYTES)))
                     else:
                         assert [row async for row in client.scan(rows_max=10)]
                 except KvStoreError:
@@ -61,6 +62,7 @@ async def call(address: str, calls: int) -> int:
 @click.option("--calls", type=click.IntRange(100), default=1_000_000, show_default=True)
 def main(calls: int) -> None:
     """See the top of this file."""
+    failed, sizes = 0, list[list[int]]()
     with tempfile.TemporaryDirectory(prefix="memory-") as directory:
         nodes = [
             LocalNode(Path(directory) / f"node{number}", write_timeout_seconds=30, read_timeout_seconds=30)
@@ -68,18 +70,15 @@ def main(calls: int) -> None:
         ]
         try:
             start_cluster(nodes)
-            failed = asyncio.run(call(nodes[0].clients, calls // 10))
-            before = [own_bytes(node) for node in nodes]
-            failed += asyncio.run(call(nodes[0].clients, calls - calls // 10))
-            after = [own_bytes(node) for node in nodes]
+            for tenth in range(1, 11):
+                failed += asyncio.run(call(nodes[0].clients, calls // 10))
+                sizes.append([own_bytes(node) for node in nodes])
+                megabytes = ", ".join(f"{size / 1e6:.1f}" for size in sizes[-1])
+                click.echo(f"after {tenth * (calls // 10):,} calls: {megabytes} MB; {failed} failed")
         finally:
             stop_cluster(nodes)
-    for node, first, last in zip(nodes, before, after, strict=True):
-        click.echo(f"{node.name}: {first / 1e6:.1f} MB after {calls // 10} calls, {last / 1e6:.1f} MB after {calls}")
-    click.echo(f"{failed} calls failed")
-    sys.exit(
-        failed > calls // 10 or any(last - first > GROWTH_BYTES_MAX for first, last in zip(before, after, strict=True))
-    )
+    growth = max(last - first for first, last in zip(sizes[0], sizes[-1], strict=True))
+    sys.exit(failed > calls // 10 or growth > GROWTH_BYTES_MAX)
 
 
 if __name__ == "__main__":
