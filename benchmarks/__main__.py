@@ -27,6 +27,7 @@ NAMES: Final = (
     "repair",
     "tables",
     "store",
+    "refill",
     "peers",
     "convergence",
 )

@@ -226,7 +226,7 @@ def as_text(result: Json) -> str:
 def main() -> None:
     """Entry point."""
     options = parser(__doc__)
-    options.add_argument("--nodes", type=int, default=20, help="default: 20; two cores bear 50")
+    options.add_argument("--nodes", type=int, default=20, help="default: 20; two cores bear 40 to 50")
     options.add_argument("--block-seconds", type=float, default=60.0)
     given = options.parse_args()
     results: list[Json] = []

@@ -68,6 +68,12 @@ def test_tables_are_compared_and_repaired() -> None:
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 
+@pytest.mark.process
+def test_a_node_gets_its_rows_back() -> None:
+    result = run("refill", "--rows", "2000", "--turns", "1")
+    assert result["rows_per_second"] > 0 < result["write_ms"]
+
+
 def test_rumours_are_faster_than_digests() -> None:
     rumours, digests = (
         run_virtual(spread.measure(12, 3, **spread.WAYS[way]))[0] for way in ("here", "Cassandra's way")
