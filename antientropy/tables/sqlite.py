@@ -303,12 +303,13 @@ class _Sqlite(Database):
         return f"cast({_text(self.quote(field.name), field)} as blob)"
 
     def marked(self, field: Field) -> str:
-        """Values of any type as literals of SQL, which no other value has. 1.0 and 1 are equal, as they are in SQL."""
+        """Values of any type as texts that no other value has. 1.0 and 1 are equal, as they are in SQL."""
         if field.kind is not Kind.ANY:
             return super().marked(field)
         name = self.quote(field.name)
         whole = f"cast({name} as integer)"
-        return f"iif({name} is null, null, iif(typeof({name}) = 'real' and {name} = {whole}, {whole}, quote({name})))"
+        return f"""case typeof({name}) when 'text' then {self.size.format(name)} || ':' || {name}
+            when 'real' then iif({name} = {whole}, {whole}, quote({name})) else quote({name}) end"""
 
 
 def _elements(rows: bytes) -> Elements:
@@ -335,9 +336,9 @@ def _text(name: str, field: Field) -> str:
         case Kind.BYTES:
             return f"iif({name} is null, null, lower(hex({name})))"
         case Kind.ANY:
-            return (
-                f"case typeof({name}) when 'real' then as_number({name}) when 'null' then null else quote({name}) end"
-            )
+            # quote() would end a text at its first zero byte.
+            return f"""case typeof({name}) when 'real' then as_number({name}) when 'null' then null
+                when 'text' then '''' || replace({name}, '''', '''''') || '''' else quote({name}) end"""
         case Kind.NUMBER | Kind.FLOAT:
             return (
                 f"case typeof({name}) when 'integer' then cast({name} as text) when 'null' then null"
