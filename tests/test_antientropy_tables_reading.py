@@ -247,6 +247,19 @@ def test_a_scan_that_cannot_pause_says_so(new_database: NewDatabase) -> None:
         compare(url, url, table="t", throttle=0.5)
 
 
+def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDatabase) -> None:
+    table = "create table t (id bigint primary key, n int)"
+    first, second = (new_database("sqlite", table, f"insert into t values (1, 1), (2, {n})") for n in (1, 2))
+    assert compare(first, second, table="t", lag_seconds=0, throttle=0.5).changed == 1
+    with open_pair((first, second)) as databases:
+        pair = pair_of(databases, "t")
+        databases[1].refresh()
+        run_sql(second, "insert into t values (1.5, 1)")
+        with pytest.raises(DatabaseError, match="no integer"):
+            pair.find()
+    assert compare(first, second, table="t", lag_seconds=0).only_second == 1
+
+
 def test_a_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
     url = postgresql.new_database("create role lonely login connection limit 1")
     with open_database(url.replace("//postgres@", "//lonely@")) as database:

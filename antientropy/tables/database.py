@@ -128,8 +128,12 @@ class Database(ABC):
     def digest(self, fields: Sequence[Field], selection: Selection) -> str:
         """SQL for 64 bits, signed or not, that depend on all these values."""
         del selection  # of which PostgreSQL needs to know more
+        return self.hashed.format(self.whole(fields))
+
+    def whole(self, fields: Sequence[Field]) -> str:
+        """SQL for one text of all these values."""
         parts = [part for field in fields for part in (f"coalesce({self.marked(field)}, 'N')", "'|'")]
-        return self.hashed.format(self.joined(*parts[:-1]))
+        return self.joined(*parts[:-1])
 
     def marked(self, field: Field) -> str:
         """The same as :meth:`text`, but so that nothing can move between columns; long values by their SHA-256."""

@@ -12,6 +12,8 @@ import shlex
 import sqlite3
 import subprocess
 import sys
+import threading
+from array import array
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -31,7 +33,10 @@ from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText
 from antientropy.tables.errors import DatabaseError, RowsRefusedError, TableRefusedError, TablesError
 from antientropy.tables.values import CONVERSIONS
 
-_ROW: Final = np.dtype([("digests", "<i8"), ("keys", "<i8")])
+#: Python lets other threads run at each row of SQLite. Two that read would wake each other at each row, which takes
+#: longer than the reading; so they take turns, some thousands of rows each.
+_TURN: Final = threading.Lock()
+_ROWS_PER_TURN: Final = 5_000
 #: The command on the other machine, and what it may be asked.
 SERVE: Final = "serve-sqlite"
 _REMOTE: Final = ("refresh", "query", "read", "scan", "part_digests", "cells")
@@ -94,16 +99,38 @@ class SqliteFile:
 
     def read(self, query: str) -> bytes:
         """Digest and key of each row, 8 bytes each."""
-        with self._errors(), closing(self._connection.execute(query)) as rows:
-            return np.fromiter(rows, _ROW).tobytes()
+        return b"".join(
+            np.stack((some.digests, some.keys), axis=1).astype(">u8").tobytes() for some in self._rows(query)
+        )
+
+    def _rows(self, query: str) -> Iterator[Elements]:
+        """Some rows at a time. The query gives the text of each, and its key as an integer or as text."""
+        with self._errors(), closing(self._connection.execute(query)) as cursor:
+            while True:
+                with _TURN:
+                    rows = cursor.fetchmany(_ROWS_PER_TURN)
+                if not rows:
+                    return
+                texts, keys = zip(*rows, strict=True)
+                try:
+                    numbers = (
+                        _digests(keys) if isinstance(keys[0], bytes) else np.frombuffer(array("q", keys), np.uint64)
+                    )
+                except TypeError:
+                    raise DatabaseError(
+                        f"{self._title}: a key that is no integer was just written; try again"
+                    ) from None
+                yield Elements(_digests(texts), numbers)
 
     def scan(self, query: str, first: int, width: int) -> tuple[int, int]:
         """Number of rows and XOR of their digests; those of the parts are kept."""
-        rows, digests = _elements(self.read(query)), np.zeros(PARTS, np.uint64)
-        keys = rows.keys.view(np.int64)
-        np.bitwise_xor.at(digests, (keys - first) // width if width else keys & (PARTS - 1), rows.digests)
+        count, digests = 0, np.zeros(PARTS, np.uint64)
+        for rows in self._rows(query):
+            keys = rows.keys.view(np.int64)
+            np.bitwise_xor.at(digests, (keys - first) // width if width else keys & (PARTS - 1), rows.digests)
+            count += len(rows)
         self._parts = digests.astype(">u8").view("u1").reshape(PARTS, 8)[:, -PART_BYTES:].tobytes()
-        return rows.total
+        return count, int(np.bitwise_xor.reduce(digests))
 
     def part_digests(self) -> bytes:
         """Those of the last scan."""
@@ -111,7 +138,7 @@ class SqliteFile:
 
     def cells(self, query: str, size: int) -> tuple[int, bytes]:
         """Number of rows, and their cells."""
-        rows = _elements(self.read(query))
+        rows = Elements.concatenated(self._rows(query))
         return len(rows), Cells.of(rows, size).pack()
 
     @contextmanager
@@ -241,13 +268,17 @@ class _Sqlite(Database):
         primary = tuple(column for column, *_, place, _ in sorted(rows, key=lambda row: row[3]) if place)
         # Only such a column is the number of the row; any other may hold values of every type, even NULL.
         is_number = len(primary) == 1 and not any(origin == "pk" for _, origin, _ in indices)
+        is_called_integer = len(primary) == 1 and any(
+            place and "int" in type_.lower() for _, type_, _, place, _ in rows
+        )
+        is_integer = is_number or (is_called_integer and self._has_only_integers(name, primary[0]))
         columns = tuple(
             Column(
                 name=column,
                 type=type_ or "any",
                 kind=Kind.ANY,
                 nullable=not (not_null or (is_number and place)),
-                is_integer=bool(is_number and place),
+                is_integer=bool(is_integer and place),
                 is_generated=hidden in (2, 3),
             )
             for column, type_, not_null, place, hidden in rows
@@ -259,6 +290,10 @@ class _Sqlite(Database):
         nullable = {column.name for column in columns if column.nullable}
         return Table(self.quote(name), columns, tuple(key for key in keys if self._is_complete(name, key, nullable)))
 
+    def _has_only_integers(self, table: str, column: str) -> bool:
+        others = f"select 1 from {self.quote(table)} where typeof({self.quote(column)}) <> 'integer' limit 1"
+        return not self.ask(others)
+
     def _is_complete(self, table: str, key: tuple[str | None, ...], nullable: set[str]) -> bool:
         """Whether no row has NULL in it: SQLite allows that even in a primary key."""
         if None in key:  # an expression
@@ -269,18 +304,24 @@ class _Sqlite(Database):
             if name is not None and name in nullable
         )
 
+    def _texts_query(self, selection: Selection, condition: str | None) -> str:
+        """As :meth:`rows_query`, with texts that are still to be hashed: a call from SQLite for each is slow."""
+        key = self.key(selection) if selection.has_integer_key else f"cast({self.whole(selection.key)} as blob)"
+        where = self.where(selection, condition)
+        return f"select cast({self.whole(selection.fields)} as blob), {key} from {selection.table.name}{where}"
+
     def scan(self, selection: Selection, parts: Parts) -> tuple[int, int]:
         rows, digests = self._file.scan(
-            self.rows_query(selection, self.in_parts(selection, parts)), parts.first, parts.width
+            self._texts_query(selection, self.in_parts(selection, parts)), parts.first, parts.width
         )
         return rows, digests
 
     def cells(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Cells]:
-        rows, cells = self._file.cells(self.rows_query(selection, condition), size)
+        rows, cells = self._file.cells(self._texts_query(selection, condition), size)
         return rows, Cells.unpack(cells)
 
     def packed(self, selection: Selection, condition: str | None) -> Elements:
-        return _elements(self._file.read(self.rows_query(selection, condition)))
+        return Elements.unpack([self._file.read(self._texts_query(selection, condition))])
 
     def total_at(self, selection: Selection, keys: U64) -> tuple[int, int]:
         return self.elements_at(selection, keys).total
@@ -312,9 +353,9 @@ class _Sqlite(Database):
             when 'real' then iif({name} = {whole}, {whole}, quote({name})) else quote({name}) end"""
 
 
-def _elements(rows: bytes) -> Elements:
-    found = np.frombuffer(rows, _ROW)
-    return Elements(found["digests"].astype(np.uint64), found["keys"].astype(np.uint64))
+def _digests(texts: Sequence[bytes]) -> U64:
+    """The first 64 bits of the SHA-256 of each."""
+    return np.frombuffer(b"".join([sha256(text).digest() for text in texts]), ">u8")[::4].astype(np.uint64)
 
 
 def _sha256_text(value: str | bytes) -> str:
