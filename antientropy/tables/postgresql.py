@@ -19,12 +19,13 @@ except ImportError as error:
     raise DatabaseError("PostgreSQL needs psycopg: pip install 'gossiper[postgresql]'") from error
 
 #: Everything that changes how values are written, so that both sides write them alike. Row security would hide rows in
-#: silence; now it is an error. Compiling one query takes longer than it saves. Rows of numbers are cheap to hand on
-#: between processes; how many of these there are stays as the server has it.
-_SETTINGS: Final = """do $$begin
-set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres'; set extra_float_digits = 1;
-set bytea_output = 'hex'; set row_security = off; set jit = off; set work_mem = '64MB'; set parallel_tuple_cost = 0;
-end$$"""
+#: silence; now it is an error. Compiling one query takes longer than it saves, and so does sorting rows to group them.
+#: Rows of numbers are cheap to hand on between processes; how many of these there are stays as the server has it.
+_SETTINGS: Final = """set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres';
+set extra_float_digits = 1; set bytea_output = 'hex'; set row_security = off; set jit = off; set enable_sort = off;
+set work_mem = '64MB'; set parallel_tuple_cost = 0;"""
+#: Citus tells its shards only the settings of a transaction.
+_SETTINGS_OF_SHARDS: Final = f"set citus.propagate_set_commands = 'local'; {_SETTINGS}".replace("set ", "set local ")
 _KINDS: Final = {
     **dict.fromkeys(("smallint", "integer", "bigint", "numeric", "boolean"), Kind.NUMBER),
     **dict.fromkeys(("real", "double precision"), Kind.FLOAT),
@@ -40,7 +41,9 @@ _KINDS: Final = {
 _EMPTY_KINDS: Final = FREE_KINDS | {Kind.BYTES}
 _INTEGERS: Final = ("smallint", "integer", "bigint")
 #: Texts of all lengths that the hash treats differently; two servers that agree on these have the same hash.
-_PROBE: Final = "select bit_xor(hashtextextended(repeat('gossip ', n) collate \"C\", n)) h from generate_series(0, 9) n"
+#: And whether this is Citus.
+_PROBE: Final = """select bit_xor(hashtextextended(repeat('gossip ', n) collate "C", n)) h,
+    to_regclass('pg_dist_partition') is not null c from generate_series(0, 9) n"""
 #: Everything about a table in one value, since each of several answers would have a head of its own.
 _DESCRIPTION: Final = """select json_build_array(
     c.oid::regclass::text,
@@ -78,6 +81,7 @@ class _Postgresql(Database):
 
     kind = "postgresql"
     fence = " offset 0"
+    _is_citus = False
     sha256_of_text = "encode(sha256(convert_to({}, 'UTF8')), 'hex')"
     sha256_of_bytes = "encode(sha256({}), 'hex')"
     hashed = "('x' || encode(substr(sha256(convert_to({}, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint"
@@ -93,13 +97,16 @@ class _Postgresql(Database):
                 client_encoding="UTF8",
                 fallback_application_name="antientropy",
             )
-            self._connection.execute(_SETTINGS)
+            self._connection.execute(f"do $$begin {_SETTINGS} end$$")
             if not writable:
                 self._connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
                 self._connection.read_only = True
                 self._connection.autocommit = False
             encoding = self._connection.info.parameter_status("server_encoding")
-        self.own_hash = f"postgresql {self.ask(_PROBE)[0][0]}" if encoding == "UTF8" else ""
+            ((probe, self._is_citus),) = self._connection.execute(_PROBE, binary=True)
+        self.own_hash = f"postgresql {probe}" if encoding == "UTF8" else ""
+        if self._is_citus:
+            self.refresh()
 
     def cancel(self) -> None:
         self._connection.cancel_safe()
@@ -162,10 +169,9 @@ class _Postgresql(Database):
     def scan(self, selection: Selection, parts: Parts) -> tuple[int, int]:
         """In a block of code, since the database then uses several processes, as it does for other long queries.
 
-        What is kept are settings of the transaction.
+        Each process, partition or shard sums up its own rows. What is kept are settings of the transaction.
         """
         where = self.where(selection, self.in_parts(selection, parts))
-        # "offset 0" keeps the planner from sorting all rows.
         self.ask(f"""do $antientropy$
             #variable_conflict use_column
             declare total text; digests text;
@@ -176,7 +182,7 @@ class _Postgresql(Database):
                 from generate_series(0, {PARTS - 1}) part left join (
                     select part, count(*) n, bit_xor(h) h
                     from (select {self.part(selection, parts)} part, {self.digest(selection.fields, selection)} h
-                        from {selection.table.name}{where} offset 0) r group by 1) r using (part);
+                        from {selection.table.name}{where}) r group by 1) r using (part);
                 perform set_config('antientropy.total', total, true), set_config('antientropy.digests', digests, true);
             end $antientropy$""")
         ((total,),) = self.ask("select current_setting('antientropy.total') t")
@@ -204,6 +210,9 @@ class _Postgresql(Database):
 
     def ask(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
         with self._errors(), self._connection.cursor(binary=True) as cursor:
+            is_first = self._connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+            if self._is_citus and is_first and not self._connection.autocommit:
+                self._connection.execute(_SETTINGS_OF_SHARDS)
             cursor.execute(query.encode(), parameters)
             return cursor.fetchall() if cursor.description else []
 

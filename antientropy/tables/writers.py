@@ -39,12 +39,19 @@ class _PostgresqlWriter(Writer):
 
     def prepare(self) -> None:
         ask = self.database.ask
+        table = f"{_quoted(self.table)}::regclass"
+        if ask("select to_regclass('pg_dist_partition') is not null")[0][0] and ask(
+            f"select 1 from pg_dist_partition where logicalrelid = {table}"
+        ):
+            raise TableRefusedError(
+                f"{self.table} lies in shards of Citus, where its rows cannot be locked together; it can be compared,"
+                " and be the --source of a repair, but not be written"
+            )
         ask("set lock_timeout = '500ms'")
         try:
             ask("set session_replication_role = replica")
         except DatabaseError:
             self.checks_foreign_keys = False
-        table = f"{_quoted(self.table)}::regclass"
         firing = "'A', 'R'" if self.checks_foreign_keys else "'A', 'O'"
         found = ask(
             f"""select name::text, enabled::text from (
