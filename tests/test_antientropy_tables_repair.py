@@ -123,6 +123,18 @@ def test_rows_that_refer_to_each_other_go_together(new_database: NewDatabase, ki
     assert run_sql(b, "select count(*), sum(parent) from t") == run_sql(a, "select count(*), sum(parent) from t")
 
 
+def test_the_sql_says_which_deletions_only_a_repair_manages(new_database: NewDatabase) -> None:
+    schema = "create table t (id integer primary key, parent integer references t)"
+    a = new_database("sqlite", schema, "insert into t values (2, null)")
+    b = new_database("sqlite", schema, "insert into t values (1, null), (2, 1)")
+    shown = io.StringIO()
+    preview = repair(a, b, table="t", source="A", sql=shown, lag_seconds=0)
+    said = "other rows refer to it; --apply tries it again when those are repaired"
+    assert f"-- id 1 left out: {said}" in shown.getvalue()
+    assert f"id 1: {said}" in summary(preview, applied=False)
+    assert repaired(a, b).completed
+
+
 STOCK = (
     "create table product (id integer primary key, stock integer)",
     "create table t (id integer primary key, product integer, n integer)",
@@ -164,6 +176,17 @@ def test_triggers_that_nobody_can_switch_off_are_refused(new_database: NewDataba
     with pytest.raises(TableRefusedError, match="disable trigger sold"):
         repaired(a, b)
     assert run_sql(b, "select * from t") == []
+
+
+def test_a_table_in_shards_is_refused(new_database: NewDatabase) -> None:
+    """Of Citus only its list of such tables is here."""
+    schema = (
+        "create table t (id int primary key)",
+        "create table pg_dist_partition as select 't'::regclass logicalrelid",
+    )
+    a, b = new_database("postgresql", *schema, "insert into t values (1)"), new_database("postgresql", *schema)
+    with pytest.raises(TableRefusedError, match="shards of Citus"):
+        repaired(a, b)
 
 
 def test_a_user_without_rights_over_triggers(new_database: NewDatabase) -> None:

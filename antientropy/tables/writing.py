@@ -34,6 +34,8 @@ _ROUNDS_MAX: Final = 100
 _ROWS_PER_STATEMENT: Final = 1_000
 #: When so many rows have been refused, one by one, the others of their batches are not tried any more.
 _REFUSED_MAX: Final = 1_000
+#: Rows of the same table, which the same repair may change later.
+_REFERRED_TO: Final = "other rows refer to it"
 
 #: Why rows were not written, by their number in the batch.
 Reasons = dict[int, str]
@@ -312,7 +314,9 @@ class Writer(ABC):
 
     def check(self, batch: Batch) -> dict[int, str]:
         """Why :meth:`write` would leave rows for the sake of foreign keys, by key. Nothing is written or locked."""
-        return self._try(batch, [self._check]) if self.foreign_keys else {}
+        left = self._try(batch, [self._check]) if self.foreign_keys else {}
+        later = f"{_REFERRED_TO}; --apply tries it again when those are repaired"
+        return {key: later if reason == _REFERRED_TO else reason for key, reason in left.items()}
 
     def _try(self, batch: Batch, ways: Sequence[Callable[[Batch], Reasons]]) -> dict[int, str]:
         """One way after the other, and then with half of the rows, until the database takes them."""
@@ -416,7 +420,7 @@ class Writer(ABC):
             return {}
         children, reason = f"{foreign.table} as c", f"rows of {foreign.table} refer to it; repair {foreign.table} first"
         if foreign.table == self.table:
-            children, reason = f"{children} where {self._outside('c')}", "other rows refer to it"
+            children, reason = f"{children} where {self._outside('c')}", _REFERRED_TO
         query = (
             f"select r.{NUMBER} from {ROWS} as r join {self.table} as t on {self.same_key}"
             f" where ({self._list('t', foreign.parent_columns)}) in"
