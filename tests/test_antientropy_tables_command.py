@@ -42,7 +42,7 @@ def test_people_see_what_differs(
         "  3   only in B",
     ]
     _, out, _ = _run(capsys, *urls, "--rows", "1")
-    assert out.endswith("  and 1 more rows; --rows 2 shows all\n")
+    assert out.endswith("  and 1 more; --rows 2 shows all\n")
 
 
 def test_long_values_are_shown_where_they_differ(

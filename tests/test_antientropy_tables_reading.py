@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
 from antientropy.core.cells import Cells
-from antientropy.tables import DatabaseError, TableRefusedError, compare, compare_async, repair
+from antientropy.tables import DatabaseError, TableRefusedError, compare, compare_async, comparison, repair
 from antientropy.tables.api import open_pair, pair_of
 from antientropy.tables.columns import Selection
 from antientropy.tables.database import Database, open_database
@@ -224,6 +224,16 @@ def test_long_reads_go_on_in_halves(new_database: NewDatabase, monkeypatch: pyte
     result = compare(first, second, table="t", lag_seconds=0)
     assert (result.first_count, result.second_count, result.only_first, result.changed) == (1000, 2, 998, 1)
     assert len(set(read)) == 4
+
+
+@pytest.mark.parametrize("key", ["int", "text"])
+def test_a_long_list_comes_in_several(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    monkeypatch.setattr(comparison, "ROWS_PER_LIST", 40)
+    table = f"create table t (id {key} primary key, n int)"
+    first = new_database("postgresql", table, NUMBERS[1])
+    second = new_database("postgresql", table, NUMBERS[1], "delete from t where n > 990", "update t set n = -n")
+    result = compare(first, second, table="t", lag_seconds=0)
+    assert (result.changed, result.only_first, result.only_second) == (990, 10, 0)
 
 
 def test_a_scan_with_pauses_finds_the_same(new_database: NewDatabase) -> None:

@@ -6,14 +6,15 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any, Final, ParamSpec, TypeVar
 
+from antientropy.core.cells import U64
 from antientropy.tables.columns import Field, Kind, select
 from antientropy.tables.comparison import TablePair
 from antientropy.tables.database import Database, open_database
-from antientropy.tables.difference import RowText, TableDifference, differing
+from antientropy.tables.difference import RowText, differing
 from antientropy.tables.errors import TablesError
 
 P = ParamSpec("P")
@@ -84,10 +85,10 @@ def pair_of(
 
 def compare_pair(
     pair: TablePair, table: str, *, rows_max: int | None, lag_seconds: float, throttle: float = 1.0
-) -> Comparison:
-    """Compare what was agreed on."""
+) -> tuple[Comparison, Iterator[RowDifference]]:
+    """Compare what was agreed on: the numbers, and apart from them the rows, which are read as they are asked for."""
     difference, unsettled = pair.settle(pair.find(throttle), lag_seconds)
-    return Comparison(
+    result = Comparison(
         table=table,
         key=tuple(field.name for field in pair.selections[0].key),
         first_count=pair.counts[0],
@@ -96,8 +97,9 @@ def compare_pair(
         only_second=len(difference.only_second),
         changed=len(difference.changed),
         unsettled=len(unsettled),
-        rows=tuple(_rows(pair, difference, rows_max)),
+        rows=(),
     )
+    return result, _rows(pair, difference.keys[:rows_max])
 
 
 def compare(
@@ -131,7 +133,8 @@ def compare(
     """
     with open_pair((url_a, url_b)) as databases:
         pair = pair_of(databases, table, columns=columns, where=where)
-        return compare_pair(pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle)
+        result, rows = compare_pair(pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle)
+        return replace(result, rows=tuple(rows))
 
 
 def for_asyncio(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -160,7 +163,7 @@ def for_asyncio(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]
 compare_async = for_asyncio(compare)
 
 
-def _rows(pair: TablePair, difference: TableDifference, rows_max: int | None) -> Iterator[RowDifference]:
+def _rows(pair: TablePair, keys: U64) -> Iterator[RowDifference]:
     selection = pair.selections[0]
     names = [field.name for field in selection.fields]
 
@@ -173,7 +176,7 @@ def _rows(pair: TablePair, difference: TableDifference, rows_max: int | None) ->
             for name, field, value, beside in zip(names, pair.selections[side].fields, row, others, strict=True)
         }
 
-    for _, first, second in pair.rows(difference.keys[:rows_max]):
+    for _, first, second in pair.rows(keys):
         columns = () if first is None or second is None else differing(first, second, selection.fields)
         mine, theirs = named(0, first, second), named(1, second, first)
         key = tuple((mine or theirs or {}).values())[: selection.key_length]

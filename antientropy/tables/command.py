@@ -90,8 +90,8 @@ def compare_tables(
 ) -> int:
     """Find the rows in which tables differ between two databases, A and B. Both are only read.
 
-    Reading rights are enough, and a hot standby will do. Each database is scanned once, and only a few kilobytes
-    travel for each thousand rows that differ.
+    Reading rights are enough, and a hot standby will do. Each table is read once, and the parts of it that differ once
+    more; about 70 bytes travel for each row that differs.
     """
     if rows_max is None and output == "text":
         rows_max = ROWS_SHOWN
@@ -99,18 +99,22 @@ def compare_tables(
     refused, different = 0, False
     with open_pair((url_a, url_b)) as databases:
         chosen = list(tables) or _tables_of_both(databases, schema)
-        for table in chosen:
+        for place, table in enumerate(chosen):
+            for database in databases if place else ():
+                database.refresh()  # or the tables before would stay locked
             try:
                 with working(f"comparing {table}"):
                     pair = pair_of(databases, table, columns=columns, where=where)
-                    result = compare_pair(pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle)
+                    result, rows = compare_pair(
+                        pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
+                    )
             except TableRefusedError as error:
                 if len(chosen) == 1:
                     raise
                 click.echo(f"antientropy: {error}", err=True)
                 refused += 1
                 continue
-            write(result)
+            write(result, rows)
             different = different or not result.equal
     if refused:
         return FAILED if refused == len(chosen) else PARTLY

@@ -27,6 +27,10 @@ T = TypeVar("T")
 ELEMENT_BYTES: Final = 16
 #: Cells take the database three times as long as a list; so the list must have so many times their bytes.
 LISTED_MIN: Final = 8
+#: A list needs four times its bytes while it arrives, so a long one comes in several. Not in many: without an integer
+#: key each is a scan.
+ROWS_PER_LIST: Final = 400_000
+LISTS_MAX: Final = 8
 #: If all parts differ, one of so many tells how much.
 SAMPLED: Final = 64
 #: Looks at rows that are written all the time, before they are reported as such.
@@ -183,6 +187,12 @@ class TablePair:
             if (decoded := difference.decode()) is not None:
                 return TableDifference(*decoded)
             size = max(2 * size, size_for(1.2 * difference.estimate()))
+        lists = min(LISTS_MAX, 1 + max(self.counts) * len(chosen) // (PARTS * ROWS_PER_LIST))
+        return TableDifference.union(
+            self._listed(parts, some.tolist()) for some in np.array_split(chosen, lists) if len(some)
+        )
+
+    def _listed(self, parts: Parts, chosen: Sequence[int]) -> TableDifference:
         return TableDifference.between(
             *self._ask(lambda one, selection: one.packed(selection, one.in_parts(selection, parts, chosen)))
         )
@@ -234,4 +244,6 @@ class TablePair:
 
 
 def _rows_at(database: Database, selection: Selection, keys: U64) -> dict[int, RowText]:
-    return dict(database.rows(selection, keys))
+    rows = dict(database.rows(selection, keys))
+    database.refresh()  # who reads them may take his time
+    return rows

@@ -7,8 +7,9 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Final
 
 import click
@@ -25,13 +26,13 @@ _VALUE_LENGTH_MIN: Final = 12
 #: Of what two long values have in common, before they differ.
 _SAME_LENGTH: Final = 8
 
-Writer = Callable[[Comparison], None]
+Writer = Callable[[Comparison, Iterable[RowDifference]], None]
 
 
 def summary(result: Comparison) -> str:
     """A line."""
     if result.equal:
-        return f"{result.table}: {result.first_count:,} rows, equal"
+        return f"{result.table}: {_rows(result.first_count)}, equal"
     parts = (
         (result.changed, "changed"),
         (result.only_first, "only in A"),
@@ -39,18 +40,23 @@ def summary(result: Comparison) -> str:
         (result.unsettled, "being written all the time"),
     )
     differences = ", ".join(f"{count:,} {what}" for count, what in parts if count)
-    return f"{result.table}: {result.first_count:,} rows in A, {result.second_count:,} in B; {differences}"
+    return f"{result.table}: {_rows(result.first_count)} in A, {result.second_count:,} in B; {differences}"
 
 
-def show_text(result: Comparison) -> None:
+def _rows(count: int) -> str:
+    return "1 row" if count == 1 else f"{count:,} rows"
+
+
+def show_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
     """A line, and below it the first differing rows, both values side by side."""
     click.echo(summary(result))
+    result = replace(result, rows=tuple(rows))
     if result.rows:
         click.echo()
         for line in _table(result):
             click.echo(line.rstrip())
     if hidden := result.changed + result.only_first + result.only_second - len(result.rows):
-        click.echo(f"  and {hidden:,} more rows; --rows {hidden + len(result.rows)} shows all")
+        click.echo(f"  and {hidden:,} more; --rows {hidden + len(result.rows)} shows all")
 
 
 def _table(result: Comparison) -> Iterator[str]:
@@ -130,13 +136,14 @@ def numbers(result: Comparison) -> dict[str, Any]:
 
 
 def json_writer() -> Writer:
-    """One object on one line for each table."""
+    """One object on one line for each table. It is written row by row, since there may be millions."""
 
-    def write(result: Comparison) -> None:
-        rows = [
-            {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second} for row in result.rows
-        ]
-        click.echo(json_line(numbers(result) | {"differences": rows}))
+    def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
+        sys.stdout.write(json_line(numbers(result) | {"differences": []}).removesuffix("]}"))
+        for place, row in enumerate(rows):
+            content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
+            sys.stdout.write(f"{', ' if place else ''}{json.dumps(content)}")
+        click.echo("]}")
 
     return write
 
@@ -146,8 +153,8 @@ def csv_writer() -> Writer:
     lines = csv.writer(sys.stdout)
     lines.writerow(("table", "key", "difference", "column", "a", "b"))
 
-    def write(result: Comparison) -> None:
-        for row in result.rows:
+    def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
+        for row in rows:
             key = json.dumps(row.key[0] if len(row.key) == 1 else row.key, ensure_ascii=False).strip('"')
             first, second = row.first or {}, row.second or {}
             what = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
