@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -69,14 +70,16 @@ class Used:
     client_cpu: float
     client_mb: float
     output: str
+    status: int
 
 
 def cases(rows: int) -> dict[str, tuple[int, str]]:
     """Of 2 million rows: how many differ, and which."""
     few, many = rows // 2_000, rows // 20
+    scattered = random.Random(1).sample(range(1, rows + 1), few)
     return {
         "equal": (0, "id < 0"),
-        f"{few:,} scattered": (few, "id % 2000 = 777"),
+        f"{few:,} scattered": (few, f"id in ({', '.join(map(str, scattered))})"),
         f"{many:,} together": (many, f"id > {rows // 4} and id <= {rows // 4 + many}"),
         "all": (rows, "id > 0"),
     }
@@ -92,7 +95,7 @@ def run(command: Sequence[str | Path], seconds_max: float = 3600) -> Used:
     with tempfile.TemporaryFile("w+") as output:
         process = subprocess.Popen(command, stdout=output, cwd=ROOT)
         while True:
-            pid, _, usage = os.wait4(process.pid, os.WNOHANG)
+            pid, status, usage = os.wait4(process.pid, os.WNOHANG)
             if pid:
                 break
             if time.monotonic() - begun > seconds_max:
@@ -101,11 +104,11 @@ def run(command: Sequence[str | Path], seconds_max: float = 3600) -> Used:
                 raise TimeoutError(f"not finished after {seconds_max:.0f} s")
             memory = max(memory, _peak_mb(process.pid))
             time.sleep(0.02)
-        process.returncode = 0  # it was waited for
+        process.returncode = os.waitstatus_to_exitcode(status)  # it was waited for
         output.seek(0)
         text = output.read(10_000)
     cpu = usage.ru_utime + usage.ru_stime
-    return Used(time.monotonic() - begun, cpu, memory, text)
+    return Used(time.monotonic() - begun, cpu, memory, text, process.returncode)
 
 
 def _peak_mb(pid: int) -> float:
@@ -212,13 +215,13 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
             results.append(about | {"command": "antientropy compare", **found})
             for peer in peers:
                 results += [about | {"command": peer, **one} for one in await _peer(peer, databases, urls)]
-            if 0 < differing < rows:
+            if differing:
                 repair = [*ours, "repair", *urls, "--table=orders", "--lag=0", "--source=A", "--apply"]
-                used, repaired = await databases.measure(repair)
-                # It compares before and after, as the first and this comparison did.
-                writing = used.seconds - found["seconds"] - results[0]["seconds"]
-                if differing >= 10_000 and writing > 1.0:
-                    repaired["rows_a_second"] = round(differing / writing)
+                used, repaired = await databases.measure([*repair, "--output=json"])
+                done = json.loads(used.output)
+                if (done["updated"], done["left"]) != (differing, 0):
+                    raise RuntimeError(f"{differing} rows were to be repaired: {used.output}")
+                repaired["rows_a_second"] = round(differing / done["writing_seconds"])
                 say(f"  {repaired}")
                 results.append(about | {"command": "antientropy repair", **repaired})
     return results
@@ -239,10 +242,11 @@ async def _peer(peer: str, databases: Measured, urls: Sequence[str]) -> list[Jso
         columns = [part for column in _COLUMNS for part in ("-c", column)]
         command = [program, urls[0], "orders", urls[1], "orders", "-k", "id", *columns]
     try:
-        return [(await databases.measure(command, PEER_SECONDS_MAX))[1]]
+        used, numbers = await databases.measure(command, PEER_SECONDS_MAX)
     except TimeoutError as error:
         say(f"  {peer}: {error}")
         return [{"seconds": f"over {PEER_SECONDS_MAX}"}]
+    return [{"seconds": "failed"} if used.status else numbers]
 
 
 def available_peers() -> list[str]:
@@ -264,15 +268,16 @@ def available_peers() -> list[str]:
 def as_text(result: Json) -> str:
     """A table."""
     head = ["of {rows:,} rows differ", "received, kB", "server CPU, s", "client CPU, s", "client, MB", "seconds"]
-    names = ("received", "server_cpu", "client_cpu", "client_mb", "seconds")
+    head.append("rows written a second")
+    names = ("received", "server_cpu", "client_cpu", "client_mb", "seconds", "rows_a_second")
     lines = []
     for one in result["cases"]:
         numbers = [one.get(name, "-") for name in names]
         if one.get("received") is not None:
             numbers[0] = one["received"] / 1000
-        rate = f", {one['rows_a_second']:,} rows a second" if "rows_a_second" in one else ""
-        lines.append([f"{one['databases']}, {one['case']}: {one['command']}{rate}", *numbers])
-    return table([head[0].format(**result), *head[1:]], lines) + "\n\nReceived and server CPU: of each database."
+        lines.append([f"{one['databases']}, {one['case']}: {one['command']}", *numbers])
+    note = "Received and server CPU: of each database. Rows written a second: without the comparisons before and after."
+    return f"{table([head[0].format(**result), *head[1:]], lines)}\n\n{note}"
 
 
 def main() -> int:

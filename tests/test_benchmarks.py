@@ -64,7 +64,7 @@ def test_repair_moves_exactly_what_differs() -> None:
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
     result = run("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")
-    assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200, 4000]
+    assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200, 4000, 4000]
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -63,6 +64,8 @@ class TableRepair:
     """Rows that differ now."""
     rows_left: tuple[RowLeft, ...]
     """The first of those that could not be repaired."""
+    writing_seconds: float = 0.0
+    """For reading the right rows and writing them, without the comparisons before and after."""
 
     @property
     def completed(self) -> bool:
@@ -194,6 +197,7 @@ class _Repairing:
         self._lag_seconds = lag_seconds
         self._written: Counter[str] = Counter()
         self._reasons: dict[int, str] = {}
+        self._writing_seconds = 0.0
 
     def preview(self, sql: TextIO | None) -> TableRepair:
         """Change nothing."""
@@ -224,9 +228,11 @@ class _Repairing:
             before, written = len(difference.keys), self._written.total()
             tasks = self._tasks(difference)
             writers = [self._writer(target) if len(task.keys) else None for target, task in enumerate(tasks)]
+            begun = time.monotonic()
             for target, (writer, task) in enumerate(zip(writers, tasks, strict=True)):
                 if writer is not None:
                     self._write(difference, target, self._batches(writer, target, task, size), writer.write)
+            self._writing_seconds += time.monotonic() - begun
             if self._written.total() > written:
                 difference = self._find()
             if size == _ROWS_TOGETHER and len(difference.keys) >= before:
@@ -263,7 +269,11 @@ class _Repairing:
             left = write(batch, compared)
             self._reasons |= left
             done = np.setdiff1d(batch.keys, np.array(list(left), np.uint64))
-            self._count(difference, target, *((done[:0], done) if batch.is_deletion else (done, done[:0])))
+            if batch.is_deletion:
+                self._written += Counter(deleted=len(done))
+            elif len(done):
+                updated = int(among(done, compared.between(done[0], done[-1]).keys).sum())
+                self._written += Counter(updated=updated, inserted=len(done) - updated)
 
     def _batches(self, writer: Writer, target: int, task: Task, size: int | None) -> Iterator[Batch]:
         """First the rows to delete, which may hold values that others are to get."""
@@ -288,10 +298,6 @@ class _Repairing:
             database.refresh()
             yield from rows
 
-    def _count(self, difference: TableDifference, target: int, written: U64, deleted: U64) -> None:
-        existing = among(written, (difference.first, difference.second)[target].keys).sum()
-        self._written += Counter(updated=int(existing), inserted=len(written) - int(existing), deleted=len(deleted))
-
     def _result(self, difference: TableDifference, named: U64) -> TableRepair:
         names = [field.name for field in self._pair.selections[0].key]
         rows = self._pair.rows(named[:_NAMED_MAX])
@@ -305,4 +311,5 @@ class _Repairing:
                 RowLeft(dict(zip(names, mine or theirs or (), strict=False)), self._reasons.get(key, _CHANGED))
                 for key, mine, theirs in rows
             ),
+            writing_seconds=self._writing_seconds,
         )
