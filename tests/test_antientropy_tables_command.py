@@ -97,6 +97,19 @@ def test_a_table_that_cannot_be_compared_does_not_hide_the_others(
     assert _run(capsys, url, url, "--table", "notes")[0] == 1
 
 
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+def test_no_other_schema_is_compared_than_the_one_named(
+    new_database: NewDatabase, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    url = new_database(kind, *ORDERS)
+    status, out, err = _run(capsys, url, url, "--schema", "missing")
+    assert (status, out) == (1, "")
+    assert "there are no tables in the schema missing" in err
+    status, _, err = _run(capsys, url, url, "--schema", "missing", "--table", "orders")
+    assert status == 2
+    assert "--table missing.orders" in err
+
+
 @pytest.mark.parametrize(
     ("url", "message"),
     [
@@ -104,6 +117,9 @@ def test_a_table_that_cannot_be_compared_does_not_hide_the_others(
         ("sqlite:///nowhere.db", "there is no file nowhere.db"),
         ("postgresql://clerk:secret@127.0.0.1:1/shop", "postgresql://clerk@127.0.0.1:1/shop"),
         ("mysql://clerk:secret@127.0.0.1:1/shop", "mysql://clerk@127.0.0.1:1/shop"),
+        ("postgresql://127.0.0.1:1/shop?user=clerk&password=secret", "postgresql://127.0.0.1:1/shop"),
+        ("mysql://clerk:secret@127.0.0.1:port/shop", "this URL cannot be used"),
+        ("mysql://clerk:secret@127.0.0.1:1/shop?sslmode=require", "sslmode"),
     ],
 )
 def test_a_database_that_cannot_be_opened(capsys: pytest.CaptureFixture[str], url: str, message: str) -> None:

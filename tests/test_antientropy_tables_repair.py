@@ -426,6 +426,8 @@ def test_the_command_says_what_it_did(new_database: NewDatabase, capsys: pytest.
     command = ["repair", a, b, "--table", "t", "--lag", "0"]
     assert main(command) == 2
     assert "--source" in capsys.readouterr().err
+    assert main([*command, "--source", "A", "--deleted", "n"]) == 2
+    assert "--newest" in capsys.readouterr().err
     assert main([*command, "--source", "A"]) == 3
     shown = capsys.readouterr()
     assert """insert into "t" ("id", "n") values (1, 1);\nupdate "t" set "n" = 2 where "id" = 2;\n""" in shown.out

@@ -93,6 +93,8 @@ def compare_tables(
     Reading rights are enough, and a hot standby will do. Each table is read once, and the parts of it that differ once
     more; about 70 bytes travel for each row that differs.
     """
+    if tables and schema:
+        raise click.UsageError(f"--schema compares all its tables; for one of them say --table {schema}.{tables[0]}")
     if rows_max is None and output == "text":
         rows_max = ROWS_SHOWN
     write = show_text if output == "text" else FORMATS[output]()
@@ -132,7 +134,7 @@ def _tables_of_both(databases: tuple[Database, Database], schema: str | None) ->
     first, second = (database.tables(schema) for database in databases)
     names = sorted({*first, *second})
     if not names:
-        raise TablesError(f"there are no tables in {databases[0].title}")
+        raise TablesError(f"there are no tables in {f'the schema {schema} of ' if schema else ''}{databases[0].title}")
     return names
 
 

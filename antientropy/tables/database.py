@@ -282,6 +282,6 @@ def without_password(url: str) -> str:
     """The URL, to be shown."""
     parts = urlsplit(url)
     if "@" not in parts.netloc:
-        return url
+        return url.partition("?")[0] if "password" in parts.query else url
     user, _, host = parts.netloc.rpartition("@")
     return urlunsplit(parts._replace(netloc=f"{user.partition(':')[0]}@{host}", query=""))

@@ -44,7 +44,11 @@ _LOCKED: Final = ((1205,), (1213,))
 
 def connect(url: str, *, writable: bool = False) -> _Mysql:
     """Open ``mysql://user:password@host:3306/database``."""
-    return _Mysql(options_of(url), without_password(url), writable=writable)
+    title = without_password(url)
+    try:
+        return _Mysql(options_of(url), title, writable=writable)
+    except (AttributeError, TypeError, ValueError) as error:  # PyMySQL does not check what it is given
+        raise DatabaseError(f"{title}: this URL cannot be used: {error}") from error
 
 
 def options_of(url: str) -> dict[str, Any]:

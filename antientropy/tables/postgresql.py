@@ -138,7 +138,7 @@ class _Postgresql(Database):
     def tables(self, schema: str | None = None) -> list[str]:
         """Without partitions, which their table holds."""
         query = """select c.oid::regclass::text from pg_class c where relkind in ('r', 'p') and not relispartition
-            and relnamespace = coalesce(to_regnamespace(%s), current_schema()::regnamespace) order by 1"""
+            and relnamespace = to_regnamespace(coalesce(%s, quote_ident(current_schema()))) order by 1"""
         return [name for (name,) in self.ask(query, (schema,))]
 
     def describe(self, name: str) -> Table:

@@ -66,6 +66,8 @@ def repair_tables(
     """
     if (source is None) == (newest is None):
         raise click.UsageError("Say who is right: either --source A, --source B or --newest COLUMN.")
+    if options["deleted"] is not None and newest is None:
+        raise click.UsageError("--deleted goes with --newest; --source deletes the rows that only the other side has.")
     if apply and sql is not None:
         raise click.UsageError("--sql shows what --apply does; give one of them.")
     # First into a temporary file: nobody takes half of the SQL for all of it, and the bar has the terminal for itself.

@@ -254,7 +254,8 @@ class _Sqlite(Database):
 
     def tables(self, schema: str | None = None) -> list[str]:
         """All but those of SQLite itself."""
-        del schema
+        if schema not in (None, "main"):
+            return []
         query = (
             "select name from sqlite_schema where type = 'table' and name not like 'sqlite~_%' escape '~' order by 1"
         )
