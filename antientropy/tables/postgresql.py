@@ -95,6 +95,7 @@ class _Postgresql(Database):
                 autocommit=True,
                 connect_timeout=10,
                 client_encoding="UTF8",
+                prepare_threshold=None,  # or psycopg keeps the last hundred queries, with megabytes of keys in each
                 fallback_application_name="antientropy",
             )
             self._connection.execute(f"do $$begin {_SETTINGS} end$$")
