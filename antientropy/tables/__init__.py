@@ -1,4 +1,4 @@
-"""Equal tables: finds the rows that differ between two databases, in one scan of each and a few kilobytes.
+"""Equal tables: finds the rows that differ between two databases, in a few kilobytes.
 
 >>> from antientropy.tables import compare
 >>> compare("postgresql://reader@a/shop", "sqlite:///shop.db", table="orders").equal
