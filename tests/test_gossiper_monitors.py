@@ -152,6 +152,13 @@ def test_a_firewall_that_refuses_in_one_direction_convicts_nobody(size: int) -> 
     assert not deaths(cluster)
 
 
+def test_a_firewall_between_two_members_makes_no_suspects() -> None:
+    cluster = monitored(4)
+    cluster.refused |= {(A, B), (B, A)}
+    cluster.run(20)
+    assert not [name for name in cluster.engines for one in (A, B) if "EndpointSuspected" in cluster.kinds(name, one)]
+
+
 @pytest.mark.parametrize("links", [[(A, C)], [(C, A)], [(A, C), (C, A)]], ids=["one way", "the other way", "both"])
 @pytest.mark.parametrize("size", [3, 12])
 def test_a_bad_link_convicts_nobody(size: int, links: list[tuple[str, str]]) -> None:

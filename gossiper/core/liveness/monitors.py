@@ -330,10 +330,10 @@ class Monitors:
             return []
         if now >= self._last_try(watched) - TIMER_SECONDS_MIN:
             return self._suspect([row])
+        if watched.relays:  # they were asked in this interval, and may have reached it
+            return []
         watched.answered, watched.refused_at = False, min(watched.refused_at, now)
         self.due = min(self.due, self._last_try(watched))
-        if watched.relays:
-            return []
         return self._ask_others(row, (peer for peer in self.monitors_of(row) if peer != self._state.endpoint))
 
     def _last_try(self, watched: Watched) -> float:
