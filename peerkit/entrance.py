@@ -159,9 +159,9 @@ class Entrance(grpc.aio.ServerInterceptor):
             finally:
                 leave(context)
 
-        make: Any = grpc.stream_unary_rpc_method_handler
-        if method.response_streaming:
-            make = grpc.stream_stream_rpc_method_handler
+        make: Any = (
+            grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
+        )
         return make(many if inspect.isasyncgenfunction(answer) else one, None, method.response_serializer)
 
     def _know(self, connection: str) -> None:

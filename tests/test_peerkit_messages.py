@@ -51,7 +51,9 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
         (b"\x12\x80\x80\x04" + EMPTY_VALUE * 2**15) * 5,
         b"\x12\x02\x10\x01" * (PARTS_MAX + 1),
         b"\x78\x00" * (PARTS_MAX + 1),
-        pb.GossipDigestAck2(user_events=[{"query": {"endpoints": [""] * PARTS_MAX}}]).SerializeToString(),
+        pb.GossipDigestAck2(
+            user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * PARTS_MAX))]
+        ).SerializeToString(),
     ],
     ids=["empty states", "empty values", "short states", "unknown fields", "empty texts"],
 )
