@@ -4,7 +4,7 @@ gRPC would take the messages of all callers at once, of up to 4 MB each, and wri
 protobuf. Here a few are read at a time; what the others send waits on their side, but for 64 kB of each.
 
 A connection is a *stranger* until one of its calls has been answered, and again after a long message that was wrong.
-Strangers take turns among themselves. So a flood of them takes little memory, and peers that are connected go on.
+Strangers take turns among themselves. So few of their messages are held at once, and peers that are connected go on.
 """
 
 from __future__ import annotations

@@ -378,7 +378,7 @@ def _better_known(left: States, right: States) -> States:
 
 
 def _union(columns: Sequence[NDArray[np.uint64]]) -> NDArray[np.uint64]:
-    """Each token once, ascending. ``np.unique`` takes ten times as long since it hashes (numpy 2.3)."""
+    """Each token once, ascending. ``np.unique`` takes four times as long since it hashes (numpy 2.3)."""
     tokens = np.sort(np.concatenate([*columns, np.empty(0, np.uint64)]))
     return np.delete(tokens, np.flatnonzero(tokens[1:] == tokens[:-1]))
 
