@@ -14,16 +14,6 @@ from importlib import import_module
 TYPE_CHECKING = False  # as in typing, which takes longer to import than this package
 if TYPE_CHECKING:
     from antientropy.admin import RepairAdmin
-    from antientropy.api import (
-        FlowPreview,
-        RangeSummary,
-        RepairOptions,
-        RepairStatistics,
-        RepairUpdate,
-        ReplicaDescription,
-        SessionInfo,
-        SessionState,
-    )
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import row_digest, token_of
     from antientropy.core.merkle import HashTree, Root
@@ -50,13 +40,23 @@ if TYPE_CHECKING:
     )
     from antientropy.membership import FixedMembership, Membership, ReplicatedRange
     from antientropy.metrics import RepairMetrics
-    from antientropy.replica import Replica, ReplicaSnapshot
+    from antientropy.models import (
+        FlowPreview,
+        RangeSummary,
+        RepairOptions,
+        RepairStatistics,
+        RepairUpdate,
+        ReplicaDescription,
+        SessionInfo,
+        SessionState,
+    )
+    from antientropy.replica.indexed import Replica, ReplicaSnapshot
+    from antientropy.rpc.throttle import Throttle
     from antientropy.scheduler import RepairScheduler
     from antientropy.service import RepairService
-    from antientropy.store import RowReader, RowStore
+    from antientropy.stores.base import RowReader, RowStore
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
-    from antientropy.throttle import Throttle
 
 __all__ = [
     "AntiEntropyError",
@@ -113,7 +113,7 @@ __all__ = [
 #: By module; all others are errors.
 _NAMES = {
     "admin": "RepairAdmin",
-    "api": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
+    "models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "SessionInfo SessionState",
     "config": "RepairConfig",
     "core.hashing": "row_digest token_of",
@@ -124,13 +124,13 @@ _NAMES = {
     "core.tokens": "TokenRange",
     "membership": "FixedMembership Membership ReplicatedRange",
     "metrics": "RepairMetrics",
-    "replica": "Replica ReplicaSnapshot",
+    "replica.indexed": "Replica ReplicaSnapshot",
     "scheduler": "RepairScheduler",
     "service": "RepairService",
-    "store": "RowReader RowStore",
+    "stores.base": "RowReader RowStore",
     "stores.lmdb": "LmdbRowStore",
     "stores.memory": "MemoryRowStore",
-    "throttle": "Throttle",
+    "rpc.throttle": "Throttle",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 

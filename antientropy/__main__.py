@@ -9,7 +9,7 @@ from peerkit.interrupts import run_quietly
 
 def main() -> int:
     """Run antientropy and return its exit status."""
-    return run_quietly("antientropy", "antientropy.tables.command")
+    return run_quietly("antientropy", "antientropy.cli.main")
 
 
 if __name__ == "__main__":

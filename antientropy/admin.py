@@ -12,7 +12,6 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from antientropy.api import RepairOptions, SessionInfo, SessionState
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
@@ -23,6 +22,7 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_SESSIONS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
+from antientropy.models import RepairOptions, SessionInfo, SessionState
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from antientropy.v1 import admin_pb2 as pb

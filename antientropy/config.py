@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from antientropy.core.deletes import PurgeMode
+from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
 from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS
 from peerkit.tls import Tls, TlsError, tls_in

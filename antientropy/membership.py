@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, Protocol
 
-from antientropy.api import RepairOptions
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.limits import REPLICAS_MAX
+from antientropy.models import RepairOptions
 
 #: Names, IPv4, and IPv6 in brackets.
 _ENDPOINT: Final = re.compile(r"(?:\[[^\[\]\s]+\]|[^\[\]:\s]+):(\d{1,5})", re.ASCII)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Final
 
-from antientropy.api import RepairStatistics, SessionState
 from antientropy.core.modes import RepairMode
+from antientropy.models import RepairStatistics, SessionState
 from peerkit.metrics import Metrics
 
 #: What each metric means; its labels stand in braces. All sums are since the start.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from antientropy.api import SessionInfo
+from antientropy.models import SessionInfo
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 

@@ -10,11 +10,11 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from antientropy.api import RangeSummary, RepairOptions, ScheduledRange, ScheduleStatus, SessionState
 from antientropy.core.schedule import PlannedRange, RepairSchedule, SchedulerSettings
 from antientropy.errors import AntiEntropyError
 from antientropy.membership import Membership
 from antientropy.metrics import RepairMetrics
+from antientropy.models import RangeSummary, RepairOptions, ScheduledRange, ScheduleStatus, SessionState
 from antientropy.service import RepairService
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample

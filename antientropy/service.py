@@ -22,9 +22,10 @@ from typing import Final
 
 import grpc.aio
 
-from antientropy.api import RangeSummary, RepairOptions, RepairUpdate, ReplicaDescription, SessionInfo, SessionState
 from antientropy.config import RepairConfig
-from antientropy.core import deletes
+from antientropy.coordinator.context import RunningRepair
+from antientropy.coordinator.session import DeletesTold, RangeResult, RangeRun
+from antientropy.core import tombstones as deletes
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import (
@@ -35,19 +36,18 @@ from antientropy.errors import (
     TooLongAwayError,
     UnknownKeyspaceError,
 )
+from antientropy.history import RepairedRange, RepairRecord, records_of_peers, summaries
 from antientropy.limits import HISTORY_SESSIONS_MAX
-from antientropy.marks import version_vouched
+from antientropy.maintenance import Upkeep
 from antientropy.membership import ChosenRange, Membership, chosen_ranges, ring_change
 from antientropy.metrics import RepairMetrics
-from antientropy.peer_service import PeerService
-from antientropy.range_run import DeletesTold, RangeResult, RangeRun
-from antientropy.record import RepairedRange, RepairRecord, records_of_peers, summaries
-from antientropy.replica import Replica, in_thread
-from antientropy.running import RunningRepair
-from antientropy.store import RowStore
-from antientropy.throttle import Throttle
-from antientropy.transport import GrpcTransport, PeerTransport, register
-from antientropy.upkeep import Upkeep
+from antientropy.models import RangeSummary, RepairOptions, RepairUpdate, ReplicaDescription, SessionInfo, SessionState
+from antientropy.participant.handlers import PeerService
+from antientropy.replica.indexed import Replica, in_thread
+from antientropy.replica.watermarks import version_vouched
+from antientropy.rpc.throttle import Throttle
+from antientropy.rpc.transport import GrpcTransport, PeerTransport, register
+from antientropy.stores.base import RowStore
 from peerkit.tracing import span
 
 #: The first random pause when another repair holds a range is up to this; each further one up to twice as much ...

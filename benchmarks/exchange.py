@@ -16,9 +16,9 @@ import pytest
 from benchmarks import micro
 from benchmarks.common import Json
 from benchmarks.states import INTERVAL_MS, state
+from gossiper.core.effects import Answer, ReplyReceived, RequestReceived, Send
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.exchange.digests import DigestExchange
-from gossiper.core.io import Answer, ReplyReceived, RequestReceived, Send
 from gossiper.core.messages import (
     EndpointState,
     GossipDigestAck2,

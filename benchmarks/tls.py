@@ -22,8 +22,8 @@ from benchmarks.common import Json, parser, show, table
 from benchmarks.exchange import Pair
 from benchmarks.relay import Relay
 from benchmarks.states import state
+from gossiper.core.effects import RequestReceived
 from gossiper.core.engine import EngineConfig, GossipEngine
-from gossiper.core.io import RequestReceived
 from gossiper.core.messages import GossipDigestAck2
 from gossiper.core.versions import Now
 from gossiper.metrics import GossipMetrics

@@ -9,7 +9,7 @@ from peerkit.interrupts import run_quietly
 
 def main() -> int:
     """Run gossiper and return its exit status."""
-    return run_quietly("gossiper", "gossiper.command.main")
+    return run_quietly("gossiper", "gossiper.cli.main")
 
 
 if __name__ == "__main__":

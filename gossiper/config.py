@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from gossiper.core.application_states import is_key
 from gossiper.core.endpoints import Networks, canonical_endpoint, endpoints_of, parse_endpoint
-from gossiper.core.exchange.peers import PARTNERS_DEFAULT, PARTNERS_MIN
+from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PARTNERS_MIN
 from gossiper.errors import ConfigError
 from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries

@@ -25,8 +25,8 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Final
 
-from antientropy.api import SessionState
 from antientropy.errors import AntiEntropyError, StoreError
+from antientropy.models import SessionState
 from antientropy.service import RepairService
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore

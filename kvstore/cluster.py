@@ -11,7 +11,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from gossiper.member.files import LOCK_NAME, MemberFiles
+from gossiper.member.persistence import LOCK_NAME, MemberFiles
 from kvstore.client import KeyValueClient
 from kvstore.config import KvStoreConfig
 from kvstore.errors import KvStoreError

@@ -13,7 +13,7 @@ import grpc
 from antientropy.config import RepairConfig
 from antientropy.membership import Membership
 from antientropy.service import RepairService
-from antientropy.store import RowStore
+from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.core.endpoints import canonical_endpoint, is_port

@@ -15,9 +15,9 @@ from typing import Any, Final, Self
 
 from antientropy.admin import RepairAdmin
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreError, StoreInUseError
-from antientropy.marks import ReplicaMarks, record_birth
 from antientropy.metrics import TEXTS as REPAIR_TEXTS
 from antientropy.overview import repair_overview
+from antientropy.replica.watermarks import ReplicaMarks, record_birth
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from gossiper import (

@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Final
 
-from antientropy.core.deletes import FLOORS_MARK, is_below
 from antientropy.core.rows import Row
+from antientropy.core.tombstones import FLOORS_MARK, is_below
 from antientropy.errors import RowRefusedError, StoreClosedError, StoreError
-from antientropy.store import limits_of_marks
+from antientropy.stores.base import limits_of_marks
 from kvstore.batches import Batches
 from kvstore.bootstrap import Bootstrap, NodeStore
 from kvstore.errors import KvStoreError, StoppingError, StorageError, TooOldError

@@ -20,8 +20,8 @@ from typing import Any, Final
 import click
 import griffe
 
-from antientropy.tables.command import antientropy
-from gossiper.command.main import gossiper
+from antientropy.cli.main import antientropy
+from gossiper.cli.main import gossiper
 from kvstore.cli import kvstore
 from kvstore.config import KvStoreConfig
 from nodetool.main import nodetool

@@ -26,7 +26,6 @@ from fake_repair import (
 )
 
 from antientropy import admin
-from antientropy.api import FlowPreview, RangeSummary, RepairStatistics, ScheduledRange, SessionState
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
@@ -36,7 +35,8 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.throttle import ThrottleStatus
+from antientropy.models import FlowPreview, RangeSummary, RepairStatistics, ScheduledRange, SessionState
+from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 

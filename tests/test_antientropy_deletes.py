@@ -28,9 +28,9 @@ from antientropy import (
     SessionState,
     TokenRange,
 )
-from antientropy.core import deletes
+from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import bucket_of
-from antientropy.replica import EPOCH_MARK
+from antientropy.replica.indexed import EPOCH_MARK
 from peerkit.memory import Fault, FaultKind
 
 MARKS = (deletes.FENCE_MARK, deletes.REPAIRED_MARK, deletes.FLOORS_MARK, EPOCH_MARK)

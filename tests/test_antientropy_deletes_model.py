@@ -18,7 +18,7 @@ from deletes_model import DeletedRowReturnedError, Held, LiveRowLostError, Model
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy.core.deletes import PurgeMode
+from antientropy.core.tombstones import PurgeMode
 
 CHOICE = st.integers(0, 2**32 - 1)
 

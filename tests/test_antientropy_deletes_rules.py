@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core import deletes
-from antientropy.core.deletes import Ledger, Marks, PurgeMode, Versions
+from antientropy.core import tombstones as deletes
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_range
+from antientropy.core.tombstones import Ledger, Marks, PurgeMode, Versions
 
 FULL = TokenRange.full()
 

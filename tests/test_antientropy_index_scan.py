@@ -10,9 +10,9 @@ from typing import Any, cast
 import pytest
 
 from antientropy import LmdbRowStore, MemoryRowStore, Replica, Row, RowDigests, TokenRange
-from antientropy import replica as replica_module
 from antientropy.core.index import Index
-from antientropy.store import RowReader, RowStore
+from antientropy.replica import indexed as replica_module
+from antientropy.stores.base import RowReader, RowStore
 
 FULL = TokenRange.full()
 ROWS = 500

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.limits import LEASE_AGE_SECONDS_MAX
-from antientropy.serving import Lease, LeaseTable, new_session
+from antientropy.participant.sessions import Lease, LeaseTable, new_session
 
 FULL = TokenRange.full()
 LOWER, UPPER = TokenRange(0, 2**63 - 1), TokenRange(2**63, TOKEN_MAX)

@@ -12,15 +12,18 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from repair_peers import fetch_tokens, push_tokens
 
-from antientropy.core import index, locate, sketch_search, tree_search
+from antientropy.core import index
+from antientropy.core.diff import by_sketch as sketch_search
+from antientropy.core.diff import by_tree as tree_search
+from antientropy.core.diff import locator as locate
+from antientropy.core.diff.locator import GLANCE_BYTES, Glance, LocateAnswer, LocateRequest, Locator, glance
+from antientropy.core.diff.messages import HashesAnswer, HashesRequest, RowsAnswer, RowsRequest, SymbolsRequest
 from antientropy.core.index import list_rows
-from antientropy.core.locate import GLANCE_BYTES, Glance, LocateAnswer, LocateRequest, Locator, glance
 from antientropy.core.merkle import HashTree
 from antientropy.core.modes import Strategy
-from antientropy.core.plan import Difference, difference
-from antientropy.core.requests import HashesAnswer, HashesRequest, RowsAnswer, RowsRequest, SymbolsRequest
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank, Symbols, mix
+from antientropy.core.sync_plan import Difference, difference
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerMessageError
 
@@ -263,7 +266,7 @@ def test_passes_end_with_equal_rows(
 def test_a_token_of_more_rows_than_a_list_holds(strategy: Strategy, here: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """40 rows there, of which the first ones are here, or all but one that is another; and a conflict beside them."""
     monkeypatch.setattr(index, "ROWS_LISTED_PER_ANSWER_MAX", 10)
-    monkeypatch.setattr("antientropy.core.requests.ROWS_LISTED_PER_ANSWER_MAX", 10)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 10)
     rows = random_rows(300, 1)
     some = random_rows(40, 2)
     crowd = RowDigests(np.full(40, rows.tokens[7] + np.uint64(1)), np.sort(some.versions), some.digests)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from antientropy.api import RepairStatistics, SessionState
 from antientropy.core.modes import RepairMode
 from antientropy.metrics import RepairMetrics
+from antientropy.models import RepairStatistics, SessionState
 
 
 def test_sessions_are_summed_by_how_they_ended() -> None:

@@ -16,18 +16,18 @@ import pytest
 from google.protobuf.message import Message
 from repair_peers import FULL, Node, Once, World, fetch_tokens, gone, in_order, opening, push_tokens, row, until
 
-from antientropy import wire
 from antientropy.core import hashing
-from antientropy.core.locate import Locator
+from antientropy.core.diff.locator import Locator
+from antientropy.core.diff.messages import LocateRequest, RowsRequest
 from antientropy.core.merkle import EMPTY_ROOT, Root
-from antientropy.core.requests import LocateRequest, RowsRequest
 from antientropy.core.rows import Row
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
-from antientropy.peer_client import PeerClient, RetryPolicy
-from antientropy.replica import ReplicaSnapshot
-from antientropy.transport import CallError, MemoryTransport, serve
+from antientropy.replica.indexed import ReplicaSnapshot
+from antientropy.rpc import codec as wire
+from antientropy.rpc.client import PeerClient, RetryPolicy
+from antientropy.rpc.codec import OpenSession
+from antientropy.rpc.transport import CallError, MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
-from antientropy.wire import OpenSession
 from peerkit.memory import Crossing, FaultKind
 
 SHORT: dict[str, Any] = {"rpc_timeout_seconds": 0.1, "not_ready_wait_seconds": 0.2}
@@ -112,7 +112,7 @@ async def test_one_fault_anywhere_changes_nothing_but_the_time(
 async def test_a_push_that_gets_further_each_time_is_not_given_up_and_pays_for_its_rows_once(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("antientropy.wire.CHUNK_ROWS_SENT_MAX", 10)
+    monkeypatch.setattr("antientropy.rpc.codec.CHUNK_ROWS_SENT_MAX", 10)
     there = world.node([row(1)])
     client = world.client(there, **SHORT)
     await client.compare(EMPTY_ROOT)
@@ -127,7 +127,7 @@ async def test_a_push_that_gets_further_each_time_is_not_given_up_and_pays_for_i
 async def test_a_fetch_that_is_cut_off_goes_on_where_it_was_and_gives_no_row_twice(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("antientropy.wire.CHUNK_ROWS_SENT_MAX", 10)
+    monkeypatch.setattr("antientropy.rpc.codec.CHUNK_ROWS_SENT_MAX", 10)
     monkeypatch.setattr(hashing, "token_of", lambda key: int(key[3:]) // 4)
     rows = in_order([row(number) for number in range(100)])
     there = world.node(rows)

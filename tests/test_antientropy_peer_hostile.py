@@ -11,15 +11,15 @@ import pytest
 from google.protobuf.message import Message
 from repair_peers import FAST, FULL, World, opening, raw, row
 
-from antientropy import wire
-from antientropy.api import RepairStatistics
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
 from antientropy.errors import PeerError
-from antientropy.peer_client import PeerClient
-from antientropy.transport import CallError, GrpcTransport, MemoryTransport, register
+from antientropy.models import RepairStatistics
+from antientropy.rpc import codec as wire
+from antientropy.rpc.client import PeerClient
+from antientropy.rpc.transport import CallError, GrpcTransport, MemoryTransport, register
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.channels import new_server
 

@@ -13,19 +13,19 @@ import numpy as np
 import pytest
 from repair_peers import FULL, NOW, Node, World, gone, in_order, opening, raw, row, until
 
-from antientropy.core import deletes
-from antientropy.core.locate import Locator
+from antientropy.core import tombstones as deletes
+from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
-from antientropy.core.plan import Difference
 from antientropy.core.rows import Row
+from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, SessionLostError
 from antientropy.limits import EPOCH_STEP_MAX
 from antientropy.membership import ReplicatedRange
-from antientropy.peer_client import PeerClient
-from antientropy.replica import Replica
+from antientropy.replica.indexed import Replica
+from antientropy.rpc.client import PeerClient
+from antientropy.rpc.codec import OpenSession, Refusal, RefusalKind, RootsAnswer
 from antientropy.v1 import repair_pb2 as pb
-from antientropy.wire import OpenSession, Refusal, RefusalKind, RootsAnswer
 
 HOUR = 3600.0
 HALF = TokenRange(0, 2**63 - 1)
@@ -415,7 +415,7 @@ async def test_a_session_counts_only_for_replicas_that_both_sides_agree_on(world
 async def test_chunks_are_paid_for_before_they_are_sent_or_applied(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("antientropy.wire.CHUNK_ROWS_SENT_MAX", 40)
+    monkeypatch.setattr("antientropy.rpc.codec.CHUNK_ROWS_SENT_MAX", 40)
     rows = in_order([row(number) for number in range(100)])
     there = world.node(rows)
     client = world.client(there)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from antientropy import Row, RowDigests
-from antientropy.core.plan import Difference, RepairPlan, States, difference, plan_repair
+from antientropy.core.sync_plan import Difference, RepairPlan, States, difference, plan_repair
 
 Replica = dict[int, tuple[int, int]]
 

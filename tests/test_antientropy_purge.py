@@ -17,10 +17,10 @@ from antientropy import (
     SessionState,
     TokenRange,
 )
-from antientropy.core import deletes
-from antientropy.core.deletes import PurgeMode
+from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import TOKEN_MAX
-from antientropy.marks import ReplicaMarks
+from antientropy.core.tombstones import PurgeMode
+from antientropy.replica.watermarks import ReplicaMarks
 from antientropy.stores.memory import MemoryReader
 
 
@@ -199,7 +199,7 @@ async def test_nothing_is_purged_without_permission() -> None:
 
 
 async def test_purging_goes_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.upkeep.PURGE_ROWS_PER_SLICE_MAX", 20)
+    monkeypatch.setattr("antientropy.maintenance.PURGE_ROWS_PER_SLICE_MAX", 20)
     stores: list[Store] = [MemoryRowStore(), MemoryRowStore()]
     slices: list[int] = []
     async with cluster(*stores, config=config()) as made:

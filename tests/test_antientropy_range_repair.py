@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from antientropy import RepairMode, RowDigests, TokenRange
-from antientropy.core.plan import difference
 from antientropy.core.repair import (
     STARTS_ANEW_MAX,
     Compare,
@@ -23,6 +22,7 @@ from antientropy.core.repair import (
     Step,
     Wait,
 )
+from antientropy.core.sync_plan import difference
 
 FULL = TokenRange.full()
 #: In these tests versions are seconds.

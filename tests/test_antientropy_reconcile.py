@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from repair_peers import fetch_tokens, push_tokens
 
-from antientropy.core.plan import Difference, difference
 from antientropy.core.rows import Row, RowDigests
+from antientropy.core.sync_plan import Difference, difference
 
 State = tuple[int, bytes]
 #: A replica: at most one row (version, digest) at a token.

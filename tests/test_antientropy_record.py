@@ -21,10 +21,10 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX
+from antientropy.history import FILE_NAME, RepairedRange, RepairRecord, records_of_peers, summaries
 from antientropy.limits import REPAIRED_RANGES_MAX
-from antientropy.record import FILE_NAME, RepairedRange, RepairRecord, records_of_peers, summaries
+from antientropy.rpc.codec import hash_of_replicas
 from antientropy.v1 import repair_pb2 as pb
-from antientropy.wire import hash_of_replicas
 
 HALF = TOKEN_MAX // 2
 LOW, HIGH = TokenRange(0, HALF), TokenRange(HALF + 1, TOKEN_MAX)
@@ -70,7 +70,7 @@ def test_later_repairs_take_the_place_of_earlier_ones(tmp_path: Path) -> None:
 
 
 def test_the_file_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.record.RECORD_LINES_MAX", 20)
+    monkeypatch.setattr("antientropy.history.RECORD_LINES_MAX", 20)
     record = RepairRecord(tmp_path)
     record.load()
     for at in range(100):

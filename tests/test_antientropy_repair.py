@@ -47,11 +47,12 @@ from antientropy import (
     Strategy,
     TokenRange,
     UnknownKeyspaceError,
-    wire,
 )
-from antientropy.core import deletes, hashing
+from antientropy.core import hashing
+from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.limits import DETAIL_LINES_MAX
+from antientropy.rpc import codec as wire
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.memory import Crossing, Fault, FaultKind
 
@@ -217,9 +218,9 @@ async def test_more_shared_tokens_than_a_page_holds_and_more_keys_than_a_list(
     original = hashing.token_of
     monkeypatch.setattr(hashing, "token_of", lambda key: (original(key) % 7) << 61)
     monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_ANSWER_MAX", 20)
-    monkeypatch.setattr("antientropy.core.requests.ROWS_LISTED_PER_ANSWER_MAX", 20)
-    monkeypatch.setattr("antientropy.wire.TOKENS_PER_REQUEST_MAX", 3)
-    monkeypatch.setattr("antientropy.moving.ROWS_PER_PUSH_MAX", 3)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 20)
+    monkeypatch.setattr("antientropy.rpc.codec.TOKENS_PER_REQUEST_MAX", 3)
+    monkeypatch.setattr("antientropy.coordinator.streaming.ROWS_PER_PUSH_MAX", 3)
     stores: list[Store] = [MemoryRowStore() for _ in range(3)]
     for number, store in enumerate(stores):
         store.apply(rows_named(600))
@@ -257,7 +258,7 @@ async def test_different_keys_at_one_token() -> None:
 def short_lists(monkeypatch: pytest.MonkeyPatch) -> None:
     """Much differs sooner."""
     monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_ANSWER_MAX", 100)
-    monkeypatch.setattr("antientropy.core.requests.ROWS_LISTED_PER_ANSWER_MAX", 100)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 100)
 
 
 @pytest.mark.usefixtures("short_lists")
@@ -294,7 +295,7 @@ async def test_more_than_a_pass_holds_stays_different_on_purpose(
         if mode is RepairMode.PREVIEW:
             assert sum(flow.rows for flow in last.previews) == last.statistics.rows_differing == 3_000
         assert (await made[0].service.summarize("kv"))[0].repaired_at is None
-        monkeypatch.setattr("antientropy.range_run.DIFFERENCE_ROWS_MAX", 1_000)
+        monkeypatch.setattr("antientropy.coordinator.session.DIFFERENCE_ROWS_MAX", 1_000)
         last = (await repaired(made[0], RepairOptions(mode=mode)))[-1]
         assert last.state is SessionState.PARTIAL
         assert "more differs" in last.message

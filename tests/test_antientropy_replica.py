@@ -27,10 +27,10 @@ from antientropy import (
     StoreError,
     TokenRange,
 )
-from antientropy.core.deletes import expired
 from antientropy.core.index import Index
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.tokens import TOKEN_MAX, node_range
+from antientropy.core.tombstones import expired
 from antientropy.stores.memory import MemoryReader
 
 FULL = TokenRange.full()
@@ -197,7 +197,7 @@ def test_a_tree_deepens_while_rows_grow(store: Store) -> None:
 
 
 def test_a_writer_takes_changes_in_when_many_wait(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.replica.PENDING_CHANGES_MAX", 10)
+    monkeypatch.setattr("antientropy.replica.indexed.PENDING_CHANGES_MAX", 10)
     with Replica(store) as replica:
         store.apply(numbered(9))
         assert replica._pending == 9

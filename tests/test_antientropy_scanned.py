@@ -11,18 +11,11 @@ from contextlib import aclosing
 import pytest
 from repair_cluster import cluster, messages, repaired, rows_named, until
 
-from antientropy import (
-    MemoryRowStore,
-    RepairConfig,
-    Replica,
-    SessionState,
-    StoreClosedError,
-    StoreError,
-    peer_compare,
-    range_run,
-)
+from antientropy import MemoryRowStore, RepairConfig, Replica, SessionState, StoreClosedError, StoreError
+from antientropy.coordinator import session as range_run
 from antientropy.core.rows import Changes
-from antientropy.store import Listener
+from antientropy.participant import validation as peer_compare
+from antientropy.stores.base import Listener
 from peerkit.memory import Crossing
 
 

@@ -23,8 +23,8 @@ from antientropy import (
 )
 from antientropy.core.rows import Changes
 from antientropy.core.tokens import BUCKETS
+from antientropy.maintenance import BucketReport, scrub_bucket, scrub_next
 from antientropy.stores.memory import MemoryReader
-from antientropy.upkeep import BucketReport, scrub_bucket, scrub_next
 
 FULL = TokenRange.full()
 ROWS = [

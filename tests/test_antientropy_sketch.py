@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from antientropy.core.diff.by_sketch import SketchDecoder
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import (
     SYMBOLS_KEPT,
@@ -18,7 +19,6 @@ from antientropy.core.sketch import (
     walk,
     walk_at_once,
 )
-from antientropy.core.sketch_search import SketchDecoder
 from antientropy.core.tokens import TokenRange, bucket_of
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from antientropy import LmdbRowStore, MemoryRowStore
-from antientropy.store import RowStore
+from antientropy.stores.base import RowStore
 from antientropy.testing import StoreContract
 
 

@@ -9,7 +9,7 @@ import json
 import pytest
 from sql_servers import NewDatabase
 
-from antientropy.tables.command import main
+from antientropy.cli.main import main
 
 ORDERS = ("create table orders (id integer primary key, name text)", "insert into orders values (1, 'a'), (2, 'b')")
 

@@ -18,13 +18,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
-from antientropy.core.cells import Cells
 from antientropy.tables import DatabaseError, TableRefusedError, compare, compare_async, comparison, repair
 from antientropy.tables.api import open_pair, pair_of
-from antientropy.tables.columns import Selection
-from antientropy.tables.database import Database, open_database
+from antientropy.tables.dialects.base import Database, open_database
 from antientropy.tables.difference import Parts
 from antientropy.tables.errors import ReadEndedError
+from antientropy.tables.iblt import Cells
+from antientropy.tables.schema import Selection
 
 NUMBERS = ("create table t (id int primary key, n int)", "insert into t select g, g from generate_series(1, 1000) g")
 

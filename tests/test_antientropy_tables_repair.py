@@ -23,13 +23,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sql_servers import NewDatabase, new_sqlite, run_sql
 
-from antientropy.tables import TableRefusedError, TableRepair, compare, repair, repair_async, repairing
-from antientropy.tables.command import main
+from antientropy.cli.main import main
+from antientropy.cli.repair import summary
+from antientropy.tables import TableRefusedError, TableRepair, compare, repair, repair_async
+from antientropy.tables import sync as repairing
 from antientropy.tables.comparison import TablePair
-from antientropy.tables.mysql import options_of
-from antientropy.tables.repair_command import summary
-from antientropy.tables.repairing import ROWS_PER_BATCH
-from antientropy.tables.writing import Writer
+from antientropy.tables.dialects.mysql import options_of
+from antientropy.tables.dialects.writer import Writer
+from antientropy.tables.sync import ROWS_PER_BATCH
 from peerkit.processes import wait_until
 
 Rows = list[tuple[int, int]]

@@ -14,7 +14,7 @@ from sql_servers import NewDatabase, run_sql
 from antientropy import SessionState, StoreError
 from antientropy.core.rows import Changes, Row
 from antientropy.errors import RowRefusedError
-from antientropy.tables.choice import version_of
+from antientropy.tables.conflicts import version_of
 from antientropy.tables.store import TableRowStore
 
 EARLY, LATE = "2026-01-01 10:00:00", "2026-01-01 10:00:00.5"

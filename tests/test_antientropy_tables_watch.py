@@ -18,7 +18,7 @@ from urllib.request import urlopen
 import pytest
 from sql_servers import NewDatabase, run_sql
 
-from antientropy.tables.command import main
+from antientropy.cli.main import main
 
 ORDERS = ("create table orders (id integer primary key, name text)", "insert into orders values (1, 'a'), (2, 'b')")
 

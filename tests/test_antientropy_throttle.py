@@ -12,7 +12,7 @@ from repair_cluster import cluster, messages, repaired, rows_named
 from antientropy import MemoryRowStore, RepairConfig, RepairOptions, SessionState, Strategy
 from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.metrics import RepairMetrics
-from antientropy.throttle import BURST_SECONDS, Throttle
+from antientropy.rpc.throttle import BURST_SECONDS, Throttle
 from gossiper.testing.virtual_loop import run, running_virtual_loop
 from peerkit.memory import Fault, FaultKind
 

@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.message import Message
 from repair_peers import Once
 
-from antientropy.transport import (
+from antientropy.rpc.transport import (
     METHODS,
     SERVICE_NAME,
     CallError,

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from antientropy import LmdbRowStore, Replica, Row, StoreClosedError, StoreFullError, TokenRange
-from antientropy.stores import turns
-from antientropy.stores.turns import WriteTurns
+from antientropy.stores import write_lock as turns
+from antientropy.stores.write_lock import WriteTurns
 
 ROWS = [Row(b"repaired%d" % number, 1, b"v" * 20) for number in range(2_000)]
 

@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy import wire
 from antientropy.core.hashing import EMPTY_DIGEST
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerMessageError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_SENT_MAX, TOKENS_PER_REQUEST_MAX, VALUE_BYTES_MAX
+from antientropy.rpc import codec as wire
 from antientropy.v1 import repair_pb2 as pb
 
 FULL = TokenRange.full()

@@ -10,9 +10,9 @@ import pytest
 
 from gossiper.core import application_states, messages
 from gossiper.core.application_states import Status
+from gossiper.core.dissemination import rumours
 from gossiper.core.exchange import digests
 from gossiper.core.identity import shadow
-from gossiper.core.news import rumours
 
 DOCUMENT = (Path(__file__).parent.parent / "docs" / "how-it-works.md").read_text()
 STATUS_COLUMNS = ("status", "may become", "begins a generation", "dead", "stopped", "silent", "gone", "guest")

@@ -14,8 +14,8 @@ from browser import CHROMIUM, browser
 from pages import ROOT, page
 from playwright.sync_api import expect
 
-from antientropy.tables.command import antientropy
-from gossiper.command.main import gossiper
+from antientropy.cli.main import antientropy
+from gossiper.cli.main import gossiper
 from kvstore.cli import kvstore
 from nodetool.main import nodetool
 

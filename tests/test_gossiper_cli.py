@@ -30,10 +30,10 @@ from gossiper import (
     StateChanged,
     UserEvent,
 )
-from gossiper.command.main import load_config, main
-from gossiper.command.run import Output, text_line
+from gossiper.cli.main import load_config, main
+from gossiper.cli.run import Output, text_line
 from gossiper.core.messages import VersionedValue
-from gossiper.member.files import IDENTITY_NAME, MemberFiles
+from gossiper.member.persistence import IDENTITY_NAME, MemberFiles
 from gossiper.member.reports import event_fields
 from peerkit.channels import is_loopback
 from peerkit.commands import json_line

@@ -10,8 +10,8 @@ from compact_pairs import NOW, WALL, A, B, engine, exchange, first_syn, name, te
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gossiper.core.effects import RoundDue
 from gossiper.core.engine import CAPABILITIES, GossipEngine
-from gossiper.core.io import RoundDue
 from gossiper.core.messages import (
     EndpointState,
     VersionedValue,

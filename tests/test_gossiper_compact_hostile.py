@@ -36,8 +36,8 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 import gossiper.core.exchange.compact as compact_module
 import gossiper.core.exchange.roster as roster_module
+from gossiper.core.effects import Answer, Count, ReplyReceived, RequestReceived, Send
 from gossiper.core.engine import CAPABILITIES, GossipEngine
-from gossiper.core.io import Answer, Count, ReplyReceived, RequestReceived, Send
 from gossiper.core.messages import (
     CompactAnswer,
     CompactDigests,

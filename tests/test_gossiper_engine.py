@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 from engine_cluster import WALL, Cluster
 
-from gossiper.core.exchange.digests import requested_states
-from gossiper.core.io import (
+from gossiper.core.effects import (
     Answer,
     Count,
     Publish,
@@ -22,6 +21,7 @@ from gossiper.core.io import (
     ShutdownRequested,
     Warn,
 )
+from gossiper.core.exchange.digests import requested_states
 from gossiper.core.messages import (
     DigestColumns,
     EchoRequest,

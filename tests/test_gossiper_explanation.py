@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from engine_cluster import Cluster
 
-from gossiper.core.io import (
+from gossiper.core.effects import (
     AssassinateRequested,
     LeaveRequested,
     RemoveRequested,
@@ -20,7 +20,7 @@ from gossiper.core.io import (
 )
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import EchoRequest, EndpointState, GossipDigestAck2, Liveness, Opinion, Sender
-from gossiper.core.remembered import SavedPeer
+from gossiper.core.quarantine import SavedPeer
 from gossiper.explain.collector import endpoint_meant, explain, with_answers
 from gossiper.explain.explanation import Asked, Explanation, Reason
 from gossiper.explain.recorder import ENDPOINTS_MAX, MOMENTS_MAX, History, Moment

@@ -17,13 +17,13 @@ from engine_cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossiper.core.io import LeaveRequested
+from gossiper.core.effects import LeaveRequested
 from gossiper.core.messages import EndpointState, Sender
-from gossiper.core.remembered import SavedPeer, seen_now
+from gossiper.core.quarantine import SavedPeer, seen_now
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
-from gossiper.member.files import IDENTITY_NAME, LOCK_NAME, PEERS_NAME, Identity, MemberFiles, reset
 from gossiper.member.peers_file import peers_to_keep, refuse_gone, saved_peers
+from gossiper.member.persistence import IDENTITY_NAME, LOCK_NAME, PEERS_NAME, Identity, MemberFiles, reset
 
 HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
 OTHER_ID = "11111111-2222-4333-8444-555555555555"
@@ -158,7 +158,7 @@ def test_a_node_that_has_stopped_writes_nothing_any_more(tmp_path: Path) -> None
 
 def test_a_killed_process_frees_its_directory_also_while_a_forked_worker_lives(tmp_path: Path) -> None:
     program = (
-        "import os, pathlib, sys; from gossiper.member.files import MemberFiles\n"
+        "import os, pathlib, sys; from gossiper.member.persistence import MemberFiles\n"
         "files = MemberFiles(pathlib.Path(sys.argv[1])); files.store_generation(9)\n"
         "if not os.fork():\n    print('forked', flush=True)\n"
         "os.read(0, 1)"
@@ -241,7 +241,7 @@ def test_peers_of_the_last_run_and_damaged_ones(tmp_path: Path, caplog: pytest.L
 
 
 def test_more_peers_than_one_message_holds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossiper.member.files.MESSAGE_BYTES_MAX", 100)
+    monkeypatch.setattr("gossiper.member.persistence.MESSAGE_BYTES_MAX", 100)
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, PEERS)
         assert files.load_peers() == PEERS[:1]

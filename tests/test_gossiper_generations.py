@@ -6,10 +6,7 @@ from random import Random
 
 import pytest
 
-from gossiper.core.engine import EngineConfig, GossipEngine
-from gossiper.core.identity.local import PERSIST_RETRY_INTERVALS
-from gossiper.core.identity.removal import assassination, removal
-from gossiper.core.io import (
+from gossiper.core.effects import (
     EnableRequested,
     GenerationNotPersisted,
     GenerationPersisted,
@@ -21,6 +18,9 @@ from gossiper.core.io import (
     ShutdownRequested,
     Warn,
 )
+from gossiper.core.engine import EngineConfig, GossipEngine
+from gossiper.core.identity.local import PERSIST_RETRY_INTERVALS
+from gossiper.core.identity.removal import assassination, removal
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
     DigestColumns,

@@ -11,7 +11,7 @@ from certificates import Authority, Signatures
 from engine_cluster import Cluster, settled
 
 from gossiper.core.application_states import left_value, removed_value
-from gossiper.core.io import Answer, RequestReceived, Stop, Warn
+from gossiper.core.effects import Answer, RequestReceived, Stop, Warn
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     DigestColumns,

@@ -20,8 +20,7 @@ from gossiper.core.application_states import (
     replaced_in,
     replaces_value,
 )
-from gossiper.core.identity.removal import removal
-from gossiper.core.io import (
+from gossiper.core.effects import (
     AssassinateRequested,
     ChangeHealth,
     ChangeStatus,
@@ -34,8 +33,9 @@ from gossiper.core.io import (
     ShutdownRequested,
     Stop,
 )
+from gossiper.core.identity.removal import removal
 from gossiper.core.messages import LIVENESS_TRANSITIONS, EndpointState, GossipDigestAck2, Sender, VersionedValue
-from gossiper.core.remembered import FOR_EVER, QUARANTINE_MAX, Quarantine
+from gossiper.core.quarantine import FOR_EVER, QUARANTINE_MAX, Quarantine
 from gossiper.errors import LifecycleError, NotRunningError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from engine_cluster import Cluster
 
+from gossiper.core.effects import ConnectionEnded, RequestReceived, Send, TimerDue
 from gossiper.core.events import EndpointDead
-from gossiper.core.io import ConnectionEnded, RequestReceived, Send, TimerDue
 from gossiper.core.liveness.local_health import SCORE_MAX, LocalHealth
 from gossiper.core.liveness.monitors import OBSERVERS_MAX, MonitorPolicy
 from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Sender, Suspicion

@@ -28,8 +28,8 @@ from gossiper import (
     StateChanged,
     metrics,
 )
-from gossiper.core.io import SeedsChanged
-from gossiper.member.files import MemberFiles
+from gossiper.core.effects import SeedsChanged
+from gossiper.member.persistence import MemberFiles
 from gossiper.member.subscriptions import Subscription
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import START_WALL_SECONDS, VirtualClock, run

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper.config import GossipConfig
-from gossiper.core.exchange.peers import PARTNER_ROUNDS, PARTNERS_DEFAULT, PeerSelector
+from gossiper.core.exchange.peer_selection import PARTNER_ROUNDS, PARTNERS_DEFAULT, PeerSelector
 from gossiper.errors import ConfigError
 
 rows = st.lists(st.integers(1, 12), unique=True, max_size=8)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from engine_cluster import Cluster, settled
 
-from gossiper.core.events import StateChanged
-from gossiper.core.identity.local import TOMBSTONE_TICKS
-from gossiper.core.io import (
+from gossiper.core.effects import (
     ChangeHealth,
     ChangeStatus,
     Publish,
     RoundDue,
 )
+from gossiper.core.events import StateChanged
+from gossiper.core.identity.local import TOMBSTONE_TICKS
 from gossiper.errors import PublishError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))

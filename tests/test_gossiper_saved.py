@@ -8,9 +8,9 @@ import pytest
 from engine_cluster import WALL, Cluster
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
+from gossiper.core.effects import Answer, AssassinateRequested, RemoveRequested, RequestReceived, RoundDue
 from gossiper.core.identity.removal import STANDSTILL_INTERVALS
 from gossiper.core.identity.shadow import ShadowConfig, ShadowRound, Verdict
-from gossiper.core.io import Answer, AssassinateRequested, RemoveRequested, RequestReceived, RoundDue
 from gossiper.core.messages import (
     DigestColumns,
     GossipDigestAck,
@@ -19,7 +19,7 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Sender,
 )
-from gossiper.core.remembered import SavedPeer, SavedPeers, saved_state, seen_now
+from gossiper.core.quarantine import SavedPeer, SavedPeers, saved_state, seen_now
 from gossiper.errors import JoinError, LifecycleError
 from gossiper.limits import STATES_PER_MESSAGE_MAX
 from gossiper.wire import codec

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from engine_cluster import WALL, Cluster
 
+from gossiper.core.effects import Answer, LeaveRequested, RequestReceived
 from gossiper.core.identity.shadow import ShadowConfig, ShadowRound, Verdict, answer_while_in_shadow
-from gossiper.core.io import Answer, LeaveRequested, RequestReceived
 from gossiper.core.messages import DigestColumns, GossipDigestAck, GossipDigestSyn, Sender
 from gossiper.core.versions import Now
 from gossiper.errors import JoinError, TransportError

@@ -14,7 +14,9 @@ from hypothesis import strategies as st
 from pages import example
 
 from gossiper import AsyncGossiper, Liveness, NotRunningError, PublishError, Query, QueryAnswer, UserEvent
-from gossiper.core.io import (
+from gossiper.core.dissemination.rumours import USER_EVENTS_WAITING_MAX
+from gossiper.core.dissemination.user_events import REPEAT_SECONDS, WINDOW
+from gossiper.core.effects import (
     Answered,
     AnswerQuery,
     AskAll,
@@ -28,8 +30,6 @@ from gossiper.core.io import (
     ShutdownRequested,
 )
 from gossiper.core.messages import GossipDigestAck2, Sender
-from gossiper.core.news.rumours import USER_EVENTS_WAITING_MAX
-from gossiper.core.news.user_events import REPEAT_SECONDS, WINDOW
 from gossiper.limits import LAMPORT_LEAD_MAX
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run

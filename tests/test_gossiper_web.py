@@ -13,8 +13,8 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import GossipConfig, Gossiper
+from gossiper.core.dissemination.peer_views import decode_view, encode_view
 from gossiper.core.messages import Liveness, PeerView
-from gossiper.core.news.peer_views import decode_view, encode_view
 from gossiper.metrics import TEXTS
 from gossiper.web import WebPage, page
 from peerkit.web import WebListener

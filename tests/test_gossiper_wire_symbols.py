@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from gossiper.wire.symbols import RICE_MAX, pack, unpack
+from gossiper.wire.bitpack import RICE_MAX, pack, unpack
 
 #: Columns of all kinds: any bytes, few symbols, one that stands nearly everywhere, frequencies that fall by half.
 COLUMNS = st.one_of(

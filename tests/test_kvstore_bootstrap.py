@@ -8,9 +8,9 @@ from typing import Any, cast
 
 import pytest
 
-from antientropy.api import RepairStatistics, RepairUpdate, SessionState
 from antientropy.core.rows import Row
 from antientropy.errors import RepairError, RepairRunningError, StoreFullError
+from antientropy.models import RepairStatistics, RepairUpdate, SessionState
 from antientropy.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run

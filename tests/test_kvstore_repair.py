@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from kv_nodes import Nodes, client_of, until
 
-from antientropy.api import RepairUpdate, SessionState
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
+from antientropy.models import RepairUpdate, SessionState
 from kvstore import KvStoreNode
 from kvstore.config import KEYSPACE
 from kvstore.versions import version_at

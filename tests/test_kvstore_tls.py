@@ -18,7 +18,7 @@ import pytest
 from commands import run_nodetool
 from kv_nodes import Nodes
 
-from gossiper.command.main import main as gossiper
+from gossiper.cli.main import main as gossiper
 from gossiper.core.application_states import removed_value
 from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.wire.codec import encode

@@ -10,7 +10,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, NotRunningError
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
-from gossiper.member.files import PEERS_NAME
+from gossiper.member.persistence import PEERS_NAME
 
 NEW = "10.0.0.9:7000"
 NEW_HOST_ID = "00000000-0000-4000-8000-000000000009"

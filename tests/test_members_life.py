@@ -23,7 +23,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.versions import version_of
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
-from gossiper.member.files import MemberFiles
+from gossiper.member.persistence import MemberFiles
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper.testing.virtual_loop import START_WALL_SECONDS
 from gossiper.transport.base import Handler

@@ -34,7 +34,6 @@ from fake_repair import (
 from unserved_admin import UnservedAdmin
 from unserved_repair import UnservedRepairAdmin
 
-from antientropy.api import FlowPreview, RepairOptions, RepairUpdate, SessionState
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import (
@@ -44,6 +43,7 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
+from antientropy.models import FlowPreview, RepairOptions, RepairUpdate, SessionState
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc

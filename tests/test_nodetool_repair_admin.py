@@ -22,10 +22,10 @@ from fake_repair import (
     statistics,
 )
 
-from antientropy.api import RangeSummary, ScheduledRange, SessionState
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
-from antientropy.throttle import ThrottleStatus
+from antientropy.models import RangeSummary, ScheduledRange, SessionState
+from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from nodetool import repair_report
 from nodetool.repair_report import duration, percent, range_text, rough_duration

@@ -14,8 +14,8 @@ from pathlib import Path
 import click
 import pytest
 
-from antientropy.tables.command import antientropy
-from gossiper.command.main import gossiper
+from antientropy.cli.main import antientropy
+from gossiper.cli.main import gossiper
 from kvstore.cli import kvstore
 from nodetool.main import main, nodetool
 

@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from antientropy.api import RepairOptions
+from antientropy.models import RepairOptions
 from kvstore import KvStoreConfig, KvStoreNode
 from kvstore.v1 import kvstore_pb2, kvstore_pb2_grpc
 from peerkit.channels import open_channel

@@ -52,7 +52,7 @@ def interrupted(moment: str, command: tuple[str, ...], *before: str) -> subproce
 @pytest.mark.parametrize(
     ("moment", "command"),
     [
-        ("gossiper.command.main", VERSION),
+        ("gossiper.cli.main", VERSION),
         ("click", VERSION),
         ("exit", VERSION),
         ("grpc", RUN),

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from pages import ROOT, blocks, page
 
-from antientropy.tables.command import main as antientropy
+from antientropy.cli.main import main as antientropy
 from kvstore.cli import main as kvstore
 from nodetool.main import main as nodetool
 from peerkit.processes import reserve_port

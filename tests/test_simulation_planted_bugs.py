@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 from played_nodes import PlayedNodes, play
 
-from antientropy.core import deletes
+from antientropy.core import tombstones as deletes
 from antientropy.core.rows import Row
+from antientropy.maintenance import Upkeep
 from antientropy.stores.memory import MemoryRowStore
-from antientropy.upkeep import Upkeep
 from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
 from gossiper.core.exchange import compact
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.liveness.monitors import Monitors
-from gossiper.core.remembered import Quarantine
+from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
 from gossiper.core.table import EndpointTable
 from gossiper.testing import MemoryCluster, run

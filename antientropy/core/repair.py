@@ -1,6 +1,6 @@
 """Decides what to do next until all replicas of a range are equal. No I/O, no clock.
 
-This node is replica 0, its peers are replicas 1, 2, ... :class:`~antientropy.range_run.RangeRun` asks
+This node is replica 0, its peers are replicas 1, 2, ... :class:`~antientropy.coordinator.session.RangeRun` asks
 :meth:`RangeRepair.next` for a step, carries it out, reports what came of it, and asks again:
 
 * ``Compare`` the roots. If all are equal, the range has ended after one round trip for each peer.
@@ -33,7 +33,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.modes import RepairMode
-from antientropy.core.plan import Difference, RepairPlan, plan_repair
+from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
 

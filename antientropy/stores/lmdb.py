@@ -1,7 +1,7 @@
 """A durable store on LMDB. Its files and their format: :mod:`antientropy.stores.lmdb_files`.
 
 LMDB allows one writer at a time and any number of readers. One lock orders the writers, see
-:mod:`antientropy.stores.turns`.
+:mod:`antientropy.stores.write_lock`.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ import lmdb
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import deletes, hashing
-from antientropy.core.deletes import is_below
+from antientropy.core import hashing
+from antientropy.core import tombstones as deletes
 from antientropy.core.rows import Changes, Row
 from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import is_below
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX
-from antientropy.store import ENFORCED_MARKS, Listener, check_mark, check_row, limits_of_marks
+from antientropy.stores.base import ENFORCED_MARKS, Listener, check_mark, check_row, limits_of_marks
 from antientropy.stores.lmdb_check import REFILL, check_length
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
@@ -41,7 +42,7 @@ from antientropy.stores.lmdb_files import (
     tombstone_place,
     translated,
 )
-from antientropy.stores.turns import ROWS_PER_TURN, WriteTurns
+from antientropy.stores.write_lock import ROWS_PER_TURN, WriteTurns
 
 
 class HashedRow(NamedTuple):
@@ -177,7 +178,7 @@ class WriteBatch:
 class LmdbRowStore:
     """Rows in an LMDB environment in the directory ``path``, which is made if it is missing. Thread-safe.
 
-    Keeps the contract of :class:`~antientropy.store.RowStore`. ``map_bytes_max``: how far the file may grow.
+    Keeps the contract of :class:`~antientropy.stores.base.RowStore`. ``map_bytes_max``: how far the file may grow.
     ``durable``: False gives up fsync (tests, rows that can be fetched again).
 
     It is of the process that opened it, and of none that this one forks: a daemon opens it after its last fork.
@@ -264,7 +265,7 @@ class LmdbRowStore:
     # --- writing ---
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """See :class:`~antientropy.store.RowStore`: one transaction, durable on return.
+        """See :class:`~antientropy.stores.base.RowStore`: one transaction, durable on return.
 
         ``from_repair``: all or nothing holds for the rows of some milliseconds.
 
@@ -307,7 +308,7 @@ class LmdbRowStore:
                 self._listener(changes)
 
     def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        """See :class:`~antientropy.store.RowStore`. In short transactions.
+        """See :class:`~antientropy.stores.base.RowStore`. In short transactions.
 
         Raises:
             StoreError: the disk failed; what was removed before stays so.
@@ -351,7 +352,7 @@ class LmdbRowStore:
         return len(found), following
 
     def quarantine(self, names: Sequence[bytes]) -> int:
-        """Move rows that do not match their digest aside; see :class:`~antientropy.store.QuarantiningStore`."""
+        """Move rows that do not match their digest aside; see :class:`~antientropy.stores.base.QuarantiningStore`."""
         moved = 0
         for first in range(0, len(names), ROWS_PER_TURN):
             with self._turns.take():
@@ -370,12 +371,12 @@ class LmdbRowStore:
             return {place[TOKEN.size :]: stored for place, stored in cursor}
 
     def read_mark(self, name: str) -> bytes | None:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._reading() as transaction:
             return transaction.get(name.encode(), db=self._databases.marks)
 
     def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         check_mark(name, value)
         with self._turns.take():
             self._check_open()
@@ -389,7 +390,7 @@ class LmdbRowStore:
         self._enforced, (self._floors, self._past) = enforced, limits
 
     def subscribe(self, listener: Listener | None) -> bool:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
         return True
@@ -397,7 +398,7 @@ class LmdbRowStore:
     # --- reading ---
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> LmdbReader:
-        """See :class:`~antientropy.store.RowStore`; holds the write lock only while the read transaction opens."""
+        """See :class:`~antientropy.stores.base.RowStore`; holds the write lock only while the read transaction opens."""
         with self._lock:
             self._check_open()
             reader = LmdbReader(self.path, self._environment, self._databases, self._readers.discard)

@@ -41,7 +41,7 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.store import Reread
+from antientropy.stores.base import Reread
 from antientropy.stores.lmdb_check import REFILL
 from peerkit.files import lock_file
 
@@ -224,7 +224,7 @@ _COPIED_BYTES_MAX: Final = 3_072
 
 
 class LmdbReader:
-    """See :class:`~antientropy.store.RowReader`: a read transaction.
+    """See :class:`~antientropy.stores.base.RowReader`: a read transaction.
 
     LMDB's read transactions are not tied to a thread (py-lmdb opens with MDB_NOTLS), but must not be used by two at
     once: a lock is held for each turn, and no cursor is kept between turns.

@@ -10,12 +10,13 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import deletes, hashing
+from antientropy.core import hashing
+from antientropy.core import tombstones as deletes
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreCorruptError
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX
-from antientropy.store import ENFORCED_MARKS, Listener, Reread, check_mark, check_row, limits_of_marks
+from antientropy.stores.base import ENFORCED_MARKS, Listener, Reread, check_mark, check_row, limits_of_marks
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +65,7 @@ class _View:
 
 
 class MemoryRowStore:
-    """Rows in a dictionary. Thread-safe; keeps the contract of :class:`~antientropy.store.RowStore`.
+    """Rows in a dictionary. Thread-safe; keeps the contract of :class:`~antientropy.stores.base.RowStore`.
 
     The first write after a read copies the dictionary (not the rows), so it costs time by the number of rows. Nothing
     is ever slow here, so rows of a repair are applied like any others.
@@ -86,7 +87,7 @@ class MemoryRowStore:
     # --- writing ---
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """See :class:`~antientropy.store.RowStore`.
+        """See :class:`~antientropy.stores.base.RowStore`.
 
         Raises:
             RowRefusedError: a row is beyond a limit; nothing was applied.
@@ -138,7 +139,7 @@ class MemoryRowStore:
             self._listener(Changes(rows.tokens, rows.versions, rows.digests, signs))
 
     def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             raised = np.maximum(floors, self._floors)
             self._set_mark(deletes.FLOORS_MARK, deletes.encode_versions(raised))
@@ -152,7 +153,7 @@ class MemoryRowStore:
         return len(gone)
 
     def quarantine(self, names: Sequence[bytes]) -> int:
-        """Drop rows that do not match their digest; see :class:`~antientropy.store.QuarantiningStore`."""
+        """Drop rows that do not match their digest; see :class:`~antientropy.stores.base.QuarantiningStore`."""
         with self._lock:
             found = [stored for key in names if (stored := self._rows.get(key)) is not None and not stored.is_sound]
             log: list[tuple[_Stored, int]] = []
@@ -162,12 +163,12 @@ class MemoryRowStore:
         return len(found)
 
     def read_mark(self, name: str) -> bytes | None:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             return self._marks.get(name)
 
     def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         check_mark(name, value)
         with self._lock:
             self._set_mark(name, bytes(value))
@@ -178,7 +179,7 @@ class MemoryRowStore:
         self._marks[name] = value
 
     def subscribe(self, listener: Listener | None) -> bool:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
         return True
@@ -186,7 +187,7 @@ class MemoryRowStore:
     # --- reading ---
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             if self._view is None:
                 self._view = _View(self._rows)
@@ -257,7 +258,7 @@ class MemoryRowStore:
 
 
 class MemoryReader:
-    """See :class:`~antientropy.store.RowReader`."""
+    """See :class:`~antientropy.stores.base.RowReader`."""
 
     def __init__(self, view: _View) -> None:
         self._view: _View | None = view

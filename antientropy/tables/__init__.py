@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from antientropy.tables.api import Comparison, RowDifference, compare, compare_async
 from antientropy.tables.errors import DatabaseError, TableRefusedError, TablesError
-from antientropy.tables.repairing import RowLeft, TableRepair, repair, repair_async
 from antientropy.tables.store import TableRowStore
+from antientropy.tables.sync import RowLeft, TableRepair, repair, repair_async
 
 __all__ = [
     "Comparison",

@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any, Final, ParamSpec, TypeVar
 
-from antientropy.core.cells import U64
-from antientropy.tables.columns import Field, Kind, select
 from antientropy.tables.comparison import TablePair
-from antientropy.tables.database import Database, open_database
+from antientropy.tables.dialects.base import Database, open_database
 from antientropy.tables.difference import RowText, differing
 from antientropy.tables.errors import TablesError
+from antientropy.tables.iblt import U64
+from antientropy.tables.schema import Field, Kind, select
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from antientropy.core.cells import CELL, GROUPS, PLACE_BITS, U64, Cells, among, size_for
-from antientropy.tables.columns import Selection
-from antientropy.tables.database import Database, batches
+from antientropy.tables.dialects.base import Database, batches
 from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText, TableDifference, differing, is_exact
 from antientropy.tables.errors import DatabaseError, ReadEndedError, TableRefusedError
+from antientropy.tables.iblt import CELL, GROUPS, PLACE_BITS, U64, Cells, among, size_for
+from antientropy.tables.schema import Selection
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from typing import Final, Self
 
 import numpy as np
 
-from antientropy.core.cells import U64, Elements, among
-from antientropy.tables.columns import Field, Kind, Selection
+from antientropy.tables.iblt import U64, Elements, among
+from antientropy.tables.schema import Field, Kind, Selection
 
 #: A table is cut into so many parts, each with a digest: 12 kB from each database.
 PARTS: Final = 4_096

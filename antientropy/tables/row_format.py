@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from antientropy.core.rows import Row
 from antientropy.errors import RowRefusedError
-from antientropy.store import check_row
-from antientropy.tables.choice import version_of
+from antientropy.stores.base import check_row
+from antientropy.tables.conflicts import version_of
 from antientropy.tables.difference import RowText
 
 

@@ -22,18 +22,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.cells import U64, Elements, among
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RowRefusedError, StoreClosedError, StoreError
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX
-from antientropy.store import Listener, check_mark
-from antientropy.tables.columns import Kind, Selection, select
-from antientropy.tables.database import Database, batches, open_database
+from antientropy.stores.base import Listener, check_mark
+from antientropy.tables.dialects.base import Database, batches, open_database
+from antientropy.tables.dialects.writer import Batch, Writer
+from antientropy.tables.dialects.writers import open_writer
 from antientropy.tables.errors import TableRefusedError, TablesError
+from antientropy.tables.iblt import U64, Elements, among
 from antientropy.tables.row_format import RowFormat
-from antientropy.tables.writers import open_writer
-from antientropy.tables.writing import Batch, Writer
+from antientropy.tables.schema import Kind, Selection, select
 from peerkit.logs import LogLimiter
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ _is_literal: Final = re.compile(
 
 
 class TableRowStore:
-    """A table as a :class:`~antientropy.store.RowStore` that is scanned. Thread-safe; connects only while it works.
+    """A table as a :class:`~antientropy.stores.base.RowStore` that is scanned. Thread-safe; connects only while it works.
 
     All copies are in databases of the same kind, and have the same columns. Rows that cannot be written are left as
     they are and logged with the reason: then the repair says that the copies still differ.
@@ -144,13 +144,13 @@ class TableRowStore:
     # --- following the table ---
 
     def subscribe(self, listener: Listener | None) -> bool:
-        """Only own writes are reported at once; see :class:`~antientropy.store.ScanningStore`."""
+        """Only own writes are reported at once; see :class:`~antientropy.stores.base.ScanningStore`."""
         with self._known_lock:
             self._listener = listener
         return False
 
     def find_changes(self, progress: Callable[[float], None] = lambda _share: None) -> None:
-        """Find out what the application has written; see :class:`~antientropy.store.ScanningStore`."""
+        """Find out what the application has written; see :class:`~antientropy.stores.base.ScanningStore`."""
         progress(0.0)
         with self._database_lock, self._writing() as writer:
             database, selection = writer.database, writer.selection
@@ -182,7 +182,7 @@ class TableRowStore:
     # --- reading ---
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> TableReader:
-        """See :class:`~antientropy.store.RowStore`: what is known since the last scan."""
+        """See :class:`~antientropy.stores.base.RowStore`: what is known since the last scan."""
         with self._known_lock:
             on_open()
             return TableReader(self, self._known)
@@ -209,7 +209,7 @@ class TableRowStore:
     # --- writing ---
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """Write rows that were changed later than those of the table; see :class:`~antientropy.store.RowStore`.
+        """Write rows that were changed later than those of the table; see :class:`~antientropy.stores.base.RowStore`.
 
         Raises:
             RowRefusedError: a row does not fit into this table; nothing was written.
@@ -278,7 +278,7 @@ class TableRowStore:
         return self._marks.get(name)
 
     def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`~antientropy.store.RowStore`."""
+        """See :class:`~antientropy.stores.base.RowStore`."""
         check_mark(name, value)
         self._marks[name] = bytes(value)
 
@@ -308,7 +308,7 @@ class TableRowStore:
 
 
 class TableReader:
-    """See :class:`~antientropy.store.RowReader`: digests as of the last scan, and rows as they are now."""
+    """See :class:`~antientropy.stores.base.RowReader`: digests as of the last scan, and rows as they are now."""
 
     def __init__(self, store: TableRowStore, known: Known) -> None:
         self._store = store

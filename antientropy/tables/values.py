@@ -13,7 +13,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 from uuid import UUID
 
-from antientropy.tables.columns import Kind
+from antientropy.tables.schema import Kind
 
 Value = int | float | str | bytes | None
 

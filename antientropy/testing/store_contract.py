@@ -23,7 +23,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from antientropy.core import deletes, hashing
+from antientropy.core import hashing
+from antientropy.core import tombstones as deletes
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
@@ -36,8 +37,8 @@ from antientropy.limits import (
     VALUE_BYTES_MAX,
     VERSION_MAX,
 )
-from antientropy.replica import Replica
-from antientropy.store import Listener, RowReader, RowStore, scanning
+from antientropy.replica.indexed import Replica
+from antientropy.stores.base import Listener, RowReader, RowStore, scanning
 
 FULL: Final = TokenRange.full()
 #: A deadline of threads that work on a store at once.

@@ -34,13 +34,10 @@ from gossiper.core.application_states import (
     left_value,
     status_of,
 )
-from gossiper.core.endpoints import Networks
-from gossiper.core.exchange.digests import DigestExchange
-from gossiper.core.exchange.peers import PARTNERS_DEFAULT, PeerSelector
-from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.identity.removal import assassination, removal
-from gossiper.core.io import (
+from gossiper.core.diagnostics import Troubles
+from gossiper.core.dissemination.rumours import CLOCK_SECONDS, FANOUT_DEFAULT, Rumours
+from gossiper.core.dissemination.user_events import UserEvents
+from gossiper.core.effects import (
     Answer,
     AnswerQuery,
     AskAll,
@@ -70,6 +67,12 @@ from gossiper.core.io import (
     WakeAt,
     Warn,
 )
+from gossiper.core.endpoints import Networks
+from gossiper.core.exchange.digests import DigestExchange
+from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PeerSelector
+from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.identity.removal import assassination, removal
 from gossiper.core.liveness.monitors import MonitorPolicy, Monitors
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -88,13 +91,10 @@ from gossiper.core.messages import (
     Signatures,
     VersionedValue,
 )
-from gossiper.core.news.rumours import CLOCK_SECONDS, FANOUT_DEFAULT, Rumours
-from gossiper.core.news.user_events import UserEvents
 from gossiper.core.owners import Owners
-from gossiper.core.remembered import SavedPeer
+from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
-from gossiper.core.trouble import Troubles
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, LifecycleError, NotRunningError, PeerProtocolError
 

@@ -74,7 +74,7 @@ from gossiper.core.messages import (
     Signatures,
     VersionedValue,
 )
-from gossiper.core.remembered import FOR_EVER, REMEMBERED_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
+from gossiper.core.quarantine import FOR_EVER, REMEMBERED_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
 from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
 from gossiper.core.versions import Now, next_tick
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX

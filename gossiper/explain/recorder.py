@@ -14,6 +14,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossiper.core.application_states import GONE_STATUSES
+from gossiper.core.effects import (
+    Effect,
+    EngineEvent,
+    Notify,
+    ReplyReceived,
+    RequestReceived,
+    RoundDue,
+    Send,
+    SendFailed,
+)
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import (
     EndpointAlive,
@@ -27,7 +37,6 @@ from gossiper.core.events import (
     EndpointTrusted,
     Event,
 )
-from gossiper.core.io import Effect, EngineEvent, Notify, ReplyReceived, RequestReceived, RoundDue, Send, SendFailed
 from gossiper.core.messages import EchoReply, EchoRequest, GossipDigestAck2, IndirectEchoRequest
 from gossiper.core.table import NO_PEER
 

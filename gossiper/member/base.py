@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
+from gossiper.core.effects import AssassinateRequested, ChangeHealth, ChangeStatus, RemoveRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event
-from gossiper.core.io import AssassinateRequested, ChangeHealth, ChangeStatus, RemoveRequested
 from gossiper.core.messages import Query
 from gossiper.core.owners import Owner, Where
 from gossiper.errors import NotRunningError

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
+from gossiper.core.dissemination.peer_views import VIEW_QUERY, decode_view
+from gossiper.core.dissemination.rumours import GATHER_SECONDS
+from gossiper.core.effects import AnswerQuery, Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
-from gossiper.core.io import AnswerQuery, Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoReply,
@@ -28,16 +30,14 @@ from gossiper.core.messages import (
     Sender,
     UserEvent,
 )
-from gossiper.core.news.peer_views import VIEW_QUERY, decode_view
-from gossiper.core.news.rumours import GATHER_SECONDS
 from gossiper.errors import LifecycleError, PublishError, TransportError
 from gossiper.explain.collector import endpoint_meant, explain, with_answers
 from gossiper.explain.explanation import GOSSIP_IS_OFF, Asked, Explanation
-from gossiper.member.application import ApplicationWatch
 from gossiper.member.base import GossiperBase, milliseconds
 from gossiper.member.protocol_loop import ProtocolLoop
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
+from gossiper.member.watchdog import ApplicationWatch
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport

@@ -20,7 +20,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.messages import EndpointState, VersionedValue
-from gossiper.core.remembered import REMEMBERED_HEARTBEAT, SavedPeer, seen_now
+from gossiper.core.quarantine import REMEMBERED_HEARTBEAT, SavedPeer, seen_now
 from gossiper.core.versions import version_of
 
 #: Enough to refuse a member that is gone for good.

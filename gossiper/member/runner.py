@@ -22,9 +22,7 @@ import numpy as np
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
-from gossiper.core.engine import GossipEngine
-from gossiper.core.events import Event
-from gossiper.core.io import (
+from gossiper.core.effects import (
     Answer,
     Answered,
     AskAll,
@@ -53,8 +51,10 @@ from gossiper.core.io import (
     WakeAt,
     Warn,
 )
+from gossiper.core.engine import GossipEngine
+from gossiper.core.events import Event
 from gossiper.core.messages import PROTOCOL_VERSION, Query, Reply, Request, Sender
-from gossiper.core.remembered import seen_now
+from gossiper.core.quarantine import seen_now
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
@@ -67,12 +67,12 @@ from gossiper.errors import (
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
-from gossiper.member.application import ApplicationWatch
-from gossiper.member.files import MemberFiles
 from gossiper.member.joining import Joined, Joining
 from gossiper.member.peers_file import changes_peers, peers_to_keep
+from gossiper.member.persistence import MemberFiles
 from gossiper.member.reports import log_event
 from gossiper.member.subscriptions import Answers, Subscription
+from gossiper.member.watchdog import ApplicationWatch
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
 from gossiper.transport.base import Transport

@@ -15,7 +15,7 @@ from gossiper import limits
 from gossiper.core.messages import CompactAnswer, CompactDigests, Int64Column, Symbols
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.symbols import pack, unpack
+from gossiper.wire.bitpack import pack, unpack
 
 _HASH_BYTES: Final = 16
 _NO_SYMBOLS: Final = np.zeros(0, dtype=np.uint8)

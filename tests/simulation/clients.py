@@ -8,10 +8,10 @@ from contextlib import aclosing
 from random import Random
 from typing import Final
 
-from antientropy.api import RepairOptions, RepairUpdate, SessionState
 from antientropy.core.modes import RepairMode, Strategy
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
+from antientropy.models import RepairOptions, RepairUpdate, SessionState
 from kvstore.config import KEYSPACE
 from kvstore.errors import KvStoreError, StoppingError
 from kvstore.node import KvStoreNode

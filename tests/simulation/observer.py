@@ -14,9 +14,7 @@ from typing import Final
 from unittest.mock import patch
 
 from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, status_of
-from gossiper.core.engine import GossipEngine
-from gossiper.core.events import EndpointDead, EndpointForgotten, EndpointReplaced, Event
-from gossiper.core.io import (
+from gossiper.core.effects import (
     Answer,
     AssassinateRequested,
     Count,
@@ -32,6 +30,8 @@ from gossiper.core.io import (
     Send,
     SendFailed,
 )
+from gossiper.core.engine import GossipEngine
+from gossiper.core.events import EndpointDead, EndpointForgotten, EndpointReplaced, Event
 from gossiper.core.messages import EchoReply, GossipDigestAck2, VersionedValue
 from gossiper.core.table import LIVENESS, LivenessCode
 from gossiper.core.versions import Now, tick_of

@@ -14,14 +14,14 @@ from typing import Any, Final, NoReturn, cast
 
 from google.protobuf.message import Message
 
-from antientropy import transport as repair_transport
 from antientropy.config import RepairConfig
 from antientropy.core.rows import Row
 from antientropy.errors import StoreClosedError
 from antientropy.membership import Membership
-from antientropy.replica import Replica
+from antientropy.replica.indexed import Replica
+from antientropy.rpc import transport as repair_transport
 from antientropy.service import RepairService
-from antientropy.store import RowStore
+from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
 from gossiper import AsyncGossiper, GossipConfig
@@ -241,7 +241,7 @@ class StoreHandle:
         self._released = False
 
     def apply(self, rows: Iterable[Row], **options: Any) -> int:
-        """See :class:`antientropy.store.RowStore`."""
+        """See :class:`antientropy.stores.base.RowStore`."""
         self._check_alive()
         rows = list(rows)
         for row in rows:
@@ -253,7 +253,7 @@ class StoreHandle:
         return applied
 
     def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`antientropy.store.RowStore`."""
+        """See :class:`antientropy.stores.base.RowStore`."""
         self._check_alive()
         self._store.write_mark(name, value)
         if name == MARK:

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from random import Random
 
+from gossiper.core.effects import Answer, Count, ReplyReceived, RequestReceived, RoundDue, Send
 from gossiper.core.engine import CAPABILITIES, EngineConfig, GossipEngine
 from gossiper.core.exchange.roster import Roster, cut_of
-from gossiper.core.io import Answer, Count, ReplyReceived, RequestReceived, RoundDue, Send
 from gossiper.core.messages import (
     EndpointState,
     GossipDigestAck,

@@ -1,6 +1,6 @@
 """A small model of replicas that write, delete, repair, purge, crash and lose their disks, one step at a time.
 
-The rules are those of ``antientropy.core.deletes``; the model gives them stores, messages and sessions without I/O. A
+The rules are those of ``antientropy.core.tombstones``; the model gives them stores, messages and sessions without I/O. A
 history is a list of numbers: each picks one of the steps that are possible. :class:`Rules` can be broken on purpose.
 """
 
@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from antientropy.core import deletes
-from antientropy.core.deletes import Ledger, Marks, PurgeMode, Versions
+from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import BUCKETS, TokenRange
+from antientropy.core.tombstones import Ledger, Marks, PurgeMode, Versions
 
 Held = tuple[int, bool]
 """Version of a row and whether it is a tombstone."""

@@ -11,9 +11,7 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from gossiper.core.engine import EngineConfig, GossipEngine
-from gossiper.core.events import Event
-from gossiper.core.io import (
+from gossiper.core.effects import (
     Answer,
     Effect,
     EngineEvent,
@@ -28,6 +26,8 @@ from gossiper.core.io import (
     TimerDue,
     WakeAt,
 )
+from gossiper.core.engine import EngineConfig, GossipEngine
+from gossiper.core.events import Event
 from gossiper.core.messages import Request
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import CONNECTION_REFUSED, PeerProtocolError

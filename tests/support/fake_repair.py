@@ -14,7 +14,10 @@ from typing import TYPE_CHECKING, cast
 from commands import serving
 
 from antientropy.admin import RepairAdmin
-from antientropy.api import (
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import UnknownKeyspaceError
+from antientropy.models import (
     FlowPreview,
     RangeSummary,
     RepairOptions,
@@ -26,10 +29,7 @@ from antientropy.api import (
     SessionInfo,
     SessionState,
 )
-from antientropy.core.merkle import Root
-from antientropy.core.tokens import TokenRange
-from antientropy.errors import UnknownKeyspaceError
-from antientropy.throttle import Throttle, ThrottleStatus
+from antientropy.rpc.throttle import Throttle, ThrottleStatus
 
 if TYPE_CHECKING:
     from antientropy.scheduler import RepairScheduler

@@ -47,8 +47,8 @@ from gossiper import (
     UserEvent,
 )
 from gossiper.core.application_states import GONE_STATUSES
+from gossiper.core.effects import EngineEvent, RoundDue
 from gossiper.core.endpoints import parse_endpoint
-from gossiper.core.io import EngineEvent, RoundDue
 from gossiper.testing import MemoryCluster, run
 from peerkit.memory import Crossing, Fault, FaultKind
 from peerkit.signatures import sign_order

@@ -22,7 +22,7 @@ from antientropy import (
     Row,
     TokenRange,
 )
-from antientropy.transport import MemoryTransport, serve
+from antientropy.rpc.transport import MemoryTransport, serve
 from peerkit.memory import MemoryNetwork
 
 Store = MemoryRowStore | LmdbRowStore

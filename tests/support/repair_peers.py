@@ -13,21 +13,21 @@ import numpy as np
 from google.protobuf.message import Message
 from numpy.typing import NDArray
 
-from antientropy import wire
-from antientropy.api import RepairStatistics
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
-from antientropy.core.plan import Difference
 from antientropy.core.rows import Row
+from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import TokenRange
 from antientropy.membership import ReplicatedRange
-from antientropy.peer_client import PeerClient, RetryPolicy
-from antientropy.peer_service import PeerService
-from antientropy.replica import Replica
-from antientropy.serving import new_session
+from antientropy.models import RepairStatistics
+from antientropy.participant.handlers import PeerService
+from antientropy.participant.sessions import new_session
+from antientropy.replica.indexed import Replica
+from antientropy.rpc import codec as wire
+from antientropy.rpc.client import PeerClient, RetryPolicy
+from antientropy.rpc.transport import METHODS, MemoryTransport, Shape, serve
 from antientropy.stores.memory import MemoryRowStore
-from antientropy.transport import METHODS, MemoryTransport, Shape, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.memory import Crossing, Fault, FaultKind, MemoryNetwork
 

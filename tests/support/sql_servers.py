@@ -197,7 +197,7 @@ class NewDatabase(Protocol):
 
 def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]:
     """Run statements, each for itself; the rows of the last one."""
-    from antientropy.tables.mysql import options_of
+    from antientropy.tables.dialects.mysql import options_of
 
     rows: list[Any] = []
     connection: Any

@@ -31,6 +31,7 @@ from typing import Final
 
 import numpy as np
 
+from gossiper.core.effects import Answer, Count, Effect, Send, Warn
 from gossiper.core.exchange.compact import (
     NO_NUMBERS,
     NO_ROWS,
@@ -41,7 +42,6 @@ from gossiper.core.exchange.compact import (
     examine_compact,
 )
 from gossiper.core.exchange.roster import Rosters, cut_of
-from gossiper.core.io import Answer, Count, Effect, Send, Warn
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     CompactAnswer,
@@ -52,7 +52,7 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Rows,
 )
-from gossiper.core.remembered import refused_state, saved_state
+from gossiper.core.quarantine import refused_state, saved_state
 from gossiper.core.state import ClusterState
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX
 

@@ -27,8 +27,7 @@ from gossiper.core.application_states import (
     may_follow,
     status_of,
 )
-from gossiper.core.events import LocalStopped
-from gossiper.core.io import (
+from gossiper.core.effects import (
     Count,
     Effect,
     GenerationNotPersisted,
@@ -39,6 +38,7 @@ from gossiper.core.io import (
     Stop,
     Warn,
 )
+from gossiper.core.events import LocalStopped
 from gossiper.core.messages import EndpointState
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, tick_of, version_of

@@ -36,7 +36,7 @@ from gossiper.core.messages import (
     Sender,
     Signatures,
 )
-from gossiper.core.remembered import REMEMBERED_HEARTBEAT
+from gossiper.core.quarantine import REMEMBERED_HEARTBEAT
 from gossiper.core.state import whole_after
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, JoinError, TransportError

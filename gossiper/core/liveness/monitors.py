@@ -25,8 +25,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from gossiper.core.effects import Effect, Send
 from gossiper.core.failure_detector import ArrivalWindows, NormalModel, PhiAccrualFailureDetector
-from gossiper.core.io import Effect, Send
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
     EchoRequest,

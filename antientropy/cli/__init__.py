@@ -1,0 +1,1 @@
+"""Implements the ``antientropy`` command, which compares and repairs SQL tables."""

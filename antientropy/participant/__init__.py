@@ -1,0 +1,1 @@
+"""Handles the requests of a peer that coordinates a repair."""

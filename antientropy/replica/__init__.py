@@ -1,0 +1,1 @@
+"""Wraps a row store with the index and the watermarks that repair needs."""

@@ -1,0 +1,1 @@
+"""Adapts comparison and repair to each supported database, with one module per database."""
