@@ -27,7 +27,7 @@ from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
-from peerkit.channels import fill
+from peerkit.rpc.channels import fill
 
 Filled = TypeVar("Filled", bound=Message)
 Context = grpc.aio.ServicerContext[Any, Any]

@@ -10,7 +10,7 @@ from pathlib import Path
 from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
 from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS
-from peerkit.tls import Tls, TlsError, tls_in
+from peerkit.tls.credentials import Tls, TlsError, tls_in
 
 
 def version_text(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
@@ -82,7 +82,7 @@ class RepairConfig:
     session_seconds_max: float = 7 * 86_400.0
     """Deadline of a whole repair: one that is so slow is superseded by the next."""
     tls: Path | None = None
-    """Directory with the certificate of this node; see ``peerkit.tls``. None: plain text."""
+    """Directory with the certificate of this node; see ``peerkit.tls.credentials``. None: plain text."""
     tls_optional: bool = False
     """Speak plain text with peers that have no TLS yet."""
 

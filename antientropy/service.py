@@ -355,7 +355,7 @@ class RepairService:
     # --- life ---
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Serve the peer RPCs on this server; see :mod:`peerkit.channels` for requests that are no protobuf."""
+        """Serve the peer RPCs on this server; see :mod:`peerkit.rpc.channels` for requests that are no protobuf."""
         register(server, self.peers)
 
     async def start(self) -> None:

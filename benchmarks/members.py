@@ -15,7 +15,7 @@ from gossiper import AsyncGossiper, Event
 from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
 from gossiper.testing import MemoryCluster, VirtualClock
-from peerkit.memory import Crossing, Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 AGE_SECONDS: Final = (3_600.0, 30 * 86_400.0)
 LATENCY_SECONDS: Final = (0.001, 0.005)

@@ -19,12 +19,12 @@ from random import Random
 from typing import Final
 
 from benchmarks.common import Json, parser, say, show, table
-from kvstore import Consistency
-from kvstore.cluster import LocalNode, start_cluster, stop_cluster
-from kvstore.errors import BootstrappingError
-from kvstore.limits import MUTATIONS_PER_CALL_MAX
-from kvstore.replication import Mutation
-from peerkit.processes import wait_until
+from gossiper_tools.kvstore import Consistency
+from gossiper_tools.kvstore.coordinator import Mutation
+from gossiper_tools.kvstore.devcluster.children import wait_until
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
+from gossiper_tools.kvstore.errors import BootstrappingError
+from gossiper_tools.kvstore.limits import MUTATIONS_PER_CALL_MAX
 
 VALUE_BYTES: Final = 100
 QUIET_SECONDS: Final = 2.0

@@ -17,7 +17,7 @@ from gossiper import GossipConfig, Gossiper
 from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.core.table import LivenessCode
 from gossiper.web import WebPage
-from peerkit.web import WebListener
+from peerkit.http import WebListener
 
 SCRAPES: Final = 50
 INTERVAL_MS: Final = 60_000

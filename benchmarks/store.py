@@ -24,8 +24,8 @@ from typing import Any, Final
 import grpc
 
 from benchmarks.common import Json, cpu_seconds, parser, say, show, table
-from kvstore.cluster import LocalNode, start_cluster, stop_cluster
-from peerkit.processes import reserve_port
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
 NODES: Final = 3
 KEYS: Final = 10_000

@@ -30,8 +30,8 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.wire import codec
 from gossiper.wire.signatures import StateSignatures
-from peerkit.authority import issue, make_authority
-from peerkit.tls import Tls
+from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.credentials import Tls
 
 ENDPOINTS: Final = 100
 EXCHANGES_PER_TURN: Final = 100

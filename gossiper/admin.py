@@ -26,8 +26,8 @@ from gossiper.errors import GossipError, LifecycleError, NotRunningError, Publis
 from gossiper.explain.text import WIDTH, explanation_text
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
-from peerkit.channels import fill
 from peerkit.logs import get_logger
+from peerkit.rpc.channels import fill
 
 logger = get_logger(__name__)
 

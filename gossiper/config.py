@@ -19,7 +19,7 @@ from gossiper.version import __version__
 from peerkit.settings import SettingsError, build_from_environment, type_faults
 
 if TYPE_CHECKING:
-    from peerkit.tls import Tls
+    from peerkit.tls.credentials import Tls
 
 DATACENTER_DEFAULT: Final = "datacenter1"
 RACK_DEFAULT: Final = "rack1"
@@ -239,7 +239,7 @@ class GossipConfig:
         """
         if self.tls is None:
             return None
-        from peerkit.tls import TlsError, tls_in  # noqa: PLC0415 - in-memory users need no gRPC
+        from peerkit.tls.credentials import TlsError, tls_in  # noqa: PLC0415 - in-memory users need no gRPC
 
         try:
             return tls_in(self.tls, self.tls_optional)

@@ -1,7 +1,7 @@
 """What a browser and Prometheus see of a member: one WSGI application, to be mounted or served by a listener.
 
     page = WebPage(g)
-    listener = WebListener(page, "127.0.0.1:7300")     # from peerkit.web; or mount it in your web framework
+    listener = WebListener(page, "127.0.0.1:7300")     # from peerkit.http; or mount it in your web framework
 
 It changes nothing. Who reaches it sees all that members publish: keep it on loopback, or behind your own login.
 
@@ -34,7 +34,7 @@ from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import explanation_text
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.reports import event_fields
-from peerkit.web import SAFE_HEADERS, answer
+from peerkit.http import SAFE_HEADERS, answer
 
 #: After a change the page waits for more of them, as they come in crowds.
 _GATHER_SECONDS: Final = 0.2

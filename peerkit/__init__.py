@@ -1,4 +1,4 @@
 """The toolbox: what gossip, repair and the store share, and what knows none of them.
 
-Import the modules, not this package: ``from peerkit.channels import open_channel``.
+Import the modules, not this package: ``from peerkit.rpc.channels import open_channel``.
 """

@@ -22,9 +22,9 @@ import griffe
 
 from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
-from kvstore.cli import kvstore
-from kvstore.config import KvStoreConfig
-from nodetool.main import nodetool
+from gossiper_tools.kvstore.cli import kvstore
+from gossiper_tools.kvstore.config import KvStoreConfig
+from gossiper_tools.nodetool.main import nodetool
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 BUILD: Final = ROOT / "build"
@@ -36,13 +36,13 @@ LANGUAGES: Final = {"": "docker", ".yml": "yaml", ".py": "python"}
 SETTINGS: Final = {
     "gossiper.GossipConfig": "In Python, or in the file of `gossiper run --config`. Where a program uses "
     "`GossipConfig.from_env`, also as variables: `GOSSIPER_LISTEN` is `listen`.",
-    "kvstore.KvStoreConfig": "Options of `kvstore serve` (`--data-dir`), or keys of its file (`data_dir`).",
+    "gossiper_tools.kvstore.KvStoreConfig": "Options of `kvstore serve` (`--data-dir`), or keys of its file (`data_dir`).",
     "antientropy.RepairConfig": "In Python. `kvstore` chooses them by itself.",
 }
 NAMES: Final = {
     "gossiper": ["gossiper", "gossiper.testing"],
     "antientropy": ["antientropy.tables", "antientropy", "antientropy.testing"],
-    "kvstore": ["kvstore"],
+    "kvstore": ["gossiper_tools.kvstore"],
 }
 
 
@@ -172,8 +172,8 @@ def write_settings(folder: Path, find: Callable[[str], Any]) -> None:
     """The settings of gossip, of a node of kvstore, and of repairs."""
     lines = ["# Settings"]
     for path, where in SETTINGS.items():
-        lines += [f"\n## {path.partition('.')[2]}\n", where, ""]
-        if path != "kvstore.KvStoreConfig":
+        lines += [f"\n## {path.rpartition('.')[2]}\n", where, ""]
+        if path != "gossiper_tools.kvstore.KvStoreConfig":
             lines += [line for line in described(find(path)) if not line.startswith("###")]
             continue
         lines += ["| setting | default | what |", "|---|---|---|"]
@@ -200,7 +200,7 @@ def write_names(folder: Path, find: Callable[[str], Any]) -> None:
 def write_reference() -> None:
     """Commands, settings and names, from the code."""
     loader = griffe.GriffeLoader(search_paths=[str(ROOT)])
-    packages = {name: loader.load(name) for name in (*NAMES, "peerkit")}
+    packages = {name: loader.load(name) for name in ("gossiper", "antientropy", "gossiper_tools", "peerkit")}
     loader.resolve_aliases()
 
     def find(path: str) -> Any:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import antientropy.metrics as antientropy
 import gossiper.metrics as gossiper
-import kvstore.metrics as kvstore
+import gossiper_tools.kvstore.metrics as kvstore
 
 METRICS = Path("docs/metrics.md")
 METRICS_HEAD = """<!-- Written by `make generate`. -->
@@ -82,7 +82,7 @@ def main() -> int:
         produced = generate(Path(scratch))
         committed = {
             path.relative_to(ROOT)
-            for package in ("gossiper", "antientropy", "kvstore", "nodetool")
+            for package in ("gossiper", "antientropy", "gossiper_tools")
             for path in (ROOT / package).rglob("*_pb2*.py*")
             if path.suffix in {".py", ".pyi"}
         } | {METRICS} & {path.relative_to(ROOT) for path in (ROOT / "docs").iterdir()}

@@ -29,9 +29,9 @@ from hypothesis import settings
 from members import WITH_TLS
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
-from kvstore.cluster import LocalNode, give_certificates, start_cluster
-from kvstore.v1.kvstore_pb2 import DescribeNodeResponse
-from peerkit.processes import wait_until
+from gossiper_tools.kvstore.devcluster.children import wait_until
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, give_certificates, start_cluster
+from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 
 # A slow machine is no failure: no test asserts how long something takes. The same examples in each run, so that a
 # change is judged by what it changed; `make soak` looks for new ones.
@@ -73,7 +73,7 @@ WAIT_SECONDS_MAX: Final = 60.0
 
 
 class NodeProcess(LocalNode):
-    """A node with what only tests ask; see :class:`kvstore.cluster.LocalNode`."""
+    """A node with what only tests ask; see :class:`gossiper_tools.kvstore.devcluster.processes.LocalNode`."""
 
     @property
     def data_dir(self) -> Path:
@@ -106,7 +106,7 @@ class NodeProcess(LocalNode):
         """Run a command of ``kvstore`` against it: ``node.kvstore("get", "city")``."""
         environment = {**os.environ, "KVSTORE_NODE": self.clients}
         return subprocess.run(
-            [sys.executable, "-m", "kvstore", *arguments],
+            [sys.executable, "-m", "gossiper_tools.kvstore", *arguments],
             input=stdin,
             capture_output=True,
             env=environment,

@@ -16,8 +16,8 @@ from typing import Final
 
 import click
 
-from kvstore import AsyncKeyValueClient, KvStoreError
-from kvstore.cluster import LocalNode, start_cluster, stop_cluster
+from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreError
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
 KEYS: Final = 100
 #: Of values: one of ten is long.

@@ -21,7 +21,7 @@ from antientropy import (
     SessionState,
 )
 from antientropy.stores.lmdb_files import LmdbReader
-from peerkit.memory import Crossing, Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 #: The message at which a repair stands still: its method, and whether it is the request or the answer. ``Verify`` is
 #: the comparison after rows have moved.

@@ -31,7 +31,7 @@ from antientropy import (
 from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import bucket_of
 from antientropy.replica.indexed import EPOCH_MARK
-from peerkit.memory import Fault, FaultKind
+from peerkit.rpc.fake_network import Fault, FaultKind
 
 MARKS = (deletes.FENCE_MARK, deletes.REPAIRED_MARK, deletes.FLOORS_MARK, EPOCH_MARK)
 KEYS = [b"key %d" % number for number in range(6)]

@@ -28,7 +28,7 @@ from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.codec import OpenSession
 from antientropy.rpc.transport import CallError, MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.memory import Crossing, FaultKind
+from peerkit.rpc.fake_network import Crossing, FaultKind
 
 SHORT: dict[str, Any] = {"rpc_timeout_seconds": 0.1, "not_ready_wait_seconds": 0.2}
 PATIENT = RetryPolicy(30, 0.001, 0.002)

@@ -21,7 +21,7 @@ from antientropy.rpc import codec as wire
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.transport import CallError, GrpcTransport, MemoryTransport, register
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.channels import new_server
+from peerkit.rpc.channels import new_server
 
 
 @pytest.fixture

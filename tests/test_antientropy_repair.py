@@ -54,7 +54,7 @@ from antientropy.core.tokens import TOKEN_MAX
 from antientropy.limits import DETAIL_LINES_MAX
 from antientropy.rpc import codec as wire
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.memory import Crossing, Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 HLC = 2**16
 

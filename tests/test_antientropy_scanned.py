@@ -16,7 +16,7 @@ from antientropy.coordinator import session as range_run
 from antientropy.core.rows import Changes
 from antientropy.participant import validation as peer_compare
 from antientropy.stores.base import Listener
-from peerkit.memory import Crossing
+from peerkit.rpc.fake_network import Crossing
 
 
 class Scanned(MemoryRowStore):

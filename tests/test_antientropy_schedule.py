@@ -25,7 +25,7 @@ from antientropy import (
 )
 from antientropy.core.schedule import DAY_SECONDS, PlannedRange, RepairSchedule, Window
 from antientropy.core.tokens import TOKEN_MAX
-from peerkit.memory import Fault, FaultKind
+from peerkit.rpc.fake_network import Fault, FaultKind
 
 LOW, HIGH = TokenRange(0, TOKEN_MAX // 2), TokenRange(TOKEN_MAX // 2 + 1, TOKEN_MAX)
 HOUR = 3600.0

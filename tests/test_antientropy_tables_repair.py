@@ -31,7 +31,7 @@ from antientropy.tables.comparison import TablePair
 from antientropy.tables.dialects.mysql import options_of
 from antientropy.tables.dialects.writer import Writer
 from antientropy.tables.sync import ROWS_PER_BATCH
-from peerkit.processes import wait_until
+from gossiper_tools.kvstore.devcluster.children import wait_until
 
 Rows = list[tuple[int, int]]
 KINDS = ("postgresql", "mariadb", "sqlite")

@@ -14,7 +14,7 @@ from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.metrics import RepairMetrics
 from antientropy.rpc.throttle import BURST_SECONDS, Throttle
 from gossiper.testing.virtual_loop import run, running_virtual_loop
-from peerkit.memory import Fault, FaultKind
+from peerkit.rpc.fake_network import Fault, FaultKind
 
 
 async def spent(throttle: Throttle, *sizes: int) -> float:

@@ -27,8 +27,8 @@ from antientropy.rpc.transport import (
     serve,
 )
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.channels import new_server
-from peerkit.memory import FaultKind, MemoryNetwork
+from peerkit.rpc.channels import new_server
+from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
 
 HERE, THERE = "127.0.0.1:1", "127.0.0.1:2"
 

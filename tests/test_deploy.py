@@ -16,12 +16,12 @@ import pytest
 import yaml
 from pages import ROOT, blocks, page
 
-import kvstore.serve
+import gossiper_tools.kvstore.serve
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.endpoints import parse_endpoint
 from gossiper.seeds import parse_entries
 from gossiper.web import WebPage
-from kvstore import KvStoreConfig, cli
+from gossiper_tools.kvstore import KvStoreConfig, cli
 
 DEPLOY = ROOT / "deploy"
 MANIFESTS: dict[str, Any] = {
@@ -35,7 +35,7 @@ SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 def config_of(words: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
     """What ``kvstore serve`` makes of a command."""
     configs: list[KvStoreConfig] = []
-    monkeypatch.setattr(kvstore.serve, "run_node", lambda config, **_: configs.append(config))
+    monkeypatch.setattr(gossiper_tools.kvstore.serve, "run_node", lambda config, **_: configs.append(config))
     monkeypatch.setattr(cli, "write_logs", lambda *_: None)
     program, *arguments = words
     assert (program, cli.main(arguments)) == ("kvstore", 0)

@@ -16,8 +16,8 @@ from playwright.sync_api import expect
 
 from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
-from kvstore.cli import kvstore
-from nodetool.main import nodetool
+from gossiper_tools.kvstore.cli import kvstore
+from gossiper_tools.nodetool.main import nodetool
 
 #: The changelog speaks of what has gone, too.
 PAGES = sorted({path.name for folder in (ROOT, ROOT / "docs") for path in folder.glob("*.md")} - {"CHANGELOG.md"})

@@ -24,7 +24,7 @@ from antientropy import (
 )
 from antientropy.testing import StoreContract
 from gossiper import AsyncGossiper, GossipConfig
-from nodetool.main import main as nodetool
+from gossiper_tools.nodetool.main import main as nodetool
 
 TEXT = (Path(__file__).parents[1] / "docs" / "repair.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)

@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from gossiper import GossipConfig, Gossiper
-from peerkit.processes import reserve_port
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 pytestmark = pytest.mark.process

@@ -28,11 +28,11 @@ from kv_nodes import Nodes, client_of
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2
-from kvstore import KvStoreNode
-from kvstore.membership import SCHEMA_VERSION
-from kvstore.v1 import kvstore_pb2
-from peerkit.channels import new_server, open_channel
-from peerkit.messages import parser_of
+from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore.membership import SCHEMA_VERSION
+from gossiper_tools.kvstore.v1 import kvstore_pb2
+from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.safe_parse import parser_of
 
 INPUTS: Final = int(os.environ.get("FUZZ_INPUTS", "3000"))
 #: Calls at once.
@@ -233,7 +233,7 @@ async def test_whatever_is_sent_the_node_says_why_and_goes_on(
     listener: str, way: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inside = Inside()
-    monkeypatch.setattr("kvstore.machine.new_server", inside.new_server)
+    monkeypatch.setattr("gossiper_tools.kvstore.environment.new_server", inside.new_server)
     rng, tally, wrong = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
     methods = [method for service in SERVICES[listener] for method in service.methods if method.name not in ENDING]
     async with Nodes(tmp_path) as nodes:

@@ -37,8 +37,8 @@ from gossiper import (
     PublishError,
     explanation_text,
 )
-from peerkit.channels import open_channel
-from peerkit.processes import wait_until
+from gossiper_tools.kvstore.devcluster.children import wait_until
+from peerkit.rpc.channels import open_channel
 
 
 def config(*seeds: str, data_dir: Path | None = None) -> GossipConfig:

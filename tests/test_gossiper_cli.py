@@ -35,8 +35,8 @@ from gossiper.cli.run import Output, text_line
 from gossiper.core.messages import VersionedValue
 from gossiper.member.persistence import IDENTITY_NAME, MemberFiles
 from gossiper.member.reports import event_fields
-from peerkit.channels import is_loopback
-from peerkit.commands import json_line
+from peerkit.cli import json_line
+from peerkit.rpc.channels import is_loopback
 
 WAIT_SECONDS = 30.0
 COMMAND = (sys.executable, "-m", "gossiper", "run")
@@ -309,7 +309,7 @@ async def test_members_meet_and_nodetool_sees_them(tmp_path: Path) -> None:
         joined = await first.until(event="joined", endpoint=other["endpoint"])
         assert (joined["host_id"], joined["generation"]) == (other["host_id"], other["generation"])
         await first.until(event="alive", endpoint=other["endpoint"])
-        nodetool = (sys.executable, "-m", "nodetool", "-p", started["admin"].rpartition(":")[2])
+        nodetool = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", started["admin"].rpartition(":")[2])
         status = await asyncio.create_subprocess_exec(*nodetool, "status", stdout=asyncio.subprocess.PIPE)
         out, _ = await asyncio.wait_for(status.communicate(), WAIT_SECONDS)
         assert out.count(b"\nUN  127.0.0.1:") == 2
@@ -358,7 +358,7 @@ async def test_a_member_that_was_removed_while_it_was_dead_says_why_and_fails(tm
         await first.until(event="dead", endpoint=endpoint)
         port = started["admin"].rpartition(":")[2]
         await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "nodetool", "-p", port, "assassinate", "--force", endpoint
+            sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, "assassinate", "--force", endpoint
         )
         assert (await first.until(event="removed", endpoint=endpoint))["removed_by"] == started["host_id"]
         back = await stack.enter_async_context(member(*victim, "--listen", endpoint))

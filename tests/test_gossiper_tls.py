@@ -15,9 +15,9 @@ from certificates import Authority
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
 from gossiper.v1 import gossip_pb2
-from peerkit.authority import issue, make_authority
-from peerkit.channels import open_channel
-from peerkit.tls import Tls
+from peerkit.rpc.channels import open_channel
+from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.credentials import Tls
 
 DEADLINE_SECONDS = 30.0
 

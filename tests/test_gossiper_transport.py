@@ -38,9 +38,9 @@ from gossiper.transport.base import Handler, Transport
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.transport.memory import MemoryTransport
 from gossiper.wire import codec
-from peerkit.channels import new_server, open_channel
-from peerkit.entrance import READS_MAX
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.admission import READS_MAX
+from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.fake_network import MemoryNetwork
 
 TIMEOUT_SECONDS = 5.0
 EXCHANGE = "/gossiper.v1.GossipService/Exchange"

@@ -17,7 +17,7 @@ from gossiper.core.dissemination.peer_views import decode_view, encode_view
 from gossiper.core.messages import Liveness, PeerView
 from gossiper.metrics import TEXTS
 from gossiper.web import WebPage, page
-from peerkit.web import WebListener
+from peerkit.http import WebListener
 
 SECONDS_MAX = 20.0
 

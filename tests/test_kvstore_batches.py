@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from gossiper.testing import run
-from kvstore.batches import Batches
+from gossiper_tools.kvstore.batches import Batches
 
 
 def test_clients_that_ask_again_at_once_share_each_batch() -> None:

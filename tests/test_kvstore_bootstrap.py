@@ -14,10 +14,10 @@ from antientropy.models import RepairStatistics, RepairUpdate, SessionState
 from antientropy.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run
-from kvstore.bootstrap import MARK, Bootstrap
-from kvstore.errors import BootstrappingError
-from kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS
-from kvstore.replication import Placement
+from gossiper_tools.kvstore.bootstrap import MARK, Bootstrap
+from gossiper_tools.kvstore.coordinator import Placement
+from gossiper_tools.kvstore.errors import BootstrappingError
+from gossiper_tools.kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS
 
 HERE = "a"
 

@@ -15,12 +15,12 @@ from commands import Ran
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore import demo
-from kvstore.cli import main
-from kvstore.client import KeyValue
-from kvstore.errors import InputError, NotEnoughReplicasError
-from kvstore.replication import Mutation
-from kvstore.transfer import load_file, one_line, row_json
+from gossiper_tools.kvstore.cli import main
+from gossiper_tools.kvstore.client import KeyValue
+from gossiper_tools.kvstore.coordinator import Mutation
+from gossiper_tools.kvstore.devcluster import demo
+from gossiper_tools.kvstore.errors import InputError, NotEnoughReplicasError
+from gossiper_tools.kvstore.jsonl import load_file, one_line, row_json
 from peerkit.files import lock_file
 
 
@@ -108,7 +108,7 @@ def test_without_a_command_it_shows_its_help(run: Run) -> None:
 
 def test_help_loads_nothing_heavy() -> None:
     code = (
-        "import sys\nfrom kvstore.cli import main\nmain(['--help'])\n"
+        "import sys\nfrom gossiper_tools.kvstore.cli import main\nmain(['--help'])\n"
         "print(sorted({'grpc', 'numpy', 'lmdb', 'rich', 'asyncio'} & set(sys.modules)), file=sys.stderr)"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)

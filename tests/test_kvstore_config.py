@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli import serve
-from kvstore.config import KvStoreConfig, load_config
+from gossiper_tools.kvstore.cli import serve
+from gossiper_tools.kvstore.config import KvStoreConfig, load_config
 from peerkit.settings import SettingsError
 
 

@@ -15,7 +15,7 @@ from antientropy.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView
 from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.testing import MemoryCluster, run
-from kvstore.membership import SCHEMA_VERSION, ClusterMembership, own_token, primary_ranges
+from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, own_token, primary_ranges
 
 A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 

@@ -20,10 +20,10 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
-from kvstore.cluster import LocalNode
-from kvstore.cluster_page import ClusterPage
-from peerkit.processes import reserve_port
+from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.kvstore.devcluster.page import ClusterPage
+from gossiper_tools.kvstore.devcluster.processes import LocalNode
 
 MONITORING = Path(__file__).parent.parent / "docs" / "monitoring"
 SECONDS_MAX = 60.0

@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore import AsyncKeyValueClient, Consistency, KvStoreConfig, KvStoreNode, Mutation
-from kvstore.errors import StartError, UnreachableError
-from kvstore.machine import Machine
+from gossiper_tools.kvstore import AsyncKeyValueClient, Consistency, KvStoreConfig, KvStoreNode, Mutation
+from gossiper_tools.kvstore.environment import Machine
+from gossiper_tools.kvstore.errors import StartError, UnreachableError
 
 FREE = "127.0.0.1:0"
 
@@ -90,7 +90,7 @@ async def test_what_is_no_protobuf_is_refused_counted_and_logged_once(
 
 
 async def test_load_is_said_at_once_and_follows_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.announcer.SIGN_OF_LIFE_SECONDS", 1.0)
+    monkeypatch.setattr("gossiper_tools.kvstore.announcer.SIGN_OF_LIFE_SECONDS", 1.0)
     async with KvStoreNode(config_of(tmp_path, interval_seconds=0.05)) as node:
 
         def load() -> float:

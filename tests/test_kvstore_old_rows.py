@@ -13,9 +13,9 @@ from played_nodes import PlayedNodes, play
 
 from antientropy.errors import StoreFullError
 from gossiper import LifecycleError
-from kvstore.bootstrap import MARK
-from kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS, SIGN_OF_LIFE_SECONDS
-from kvstore.replication import Consistency
+from gossiper_tools.kvstore.bootstrap import MARK
+from gossiper_tools.kvstore.coordinator import Consistency
+from gossiper_tools.kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS, SIGN_OF_LIFE_SECONDS
 from tests.simulation.store import StoreHandle
 
 

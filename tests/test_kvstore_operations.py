@@ -11,8 +11,8 @@ import pytest
 from commands import Ran
 from kv_nodes import Nodes, alive, client_of, until
 
-from kvstore import Consistency, KvStoreNode
-from kvstore.errors import BootstrappingError, StartError, StoppingError
+from gossiper_tools.kvstore import Consistency, KvStoreNode
+from gossiper_tools.kvstore.errors import BootstrappingError, StartError, StoppingError
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from playwright.sync_api import expect
 def local_cluster() -> Iterator[str]:
     """The address of its page."""
     options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.2", "--output", "json"]
-    command = [sys.executable, "-m", "kvstore", "cluster", *options]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

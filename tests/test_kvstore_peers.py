@@ -13,23 +13,23 @@ import pytest
 
 from antientropy.core.rows import Row
 from antientropy.stores.lmdb import LmdbRowStore
-from kvstore.bootstrap import Bootstrap
-from kvstore.config import KvStoreConfig
-from kvstore.errors import (
+from gossiper_tools.kvstore.bootstrap import Bootstrap
+from gossiper_tools.kvstore.config import KvStoreConfig
+from gossiper_tools.kvstore.errors import (
     InvalidRequestError,
     KvStoreError,
     OverloadedError,
     UnreachableError,
     WrongClusterError,
 )
-from kvstore.limits import KEY_BYTES_MAX, REPLICA_BYTES_IN_FLIGHT_MAX, ROWS_PER_CALL_MAX, VALUE_BYTES_MAX
-from kvstore.peers import RemoteReplica, ReplicaService
-from kvstore.replica import LocalReplica
-from kvstore.transport import ReplicaTransport
-from kvstore.v1 import kvstore_pb2 as pb
-from kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from kvstore.wire import REASON_KEY
-from peerkit.channels import new_server
+from gossiper_tools.kvstore.limits import KEY_BYTES_MAX, REPLICA_BYTES_IN_FLIGHT_MAX, ROWS_PER_CALL_MAX, VALUE_BYTES_MAX
+from gossiper_tools.kvstore.peers import RemoteReplica, ReplicaService
+from gossiper_tools.kvstore.replica import LocalReplica
+from gossiper_tools.kvstore.transport import ReplicaTransport
+from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
+from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
+from gossiper_tools.kvstore.wire import REASON_KEY
+from peerkit.rpc.channels import new_server
 
 ROWS = [Row(b"key%d" % number, number + 1, b"value%d" % number) for number in range(20)]
 

@@ -17,10 +17,16 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from full_disk import with_files_of_at_most
 
-from kvstore.client import KeyValue, KeyValueClient
-from kvstore.errors import KvStoreError, NotEnoughReplicasError, ReplicaFailureError, StorageError, UnreachableError
-from kvstore.replication import Consistency, Mutation
-from nodetool.main import main
+from gossiper_tools.kvstore.client import KeyValue, KeyValueClient
+from gossiper_tools.kvstore.coordinator import Consistency, Mutation
+from gossiper_tools.kvstore.errors import (
+    KvStoreError,
+    NotEnoughReplicasError,
+    ReplicaFailureError,
+    StorageError,
+    UnreachableError,
+)
+from gossiper_tools.nodetool.main import main
 
 if TYPE_CHECKING:
     from tests.conftest import ClusterFactory, NodeFactory, NodeProcess
@@ -165,8 +171,8 @@ def test_nodes_hang_die_come_back_and_are_repaired(
 WRITER = """
 import sys
 from pathlib import Path
-from kvstore.client import KeyValueClient
-from kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.client import KeyValueClient
+from gossiper_tools.kvstore.errors import KvStoreError
 with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None) as client:
     for number in range(1_000_000):
         try:
@@ -258,7 +264,7 @@ def test_a_full_disk_fails_writes_and_not_the_node(
 
 def test_an_interrupted_load_keeps_what_was_written(shared_node: NodeProcess, eventually: Eventually) -> None:
     before = shared_node.describe().row_count
-    command = [sys.executable, "-m", "kvstore", "load", "-", "--node", shared_node.clients]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "load", "-", "--node", shared_node.clients]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, process_group=0) as process:
         assert process.stdin is not None
         assert process.stderr is not None
@@ -280,7 +286,7 @@ def is_running(pid: int) -> bool:
 
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_a_local_cluster(how: signal.Signals, tmp_path: Path, eventually: Eventually) -> None:
-    command = [sys.executable, "-m", "kvstore", "cluster", "--nodes", "2", "--data", str(tmp_path)]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--nodes", "2", "--data", str(tmp_path)]
     command += ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0

@@ -14,9 +14,9 @@ from kv_nodes import Nodes, client_of, until
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
 from antientropy.models import RepairUpdate, SessionState
-from kvstore import KvStoreNode
-from kvstore.config import KEYSPACE
-from kvstore.versions import version_at
+from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore.config import KEYSPACE
+from gossiper_tools.kvstore.versions import version_at
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from antientropy.core.rows import Row
 from antientropy.errors import StoreFullError
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
-from kvstore.bootstrap import Bootstrap
-from kvstore.errors import OverloadedError, StoppingError, StorageError, TooOldError
-from kvstore.limits import ANSWER_BYTES_MAX, WRITES_WAITING_BYTES_MAX
-from kvstore.replica import LocalReplica
+from gossiper_tools.kvstore.bootstrap import Bootstrap
+from gossiper_tools.kvstore.errors import OverloadedError, StoppingError, StorageError, TooOldError
+from gossiper_tools.kvstore.limits import ANSWER_BYTES_MAX, WRITES_WAITING_BYTES_MAX
+from gossiper_tools.kvstore.replica import LocalReplica
 
 
 class GatedStore(MemoryRowStore):

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from antientropy.core.rows import Row
 from antientropy.stores.memory import MemoryRowStore
-from kvstore.errors import (
+from gossiper_tools.kvstore.coordinator import Consistency, Coordinator, Mutation, Page, Placement, majority_of
+from gossiper_tools.kvstore.errors import (
     BootstrappingError,
     NotEnoughReplicasError,
     ReadTimeoutError,
@@ -21,8 +22,7 @@ from kvstore.errors import (
     UnreachableError,
     WriteTimeoutError,
 )
-from kvstore.replication import Consistency, Coordinator, Mutation, Page, Placement, majority_of
-from kvstore.versions import version_at
+from gossiper_tools.kvstore.versions import version_at
 
 ONE, TWO, THREE = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 ALL = (ONE, TWO, THREE)

@@ -23,13 +23,13 @@ from gossiper.core.application_states import removed_value
 from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.wire.codec import encode
 from gossiper.wire.signatures import StateSignatures
-from kvstore import AsyncKeyValueClient
-from kvstore.cli import main as kvstore
-from kvstore.cluster import give_certificates, start_cluster
-from kvstore.errors import KvStoreError
-from nodetool.main import main as nodetool
-from peerkit.authority import issue, make_authority
-from peerkit.tls import Tls
+from gossiper_tools.kvstore import AsyncKeyValueClient
+from gossiper_tools.kvstore.cli import main as kvstore
+from gossiper_tools.kvstore.devcluster.processes import give_certificates, start_cluster
+from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.nodetool.main import main as nodetool
+from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.credentials import Tls
 
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory, NodeProcess
@@ -85,7 +85,7 @@ def test_a_secure_cluster_is_one_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     options = ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
-    command = [sys.executable, "-m", "kvstore", "cluster", "--secure", "--data", str(tmp_path), *options]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--secure", "--data", str(tmp_path), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as cluster:
         try:
             assert cluster.stdout is not None

@@ -17,7 +17,7 @@ from gossiper import AsyncGossiper, GossipConfig, JoinError
 from gossiper.core.messages import Reply, Request
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper.transport.memory import SERVICE
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.fake_network import MemoryNetwork
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(1, 5))
 

@@ -9,7 +9,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper.testing import VirtualClock
-from peerkit.memory import Crossing, Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 DAY_SECONDS = 86_400
 

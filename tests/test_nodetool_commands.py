@@ -30,8 +30,8 @@ from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1 import admin_pb2_grpc as repair_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from nodetool.main import nodetool
-from nodetool.why import verdict_coloured
+from gossiper_tools.nodetool.main import nodetool
+from gossiper_tools.nodetool.why import verdict_coloured
 
 HOST_IDS = [f"00000000-0000-4000-8000-00000000000{number}" for number in range(1, 6)]
 ROOT = bytes(range(16))
@@ -409,7 +409,7 @@ async def test_status_is_watched_until_ctrl_c(on_a_terminal: bool) -> None:
     reader, writer = pty.openpty() if on_a_terminal else os.pipe()
     async with serving(gossip) as port:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "nodetool", "-p", str(port), "status", "--watch"),
+            *(sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), "status", "--watch"),
             stdout=writer,
             stderr=asyncio.subprocess.PIPE,
             env={**os.environ, "TERM": "xterm", "COLUMNS": "100"},
@@ -458,7 +458,7 @@ async def test_why_shows_what_the_node_says(run: Run) -> None:
 async def test_why_asks_for_lines_that_fit(
     run: Run, monkeypatch: pytest.MonkeyPatch, width: int | None, asked: int
 ) -> None:
-    monkeypatch.setattr("nodetool.why.width_wanted", lambda _stream: width)
+    monkeypatch.setattr("gossiper_tools.nodetool.why.width_wanted", lambda _stream: width)
     gossip = FakeGossip()
     async with serving(gossip) as port:
         assert (await run("why", "10.0.0.2", port=port)).status == 0

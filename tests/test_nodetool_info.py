@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from antientropy.v1 import admin_pb2 as pb
-from nodetool.node import Holding
+from gossiper_tools.nodetool.info import Holding
 
 NOW = 1_800_000_000.0
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodetool import render
-from nodetool.render import AddressBook
-from peerkit.commands import json_line
+from gossiper_tools.nodetool import render
+from gossiper_tools.nodetool.render import AddressBook
+from peerkit.cli import json_line
 from peerkit.logs import printable, rfc3339
 
 

@@ -47,7 +47,7 @@ from antientropy.models import FlowPreview, RepairOptions, RepairUpdate, Session
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from nodetool import repair as repair_module
+from gossiper_tools.nodetool import repair as repair_module
 
 STAMP = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}\] "
 
@@ -414,7 +414,7 @@ async def test_a_repair_that_takes_too_long_is_cancelled(repair: Run) -> None:
 
 
 def command(port: int, *args: str) -> list[str]:
-    return [sys.executable, "-m", "nodetool", "-p", str(port), *args]
+    return [sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), *args]
 
 
 CANCELLED = "rows that were moved stay, and the same command again finds only what still differs"

@@ -27,8 +27,8 @@ from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
 from antientropy.models import RangeSummary, ScheduledRange, SessionState
 from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
-from nodetool import repair_report
-from nodetool.repair_report import duration, percent, range_text, rough_duration
+from gossiper_tools.nodetool import repair_report
+from gossiper_tools.nodetool.repair_report import duration, percent, range_text, rough_duration
 
 Run = Callable[..., Awaitable[Ran]]
 

@@ -27,7 +27,7 @@ class Operator:
 
     async def begin(self, *args: str) -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "nodetool", "-p", str(self.port), *args),
+            *(sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(self.port), *args),
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )

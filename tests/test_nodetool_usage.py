@@ -16,8 +16,8 @@ import pytest
 
 from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
-from kvstore.cli import kvstore
-from nodetool.main import main, nodetool
+from gossiper_tools.kvstore.cli import kvstore
+from gossiper_tools.nodetool.main import main, nodetool
 
 
 @dataclass(frozen=True)
@@ -241,7 +241,7 @@ def test_a_shell_can_complete_commands_and_options(run: Run, monkeypatch: pytest
 
 def test_help_imports_neither_grpc_nor_rich() -> None:
     code = (
-        "import sys; from nodetool.main import main; main(['--help']); "
+        "import sys; from gossiper_tools.nodetool.main import main; main(['--help']); "
         "names = ('grpc', 'rich', 'google.protobuf', 'gossiper.member', 'numpy'); "
         "print([name for name in names if name in sys.modules])"
     )
@@ -253,7 +253,16 @@ def test_help_imports_neither_grpc_nor_rich() -> None:
 def test_ctrl_c_is_one_line() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)
-        command = [sys.executable, "-m", "nodetool", "-p", str(listener.getsockname()[1]), "status", "--timeout", "60"]
+        command = [
+            sys.executable,
+            "-m",
+            "gossiper_tools.nodetool",
+            "-p",
+            str(listener.getsockname()[1]),
+            "status",
+            "--timeout",
+            "60",
+        ]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
             try:
                 with listener.accept()[0]:  # nobody answers
@@ -270,7 +279,11 @@ def test_a_reader_that_has_gone_is_no_traceback() -> None:
     os.close(reader)
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "nodetool", "--help"], stdout=writer, stderr=subprocess.PIPE, text=True, check=False
+            [sys.executable, "-m", "gossiper_tools.nodetool", "--help"],
+            stdout=writer,
+            stderr=subprocess.PIPE,
+            text=True,
+            check=False,
         )
     finally:
         os.close(writer)
@@ -281,7 +294,7 @@ def test_a_reader_that_has_gone_is_no_traceback() -> None:
 @pytest.mark.parametrize("arguments", [["--help"], ["help", "status"]])
 def test_a_full_disk_is_one_line(arguments: list[str]) -> None:
     with Path("/dev/full").open("w") as full:
-        command = [sys.executable, "-m", "nodetool", *arguments]
+        command = [sys.executable, "-m", "gossiper_tools.nodetool", *arguments]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
         nowhere = subprocess.run([*command, "--wrong"], stdout=full, stderr=full, check=False)
     line = "nodetool: the output cannot be written: No space left on device\n"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from peerkit.channels import ListenError, listen, new_server
+from peerkit.rpc.channels import ListenError, listen, new_server
 
 Listen = Callable[[str], Awaitable[str]]
 

@@ -12,9 +12,9 @@ import grpc.aio
 import pytest
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.channels import new_server, open_channel
-from peerkit.entrance import LONG_BYTES_MAX, STRANGER_READS_MAX
-from peerkit.health import answer_tools
+from peerkit.rpc.admission import LONG_BYTES_MAX, STRANGER_READS_MAX
+from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.health import answer_tools
 
 NOISE = b"\xff\xff\xff\xff noise"
 ROOTS = "/antientropy.v1.RepairPeerService/Compare"
@@ -152,7 +152,7 @@ async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
     world: World, nonsense: bytes, refusal: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading it costs the node far more than sending it."""
-    monkeypatch.setattr("peerkit.entrance.WRONG_PAUSE_SECONDS", 60.0)
+    monkeypatch.setattr("peerkit.rpc.admission.WRONG_PAUSE_SECONDS", 60.0)
     async with open_channel(world.address) as channel:
         compare: Any = world.channel.unary_unary(ROOTS)
         peer: Any = channel.unary_unary(ROOTS)
@@ -168,7 +168,7 @@ async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
 async def test_strangers_of_all_methods_take_turns_and_hold_up_no_peer_that_is_connected(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peerkit.entrance.PATIENCE_SECONDS", 60.0)
+    monkeypatch.setattr("peerkit.rpc.admission.PATIENCE_SECONDS", 60.0)
     peer: Any = world.channel.unary_unary(ROOTS)
     await peer(b"", timeout=10)
     async with open_channel(world.address) as channel:

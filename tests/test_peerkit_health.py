@@ -12,8 +12,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from gossiper import AsyncGossiper, GossipConfig
-from peerkit.channels import listen, new_server, open_channel, stop_server
-from peerkit.health import answer_tools
+from peerkit.rpc.channels import listen, new_server, open_channel, stop_server
+from peerkit.rpc.health import answer_tools
 
 SECONDS_MAX = 20
 SERVICE = "gossiper.v1.GossipAdminService"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from peerkit.channels import ListenError, PortInUseError, listen, new_server, stop_server
-from peerkit.local import socket_path
+from peerkit.rpc.channels import ListenError, PortInUseError, listen, new_server, stop_server
+from peerkit.rpc.unix_socket import socket_path
 
 
 async def test_only_the_same_user_reaches_a_port_without_a_host(

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from peerkit.commands import run_command, write_logs
+from peerkit.cli import run_command, write_logs
 from peerkit.logs import LogLimiter, get_logger
 
 logger = logging.getLogger("test")

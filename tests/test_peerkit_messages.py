@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper.v1 import gossip_pb2 as pb
-from peerkit.messages import PARTS_MAX, count_parts, parse
+from peerkit.rpc.safe_parse import PARTS_MAX, count_parts, parse
 
 values = st.builds(pb.Value, key=st.text(max_size=3), version=st.integers(0, 2**64 - 1), value=st.text(max_size=200))
 states = st.builds(pb.EndpointState, endpoint=st.text(max_size=3), values=st.lists(values, max_size=3))

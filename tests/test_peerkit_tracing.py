@@ -13,9 +13,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from antientropy.models import RepairOptions
-from kvstore import KvStoreConfig, KvStoreNode
-from kvstore.v1 import kvstore_pb2, kvstore_pb2_grpc
-from peerkit.channels import open_channel
+from gossiper_tools.kvstore import KvStoreConfig, KvStoreNode
+from gossiper_tools.kvstore.v1 import kvstore_pb2, kvstore_pb2_grpc
+from peerkit.rpc.channels import open_channel
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 SECONDS_MAX = 20

@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
-COMMAND = [sys.executable, "-m", "kvstore", "demo", "--rows", "3000", "--interval-seconds", "0.1"]
+COMMAND = [sys.executable, "-m", "gossiper_tools.kvstore", "demo", "--rows", "3000", "--interval-seconds", "0.1"]
 
 
 def test_the_demonstration_proves_what_it_says_and_leaves_nothing(tmp_path: Path) -> None:

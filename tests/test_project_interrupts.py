@@ -56,10 +56,10 @@ def interrupted(moment: str, command: tuple[str, ...], *before: str) -> subproce
         ("click", VERSION),
         ("exit", VERSION),
         ("grpc", RUN),
-        ("nodetool.main", NODETOOL),
+        ("gossiper_tools.nodetool.main", NODETOOL),
         ("grpc", NODETOOL),
         ("exit", NODETOOL),
-        ("kvstore.cli", KVSTORE),
+        ("gossiper_tools.kvstore.cli", KVSTORE),
         ("grpc", KVSTORE),
         ("exit", KVSTORE),
     ],
@@ -86,7 +86,16 @@ def test_a_signal_from_outside() -> None:
     """The same without a driver, while it waits for an answer."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(50)
-        command = [sys.executable, "-m", "nodetool", "status", "-p", str(silent.getsockname()[1]), "--timeout", "50"]
+        command = [
+            sys.executable,
+            "-m",
+            "gossiper_tools.nodetool",
+            "status",
+            "-p",
+            str(silent.getsockname()[1]),
+            "--timeout",
+            "50",
+        ]
         child = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=ROOT)
         try:
             with silent.accept()[0]:

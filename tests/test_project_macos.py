@@ -14,12 +14,13 @@ from typing import Any
 
 import pytest
 
-import kvstore.serve
+import gossiper_tools.kvstore.serve
 from antientropy.stores import lmdb_files
 from gossiper import admin
 from gossiper.member.runner import system_clock
-from kvstore import KvStoreConfig
-from peerkit import files, local
+from gossiper_tools.kvstore import KvStoreConfig
+from peerkit import files
+from peerkit.rpc import unix_socket as local
 
 #: Of a socket's name, with the NUL at its end.
 PATH_BYTES_MAX = 104
@@ -58,7 +59,7 @@ def test_a_node_may_open_many_files_although_none_is_the_limit(monkeypatch: pyte
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", lambda _, limit: limits.append(limit))
     monkeypatch.setattr(asyncio, "run", lambda node: node.close())
-    kvstore.serve.run_node(KvStoreConfig(data_dir=tmp_path), ready_file=None, stop_on_stdin_eof=False)
+    gossiper_tools.kvstore.serve.run_node(KvStoreConfig(data_dir=tmp_path), ready_file=None, stop_on_stdin_eof=False)
     assert limits == [(10_240, resource.RLIM_INFINITY)]
 
 

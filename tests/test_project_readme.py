@@ -19,9 +19,9 @@ import pytest
 from pages import ROOT, blocks, page
 
 from antientropy.cli.main import main as antientropy
-from kvstore.cli import main as kvstore
-from nodetool.main import main as nodetool
-from peerkit.processes import reserve_port
+from gossiper_tools.kvstore.cli import main as kvstore
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.nodetool.main import main as nodetool
 
 README = page("README.md")
 (PROGRAM,) = blocks("README.md")
@@ -109,7 +109,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
     (command,) = re.findall(r"kvstore (cluster .*) \$\(ARGS\)", (ROOT / "Makefile").read_text())
     (directory / "build").mkdir()
     options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
-    process = start(["-m", "kvstore", *shlex.split(command), *options], directory)
+    process = start(["-m", "gossiper_tools.kvstore", *shlex.split(command), *options], directory)
     try:
         addresses: dict[str, str] = json.loads(first_line(process))["nodes"][0]
         yield addresses

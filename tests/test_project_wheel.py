@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("gossiper", "antientropy", "kvstore", "nodetool", "peerkit")
+PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
 COMMANDS = ("kvstore", "nodetool", "gossiper", "antientropy")
 
 pytestmark = [pytest.mark.wheel, pytest.mark.process, pytest.mark.timeout(300)]
@@ -116,7 +116,7 @@ def test_commands_say_how_they_are_used(installation: Installation, command: str
 
 NODE = """
 import pathlib, sys
-from kvstore.cluster import LocalNode
+from gossiper_tools.kvstore.devcluster.processes import LocalNode
 node = LocalNode(pathlib.Path(sys.argv[1]), replication_factor=1, interval_seconds=0.1)
 node.start()
 with node.client() as client:

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from antientropy.core.rows import Row
-from kvstore.replication import Mutation
+from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.options import GOSSIP_RATES, STORE_RATES, Options

@@ -26,11 +26,11 @@ from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
 from gossiper.core.table import EndpointTable
 from gossiper.testing import MemoryCluster, run
-from kvstore import replication
-from kvstore.bootstrap import Bootstrap
-from kvstore.config import KvStoreConfig
-from kvstore.errors import KvStoreError
-from kvstore.versions import version_at
+from gossiper_tools.kvstore import coordinator as replication
+from gossiper_tools.kvstore.bootstrap import Bootstrap
+from gossiper_tools.kvstore.config import KvStoreConfig
+from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.versions import version_at
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed
 
@@ -382,7 +382,9 @@ def test_what_was_read_once_is_read_from_then_on(monkeypatch: pytest.MonkeyPatch
 
 def test_two_sides_of_a_broken_network_never_both_have_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     """The smaller one replaces a node that lives on the other."""
-    monkeypatch.setattr("kvstore.bootstrap.BOOTSTRAP_PATIENCE_SECONDS", 20.0)  # then it does without the others' rows
+    monkeypatch.setattr(
+        "gossiper_tools.kvstore.bootstrap.BOOTSTRAP_PATIENCE_SECONDS", 20.0
+    )  # then it does without the others' rows
     writing_sides: list[list[int]] = []
 
     async def history(nodes: PlayedNodes) -> None:

@@ -15,7 +15,7 @@ from antientropy.tables.api import compare_pair, open_pair, pair_of
 from antientropy.tables.dialects.base import Database
 from antientropy.tables.dialects.sqlite import SERVE, serve
 from antientropy.tables.errors import TableRefusedError, TablesError
-from peerkit.commands import FAILED, CommandGroup, examples, run_command
+from peerkit.cli import FAILED, CommandGroup, examples, run_command
 
 #: The exit status when some tables were not compared.
 PARTLY: Final = 4

@@ -15,7 +15,7 @@ from typing import Any, Final
 import click
 
 from antientropy.tables.api import Comparison, RowDifference
-from peerkit.commands import json_line
+from peerkit.cli import json_line
 
 #: The exit status when rows differ.
 DIFFERENT: Final = 3

@@ -14,7 +14,7 @@ import click
 from antientropy.cli.options import selection_options
 from antientropy.cli.output import DIFFERENT, working
 from antientropy.tables.sync import TableRepair, repair
-from peerkit.commands import json_line, output_option
+from peerkit.cli import json_line, output_option
 
 #: Of SQL: what comes first, and the statements for ten rows.
 _LINES_SHOWN: Final = 15

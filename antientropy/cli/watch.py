@@ -16,7 +16,7 @@ from antientropy.cli.options import selection_options, throttle_option
 from antientropy.cli.output import DIFFERENT, numbers, summary
 from antientropy.tables.api import Comparison, compare_async
 from antientropy.tables.errors import DatabaseError
-from peerkit.commands import FAILED, json_line, output_option, show
+from peerkit.cli import FAILED, json_line, output_option, show
 from peerkit.logs import rfc3339
 from peerkit.metrics import Metrics, Sample
 

@@ -23,9 +23,9 @@ from google.protobuf.message import DecodeError, Message
 
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.channels import Channels
-from peerkit.memory import MemoryNetwork
-from peerkit.tls import Tls
+from peerkit.rpc.channels import Channels
+from peerkit.rpc.fake_network import MemoryNetwork
+from peerkit.tls.credentials import Tls
 
 #: The service of ``repair.proto``.
 SERVICE_NAME: Final = "antientropy.v1.RepairPeerService"
@@ -340,7 +340,7 @@ def serve(network: MemoryNetwork, endpoint: str, answers: PeerAnswers) -> None:
 
 
 class MemoryTransport:
-    """A :class:`~antientropy.rpc.transport.PeerTransport` over a :class:`~peerkit.memory.MemoryNetwork`.
+    """A :class:`~antientropy.rpc.transport.PeerTransport` over a :class:`~peerkit.rpc.fake_network.MemoryNetwork`.
 
     Args:
         network: Of all replicas.

@@ -14,7 +14,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
 from gossiper.member.persistence import MemberFiles, reset
-from peerkit.commands import CommandGroup, examples, log_options, output_option, run_command, show, write_logs
+from peerkit.cli import CommandGroup, examples, log_options, output_option, run_command, show, write_logs
 from peerkit.logs import rfc3339
 from peerkit.settings import SettingsError, build, read_toml
 

@@ -18,11 +18,11 @@ from gossiper.core.endpoints import is_port, parse_endpoint
 from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_fields
-from peerkit.channels import ListenError, is_loopback, listen, new_server, stop_server
-from peerkit.commands import json_line
-from peerkit.health import answer_tools
+from peerkit.cli import json_line
 from peerkit.logs import get_logger, rfc3339
-from peerkit.tls import OPERATOR
+from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
+from peerkit.rpc.health import answer_tools
+from peerkit.tls.credentials import OPERATOR
 
 #: Calls of nodetool at a time.
 ADMIN_CALLS_MAX: Final = 16
@@ -107,7 +107,7 @@ def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
     if address is None:
         return None
     from gossiper.web import WebPage  # noqa: PLC0415 - only who wants it pays for the memory
-    from peerkit.web import WebListener  # noqa: PLC0415 - as above
+    from peerkit.http import WebListener  # noqa: PLC0415 - as above
 
     try:
         return f"http://{WebListener(WebPage(member), address).address}/"

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from gossiper.errors import LocalStateError
-from peerkit.commands import CommandGroup, examples, output_option, show
+from peerkit.cli import CommandGroup, examples, output_option, show
 
 _authority = click.option(
     "--authority",
@@ -55,7 +55,7 @@ def tls() -> None:
 def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> None:
     """Make the authority of a cluster."""
     with _errors():
-        from peerkit.authority import AUTHORITY_KEY, make_authority  # noqa: PLC0415 - needs an extra
+        from peerkit.tls.ca import AUTHORITY_KEY, make_authority  # noqa: PLC0415 - needs an extra
 
         make_authority(authority, cluster_name, renew=renew)
     key = str(authority / AUTHORITY_KEY)
@@ -90,7 +90,7 @@ def client(*, name: str, operator: bool, authority: Path, out: Path | None, **op
 @contextmanager
 def _errors() -> Iterator[None]:
     """Also of what may not be installed."""
-    from peerkit.tls import TlsError  # noqa: PLC0415 - gRPC takes longer to import than --help may take
+    from peerkit.tls.credentials import TlsError  # noqa: PLC0415 - gRPC takes longer to import than --help may take
 
     try:
         yield
@@ -102,7 +102,7 @@ def _issue(
     authority: Path, target: Path, role: str, *, name: str, days: float, output: str, hosts: tuple[str, ...] = ()
 ) -> None:
     with _errors():
-        from peerkit.authority import issue  # noqa: PLC0415 - needs an extra
+        from peerkit.tls.ca import issue  # noqa: PLC0415 - needs an extra
 
         identity = issue(authority, target, role, name=name, hosts=hosts, days=days)
     content = {"directory": str(target), "identity": str(identity), "days": days}

@@ -252,7 +252,7 @@ class GossiperBase:
 
         Args:
             host_id: of the dead node.
-            order: needed with TLS: this call, signed by an operator (``peerkit.signatures.sign_order``).
+            order: needed with TLS: this call, signed by an operator (``peerkit.tls.signatures.sign_order``).
 
         Raises:
             LifecycleError: it is unknown, this node itself, alive, or gone already.

@@ -34,7 +34,7 @@ from gossiper.transport.base import Handler, Transport
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:
-    from peerkit.tls import Tls
+    from peerkit.tls.credentials import Tls
 
 logger = get_logger(__name__)
 
@@ -297,7 +297,7 @@ def _signatures(tls: Tls) -> Signatures:
     """
     try:
         from gossiper.wire.signatures import StateSignatures  # noqa: PLC0415 - needs an extra
-        from peerkit.signatures import SignatureError  # noqa: PLC0415
+        from peerkit.tls.signatures import SignatureError  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise LocalStateError(str(error)) from None
     try:

@@ -19,7 +19,7 @@ from gossiper.testing.virtual_loop import (
     run,
 )
 from gossiper.transport.memory import MemoryTransport
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.fake_network import MemoryNetwork
 
 RunVirtual = Callable[..., Any]
 """The type of the fixture ``run_virtual``, for annotations."""

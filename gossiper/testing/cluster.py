@@ -25,7 +25,7 @@ from gossiper.member.runner import system_clock
 from gossiper.metrics import GossipMetrics
 from gossiper.testing.virtual_loop import VirtualClock, VirtualEventLoop
 from gossiper.transport.memory import MemoryTransport
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.fake_network import MemoryNetwork
 
 #: Long enough for a conviction (18 intervals) and what follows from it.
 TIMEOUT_INTERVALS: Final = 60.0

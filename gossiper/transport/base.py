@@ -23,7 +23,7 @@ from gossiper.wire import codec
 from peerkit.logs import LogLimiter, get_logger
 
 if TYPE_CHECKING:  # in-memory users need no gRPC
-    from peerkit.tls import Identity
+    from peerkit.tls.credentials import Identity
 
 logger = get_logger(__name__)
 

@@ -26,7 +26,8 @@ from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolErr
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import PASSING_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
-from peerkit.channels import (
+from peerkit.rpc.admission import host_of
+from peerkit.rpc.channels import (
     CONNECTION_AGE,
     ListenError,
     PortInUseError,
@@ -35,8 +36,7 @@ from peerkit.channels import (
     open_channel,
     stop_server,
 )
-from peerkit.entrance import host_of
-from peerkit.tls import NODE, Tls, identity_of
+from peerkit.tls.credentials import NODE, Tls, identity_of
 
 #: Smaller messages gain less than 200 bytes by gzip. gRPC sends one as it is when gzip makes it longer.
 COMPRESSED_BYTES_MIN: Final = 512

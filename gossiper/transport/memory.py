@@ -11,7 +11,7 @@ from gossiper.core.messages import Reply, Request
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import PASSING_REASONS, TOLD_REASONS, Handler, MessageCoder
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.fake_network import MemoryNetwork
 
 #: The name of gossip on the network; a message's method is its kind, such as ``syn``.
 SERVICE: Final = "gossip"
@@ -20,7 +20,7 @@ PORT_FIRST: Final = 7000
 
 
 class MemoryTransport:
-    """A :class:`~gossiper.transport.base.Transport` over a :class:`~peerkit.memory.MemoryNetwork`. It starts once."""
+    """A :class:`~gossiper.transport.base.Transport` over a :class:`~peerkit.rpc.fake_network.MemoryNetwork`. It starts once."""
 
     def __init__(self, network: MemoryNetwork, endpoint: str, *, metrics: GossipMetrics | None = None) -> None:
         self._network = network

@@ -13,7 +13,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from peerkit.messages import parser_of
+from peerkit.rpc.safe_parse import parser_of
 
 #: What of the context of a call waits for the network.
 _WAITING: Final = frozenset({"abort", "write", "send_initial_metadata"})
@@ -101,7 +101,7 @@ class _Context:
         return self._peer
 
     def peer_identities(self) -> list[bytes] | None:
-        """For ``peerkit.tls.identity_of``."""
+        """For ``peerkit.tls.credentials.identity_of``."""
         return self._peer_identities
 
     def __getattr__(self, name: str) -> Any:

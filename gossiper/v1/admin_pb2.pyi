@@ -570,7 +570,7 @@ class RemoveRequest(_message.Message):
     host_id: _builtins.str
     """A UUID, as in HOST_ID."""
     order: _builtins.str
-    """With TLS: "remove HOST_ID UNTIL", signed by an operator; see peerkit/signatures.py."""
+    """With TLS: "remove HOST_ID UNTIL", signed by an operator; see peerkit/tls/signatures.py."""
     def __init__(
         self,
         *,

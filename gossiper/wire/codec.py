@@ -51,7 +51,7 @@ from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_size, endpoint_in, is_key, number, quoted, refuse
 from gossiper.wire.compact import answer_in, answer_out, digests_in, digests_out
 from gossiper.wire.user_events import query_answer_out, query_answers_in, user_event_out, user_events_in
-from peerkit.messages import parse
+from peerkit.rpc.safe_parse import parse
 
 #: The label of each message in metrics and logs.
 KINDS: Final[dict[type[Message], str]] = {

@@ -1,7 +1,7 @@
 """What members sign, and who may sign what: the core's ``Signatures`` with the certificates of TLS.
 
 A member signs its own state. A removal is signed by the member that an operator has asked, and holds the order of that
-operator; see ``peerkit.signatures.sign_order``.
+operator; see ``peerkit.tls.signatures.sign_order``.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dataclasses import replace
 from gossiper.core.application_states import PROOF_KEYS, ApplicationState
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.messages import EndpointState, VersionedValue
-from peerkit.signatures import SignatureError, certificate_of, order_in, sign, signer
-from peerkit.tls import NODE, Tls
+from peerkit.tls.credentials import NODE, Tls
+from peerkit.tls.signatures import SignatureError, certificate_of, order_in, sign, signer
 
 
 class StateSignatures:

@@ -12,10 +12,10 @@ from antientropy.core.modes import RepairMode, Strategy
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
 from antientropy.models import RepairOptions, RepairUpdate, SessionState
-from kvstore.config import KEYSPACE
-from kvstore.errors import KvStoreError, StoppingError
-from kvstore.node import KvStoreNode
-from kvstore.replication import Consistency
+from gossiper_tools.kvstore.config import KEYSPACE
+from gossiper_tools.kvstore.coordinator import Consistency
+from gossiper_tools.kvstore.errors import KvStoreError, StoppingError
+from gossiper_tools.kvstore.node import KvStoreNode
 from tests.simulation.process import KilledError, Process
 from tests.simulation.rows import Rows
 from tests.simulation.store import PROPAGATION_DELAY_SECONDS, StoreMachine

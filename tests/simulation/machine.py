@@ -11,10 +11,10 @@ from typing import Any, Final, Protocol
 
 from gossiper import AsyncGossiper, GossipConfig, GossipError
 from gossiper.testing import MemoryTransport, VirtualClock
-from kvstore.errors import KvStoreError
-from peerkit.authority import issue
-from peerkit.signatures import sign_order
-from peerkit.tls import NODE, OPERATOR, Tls
+from gossiper_tools.kvstore.errors import KvStoreError
+from peerkit.tls.ca import issue
+from peerkit.tls.credentials import NODE, OPERATOR, Tls
+from peerkit.tls.signatures import sign_order
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 

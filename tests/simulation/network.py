@@ -9,7 +9,7 @@ from random import Random
 from typing import Final
 
 from gossiper.errors import PeerProtocolError
-from peerkit.memory import Crossing, Fault, FaultKind, MemoryNetwork
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 from tests.simulation.process import current_process
 from tests.simulation.violation import Report, Violation
 

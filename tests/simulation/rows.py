@@ -18,7 +18,7 @@ from random import Random
 from typing import Final
 
 from antientropy.core.rows import Row
-from kvstore.replication import Mutation
+from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.violation import Report, Violation
 
 Place = tuple[int, bytes]

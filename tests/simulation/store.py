@@ -26,17 +26,17 @@ from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryTransport
-from kvstore import machine as surroundings
-from kvstore.bootstrap import MARK, NOBODY
-from kvstore.config import KEYSPACE, KvStoreConfig
-from kvstore.errors import BY_REASON, KvStoreError, UnreachableError
-from kvstore.machine import Register, Stop
-from kvstore.node import KvStoreNode
-from kvstore.peers import ReplicaService
-from kvstore.transport import ReplicaTransport
-from kvstore.v1 import kvstore_pb2 as pb
-from kvstore.wire import rows_of
-from peerkit.entrance import OnMalformed
+from gossiper_tools.kvstore import environment as surroundings
+from gossiper_tools.kvstore.bootstrap import MARK, NOBODY
+from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
+from gossiper_tools.kvstore.environment import Register, Stop
+from gossiper_tools.kvstore.errors import BY_REASON, KvStoreError, UnreachableError
+from gossiper_tools.kvstore.node import KvStoreNode
+from gossiper_tools.kvstore.peers import ReplicaService
+from gossiper_tools.kvstore.transport import ReplicaTransport
+from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
+from gossiper_tools.kvstore.wire import rows_of
+from peerkit.rpc.admission import OnMalformed
 from tests.simulation.machine import Machine, Node
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import Process
@@ -150,7 +150,7 @@ class StoreMachine(Machine, surroundings.Machine):
         self._rows.stored(row, greatest)
         self._greatest[row.key] = max(place_of(row), greatest)
 
-    # -- what a node takes from outside of its process; see kvstore.machine.Machine ----------------------------------
+    # -- what a node takes from outside of its process; see gossiper_tools.kvstore.environment.Machine ----------------------------------
 
     def wall(self) -> float:
         """The wall clock, which may be wrong."""

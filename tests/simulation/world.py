@@ -10,8 +10,8 @@ from random import Random
 from typing import Any, Final
 
 from gossiper.testing.virtual_loop import START_MONOTONIC_SECONDS
-from peerkit.authority import issue, make_authority
-from peerkit.tls import OPERATOR
+from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.credentials import OPERATOR
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import Observer

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from gossiper.wire.signatures import StateSignatures
-from peerkit.authority import issue, make_authority
-from peerkit.tls import Tls
+from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.credentials import Tls
 
 
 class Authority:

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from nodetool.main import main
-from peerkit.channels import new_server
+from gossiper_tools.nodetool.main import main
+from peerkit.rpc.channels import new_server
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,9 @@ from typing import Any, Self
 import pytest
 from commands import Ran, run_nodetool
 
-from kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
-from kvstore.machine import Machine
-from peerkit.processes import reserve_port
+from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.kvstore.environment import Machine
 
 LISTENERS = ("peers", "clients", "admin")
 

@@ -50,9 +50,9 @@ from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import EngineEvent, RoundDue
 from gossiper.core.endpoints import parse_endpoint
 from gossiper.testing import MemoryCluster, run
-from peerkit.memory import Crossing, Fault, FaultKind
-from peerkit.signatures import sign_order
-from peerkit.tls import Tls
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
+from peerkit.tls.credentials import Tls
+from peerkit.tls.signatures import sign_order
 
 WITH_TLS: Final = bool(os.environ.get("WITH_TLS"))
 

@@ -10,9 +10,9 @@ from random import Random
 from typing import TypeVar
 
 from antientropy.core.rows import Row
-from kvstore.errors import KvStoreError
-from kvstore.node import KvStoreNode
-from kvstore.replication import Consistency, Mutation
+from gossiper_tools.kvstore.coordinator import Consistency, Mutation
+from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.node import KvStoreNode
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import ProcessRunner
 from tests.simulation.rows import Place, Rows

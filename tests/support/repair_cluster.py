@@ -23,7 +23,7 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.rpc.transport import MemoryTransport, serve
-from peerkit.memory import MemoryNetwork
+from peerkit.rpc.fake_network import MemoryNetwork
 
 Store = MemoryRowStore | LmdbRowStore
 FULL = TokenRange.full()

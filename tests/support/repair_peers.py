@@ -29,7 +29,7 @@ from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.transport import METHODS, MemoryTransport, Shape, serve
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.memory import Crossing, Fault, FaultKind, MemoryNetwork
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 FULL = TokenRange.full()
 NOW = 1_750_000_000.0

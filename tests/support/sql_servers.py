@@ -25,7 +25,7 @@ import psycopg
 import pymysql
 import pytest
 
-from peerkit.processes import wait_until
+from gossiper_tools.kvstore.devcluster.children import wait_until
 
 _PLACES: Final = (*sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True), Path("/usr/sbin"), Path("/usr/bin"))
 _NUMBERS: Final = count(1)

@@ -1,0 +1,1 @@
+"""Runs a development cluster of child processes on loopback, for ``kvstore cluster`` and ``kvstore demo``."""

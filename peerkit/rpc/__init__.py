@@ -1,0 +1,1 @@
+"""Provides the gRPC plumbing that all packages share: channels, servers and admission control."""

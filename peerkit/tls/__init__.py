@@ -1,0 +1,1 @@
+"""Provides mutual TLS between peers: the certificate authority, credentials and signatures."""
