@@ -38,10 +38,10 @@ def main() -> int:
     some = str(max(1, options.seeds // SEEDS_PER_STORE))
     commands = [
         [*pytest, *properties],
-        [*pytest, "--timeout=0", "tests/test_fuzz_listeners.py"],
+        [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
         [*simulation, "--count", str(options.seeds)],
         *([*simulation, "--count", some, kind] for kind in ("--store", "--tls")),
-        [sys.executable, "-m", "tests.memory", "--calls", str(options.seeds * CALLS_PER_SEED)],
+        [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}
     try:

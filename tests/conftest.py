@@ -54,18 +54,27 @@ logging.getLogger("asyncio").addFilter(_is_ours)
 #: These files take longest. They begin first: one that began last would keep one worker busy while the others have
 #: nothing left.
 SLOW_FILES = (
-    *("test_examples", "test_kvstore_processes", "test_simulation_planted_bugs", "test_kvstore_operations"),
-    *("test_members_grpc", "test_project_demo", "test_project_readme"),
-    *("test_simulation", "test_antientropy_repair", "test_kvstore_bootstrap"),
-    *("test_project_wheel", "test_kvstore_old_rows", "test_gossiper_cli"),
+    "docs/test_examples.py",
+    "gossiper_tools/kvstore/test_processes.py",
+    "simulation/test_planted_bugs.py",
+    "gossiper_tools/kvstore/test_operations.py",
+    "gossiper/scenarios/test_grpc.py",
+    "project/test_demo.py",
+    "project/test_readme.py",
+    "simulation/test_simulation.py",
+    "antientropy/coordinator/test_repair.py",
+    "gossiper_tools/kvstore/test_bootstrap.py",
+    "project/test_wheel.py",
+    "gossiper_tools/kvstore/test_old_rows.py",
+    "gossiper/test_cli.py",
 )
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the files; what is in each stays as it is."""
-    places = {name: place for place, name in enumerate(SLOW_FILES)}
-    items.sort(key=lambda item: places.get(item.path.stem, len(places)))
+    places = {Path(__file__).parent / name: place for place, name in enumerate(SLOW_FILES)}
+    items.sort(key=lambda item: places.get(item.path, len(places)))
 
 
 #: For a condition that is expected to become true; far beyond what a slow machine needs, only reached by failures.

@@ -12,7 +12,7 @@ Sockets, pipes, processes, signals, name resolution and callbacks from other thr
 they would have it wait for the real world. When nothing can ever happen again, or when a program runs for too long, an
 error names the waiting tasks.
 
-Loop internals used, all in this file and all pinned by ``tests/test_virtual_loop.py``: ``_selector`` with
+Loop internals used, all in this file and all pinned by ``tests/gossiper/testing/test_virtual_loop.py``: ``_selector`` with
 ``select(timeout)``, ``_process_events``, ``_clock_resolution``, ``_ready``, and ``asyncio.events._set_running_loop``.
 """
 

@@ -26,7 +26,7 @@ from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now, tick_of, version_of
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
-DATA = Path(__file__).parent / "data" / "cassandra"
+DATA = Path(__file__).resolve().parents[2] / "data" / "cassandra"
 PHI: dict[str, Any] = json.loads((DATA / "phi.json").read_text())
 EXAMINATION: dict[str, Any] = json.loads((DATA / "examination.json").read_text())
 NOW = Now(1e6, float(EXAMINATION["wall_seconds"]))

@@ -373,7 +373,7 @@ def test_help_shows_every_setting() -> None:
 
 
 def test_the_document_of_web_services_names_what_exists() -> None:
-    text = (Path(__file__).parents[1] / "docs/in-a-web-service.md").read_text()
+    text = (Path(__file__).resolve().parents[3] / "docs/in-a-web-service.md").read_text()
     for called in re.findall(r"\bg\.(\w+)", text) + re.findall(r"`(\w+)\(\)`", text):
         assert hasattr(Gossiper, called), called
     for attribute in re.findall(r"`member\.(\w+)", text):

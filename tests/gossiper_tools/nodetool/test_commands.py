@@ -962,7 +962,7 @@ async def test_common_options_may_stand_before_or_after_the_command_and_the_late
 
 
 def test_every_command_is_documented() -> None:
-    text = (Path(__file__).parent.parent / "docs" / "nodetool.md").read_text()
+    text = (Path(__file__).resolve().parents[3] / "docs" / "nodetool.md").read_text()
     for name in set(nodetool.commands) - {"help"}:
         assert re.search(rf"`{name}\b", text), name
 

@@ -1,4 +1,4 @@
-"""The administration service of real members, in virtual time. One test of it over gRPC is in test_gossiper_node."""
+"""The administration service of real members, in virtual time. One test of it over gRPC is in member/test_gossiper.py."""
 
 from __future__ import annotations
 

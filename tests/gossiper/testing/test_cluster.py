@@ -17,7 +17,7 @@ from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, VirtualTim
 
 pytest_plugins = ["gossiper.testing.plugin"]
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 DOCUMENT = (ROOT / "docs" / "testing.md").read_text()
 FILES = dict(re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", DOCUMENT, re.DOTALL))
 

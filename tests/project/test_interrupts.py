@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 #: Interrupts itself when the module named first is imported ("exit": when all is done), and runs a command as -m does.
 DRIVER = """
 import atexit, os, runpy, signal, sys

@@ -3,7 +3,7 @@
 Method: three nodes and a clock that jumps. Writes and deletes reach some replicas, the rest of them later or never;
 repairs run with all or some nodes, from any coordinator; nodes restart, are restored from backups, are wiped. After
 each step no disk may show a row that it has seen deleted. In the end everything arrives, who is refused is wiped as the
-refusal says, and each key must hold what was written to it last. ``test_antientropy_deletes_model`` runs far more
+refusal says, and each key must hold what was written to it last. ``test_tombstones_model`` runs far more
 histories over the same rules without services.
 """
 

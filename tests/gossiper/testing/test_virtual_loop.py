@@ -449,7 +449,7 @@ def test_every_supported_python(version: str) -> None:
     python = find_python(version)
     if python is None:
         pytest.skip(f"no Python {version} here")
-    root = Path(__file__).resolve().parent.parent
+    root = Path(__file__).resolve().parents[3]
     completed = subprocess.run(
         [python, "-c", PROBE, str(root)], capture_output=True, text=True, timeout=50, check=False
     )

@@ -26,7 +26,7 @@ from antientropy.testing import StoreContract
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.nodetool.main import main as nodetool
 
-TEXT = (Path(__file__).parents[1] / "docs" / "repair.md").read_text()
+TEXT = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
 TABLE = (
     "CREATE TABLE orders"

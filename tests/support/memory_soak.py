@@ -1,4 +1,4 @@
-"""The command ``python -m tests.memory``: do real nodes keep their memory while clients read, write and scan?
+"""The command ``python -m tests.support.memory_soak``: do real nodes keep their memory while clients read, write and scan?
 
 The first of three coordinates ``--calls`` requests. The exit status is 1 if a node needs more memory after the last
 than it did after the first tenth.

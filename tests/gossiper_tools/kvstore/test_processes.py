@@ -38,7 +38,7 @@ Eventually = Callable[..., None]
 
 def test_nodes_keep_their_memory() -> None:
     """``make soak`` has them serve a million requests."""
-    command = [sys.executable, "-m", "tests.memory", "--calls", "2500"]
+    command = [sys.executable, "-m", "tests.support.memory_soak", "--calls", "2500"]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
@@ -106,7 +106,7 @@ def test_a_wrong_port_and_a_port_in_use_are_one_line(shared_node: NodeProcess, n
 
 
 def test_the_code_in_the_documentation_runs(shared_node: NodeProcess) -> None:
-    text = (Path(__file__).parent.parent / "docs" / "kvstore.md").read_text()
+    text = (Path(__file__).resolve().parents[3] / "docs" / "kvstore.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     assert "127.0.0.1:9042" in code
     code = code.replace("127.0.0.1:9042", shared_node.clients)

@@ -68,7 +68,7 @@ def test_the_commands_of_the_guide_make_what_they_say(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    guide = (Path(__file__).parent.parent / "docs" / "security.md").read_text()
+    guide = (Path(__file__).resolve().parents[3] / "docs" / "security.md").read_text()
     for line in re.findall(r"^gossiper (tls .*)$", guide, re.MULTILINE):
         assert gossiper(line.split()) == 0, line
     assert Tls(tmp_path / "tls" / "10.0.0.2").identity.hosts == ("10.0.0.2", "db-2.shop.internal")

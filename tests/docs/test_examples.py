@@ -18,7 +18,7 @@ import pytest
 from gossiper import GossipConfig, Gossiper
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 pytestmark = pytest.mark.process
 Eventually = Callable[..., None]
 

@@ -25,7 +25,7 @@ from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import LocalNode
 
-MONITORING = Path(__file__).parent.parent / "docs" / "monitoring"
+MONITORING = Path(__file__).resolve().parents[3] / "docs" / "monitoring"
 SECONDS_MAX = 60.0
 
 

@@ -14,7 +14,7 @@ from gossiper.core.dissemination import rumours
 from gossiper.core.exchange import digests
 from gossiper.core.identity import shadow
 
-DOCUMENT = (Path(__file__).parent.parent / "docs" / "how-it-works.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "how-it-works.md").read_text()
 STATUS_COLUMNS = ("status", "may become", "begins a generation", "dead", "stopped", "silent", "gone", "guest")
 
 

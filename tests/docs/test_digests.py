@@ -13,7 +13,7 @@ from gossiper.core.messages import GossipDigestAck, GossipDigestSyn
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
 
-DOCUMENT = (Path(__file__).parent.parent / "docs" / "digests.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "digests.md").read_text()
 
 
 def rows(header: str) -> list[list[str]]:
