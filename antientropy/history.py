@@ -58,7 +58,7 @@ class RepairedRange:
     """Rows that it found different."""
 
 
-class RepairRecord:
+class RepairHistory:
     """See the module. One event loop; writes of about 1 kB go to the file at once, without a sync.
 
     Args:

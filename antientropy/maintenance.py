@@ -38,7 +38,7 @@ logger = get_logger(__name__)
 _SWEEPS_PER_LEASE: Final = 5
 
 
-class Upkeep:
+class Maintenance:
     """Tasks in the background of one service, from ``start`` to ``stop``.
 
     Args:

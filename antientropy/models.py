@@ -116,7 +116,7 @@ class RepairUpdate:
     """As far as is known yet; ``statistics.rows_moved`` of them have moved."""
     previews: tuple[FlowPreview, ...] = ()
     """Of a preview: in its last update."""
-    left_out: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     """Replicas that missed anything, and why: in the last update, of a repair that is partial or failed."""
     trace: bool = False
     """A line that only ``--trace`` shows."""

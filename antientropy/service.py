@@ -23,8 +23,8 @@ from typing import Final
 import grpc.aio
 
 from antientropy.config import RepairConfig
-from antientropy.coordinator.context import RunningRepair
-from antientropy.coordinator.session import DeletesTold, RangeResult, RangeRun
+from antientropy.coordinator.context import RepairContext
+from antientropy.coordinator.session import DeletesTold, RangeResult, RepairSession
 from antientropy.core import tombstones as deletes
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
@@ -36,9 +36,9 @@ from antientropy.errors import (
     TooLongAwayError,
     UnknownKeyspaceError,
 )
-from antientropy.history import RepairedRange, RepairRecord, records_of_peers, summaries
+from antientropy.history import RepairedRange, RepairHistory, records_of_peers, summaries
 from antientropy.limits import HISTORY_SESSIONS_MAX
-from antientropy.maintenance import Upkeep
+from antientropy.maintenance import Maintenance
 from antientropy.membership import ChosenRange, Membership, chosen_ranges, ring_change
 from antientropy.metrics import RepairMetrics
 from antientropy.models import RangeSummary, RepairOptions, RepairUpdate, ReplicaDescription, SessionInfo, SessionState
@@ -58,10 +58,10 @@ _IS_DOWN: Final = "is down and was not repaired; start it, then repair again"
 _MAY_BE_MORE: Final = "replicas that are down, and that this node has not heard of since it started, had no part"
 
 
-class Repair:
+class RepairCoordinator:
     """Carries out one repair. :meth:`run` once; the last update of ``running`` tells the outcome."""
 
-    def __init__(self, running: RunningRepair, record: RepairRecord) -> None:
+    def __init__(self, running: RepairContext, record: RepairHistory) -> None:
         self.running: Final = running
         self._record = record
         everybody = {endpoint for chosen in running.ranges for endpoint in chosen.peers}
@@ -170,7 +170,7 @@ class Repair:
         while peers:
             told = self._told(chosen, peers)
             try:
-                return await RangeRun(running, chosen.token_range, peers, told=told, progress=progress).run()
+                return await RepairSession(running, chosen.token_range, peers, told=told, progress=progress).run()
             except RangeHeldError as error:
                 if loop.time() >= until and not error.endpoint:
                     self._leave_undone(chosen, f"{error}; wait for it to end, or cancel it")
@@ -324,7 +324,7 @@ class RepairService:
         # write lock, and be no faster. What may take long has another one, so that peers are answered meanwhile.
         self._executor = ThreadPoolExecutor(1, "antientropy")
         self._upkeep_executor = ThreadPoolExecutor(1, "antientropy upkeep")
-        self._record = RepairRecord(self._config.data_dir)
+        self._record = RepairHistory(self._config.data_dir)
         self.metrics: Final = RepairMetrics()
         self.throttle: Final = Throttle(self._config.bytes_per_second, metrics=self.metrics)
         self.peers: Final = PeerService(
@@ -338,7 +338,7 @@ class RepairService:
             epoch_seconds=clock,
             repaired=self._record.ranges,
         )
-        self._upkeep = Upkeep(
+        self._upkeep = Maintenance(
             self._replicas,
             self.peers,
             membership,
@@ -348,7 +348,7 @@ class RepairService:
             metrics=self.metrics,
             purgeable=self._purgeable,
         )
-        self._repairs: dict[str, Repair] = {}
+        self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._started = False
 
@@ -495,13 +495,13 @@ class RepairService:
 
     # --- helpers ---
 
-    async def _begin(self, keyspace: str, options: RepairOptions) -> Repair:
+    async def _begin(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
         replica = self._replica(keyspace)
         ranges = chosen_ranges(keyspace, options, self._membership)
         await self._until_free(keyspace, ranges)
         # From here on nothing is waited for, so that of two repairs at once one sees the other.
         self._check_started()
-        running = RunningRepair(
+        running = RepairContext(
             session_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
             keyspace=keyspace,
             options=options,
@@ -517,7 +517,7 @@ class RepairService:
             random=self._random,
             clock=self._clock,
         )
-        repair = Repair(running, self._record)
+        repair = RepairCoordinator(running, self._record)
         self._repairs[running.session_id] = repair
         return repair
 
@@ -538,7 +538,7 @@ class RepairService:
                 )
             await asyncio.sleep(_OWN_REPAIR_LOOK_SECONDS)
 
-    async def _run(self, repair: Repair) -> None:
+    async def _run(self, repair: RepairCoordinator) -> None:
         with span("repair", keyspace=repair.running.keyspace, session=repair.running.session_id) as told:
             try:
                 await repair.run()
@@ -549,7 +549,7 @@ class RepairService:
                 if told is not None:
                     told.set_attributes({"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved})
 
-    def _forget(self, repair: Repair) -> None:
+    def _forget(self, repair: RepairCoordinator) -> None:
         self._repairs.pop(repair.running.session_id, None)
         self._tasks.pop(repair.running.session_id, None)
 
@@ -572,7 +572,7 @@ class RepairService:
         return None if compares else self._record.ranges(keyspace)
 
 
-def _overlap(repair: Repair, keyspace: str, ranges: Sequence[ChosenRange]) -> bool:
+def _overlap(repair: RepairCoordinator, keyspace: str, ranges: Sequence[ChosenRange]) -> bool:
     """True if a repair works on a part of these ranges."""
     return repair.running.keyspace == keyspace and any(
         mine.token_range.intersection(other.token_range) is not None

@@ -44,7 +44,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class RunningRepair:
+class RepairContext:
     """See the module."""
 
     session_id: str
@@ -204,7 +204,7 @@ class RunningRepair:
                 statistics=self._statistics(),
                 rows_to_move=self.rows_to_move,
                 previews=self._flows() if self.state.is_final else (),
-                left_out=dict(sorted(self.left_out.items())) if self.state.is_final else {},
+                skipped=dict(sorted(self.left_out.items())) if self.state.is_final else {},
                 trace=trace,
             )
         )

@@ -1,7 +1,7 @@
 """Repairs one range with all its peers at once: carries out what :mod:`antientropy.core.repair` decides.
 
 A range has a session on every replica, with the same name everywhere: a lease, and a snapshot where rows differ.
-Heartbeats keep it while something takes long. All of it is given back before :meth:`RangeRun.run` returns, whatever the
+Heartbeats keep it while something takes long. All of it is given back before :meth:`RepairSession.run` returns, whatever the
 outcome.
 """
 
@@ -17,13 +17,13 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.coordinator.context import TELL_SECONDS, RunningRepair
-from antientropy.coordinator.streaming import RowMover, together
+from antientropy.coordinator.context import TELL_SECONDS, RepairContext
+from antientropy.coordinator.streaming import SyncTask, together
 from antientropy.core import tombstones as deletes
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
-from antientropy.core.repair import Compare, End, Locate, Located, Move, PassLimits, RangeRepair, Rebuild, Step, Wait
+from antientropy.core.repair import Compare, End, Locate, Located, Move, PassLimits, SessionStateMachine, Rebuild, Step, Wait
 from antientropy.core.rows import RowSums
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
@@ -86,7 +86,7 @@ class _Patience:
     waiting: dict[str, str] = field(default_factory=dict)
 
 
-class RangeRun:
+class RepairSession:
     """One range with those of its peers that are there.
 
     Args:
@@ -99,7 +99,7 @@ class RangeRun:
 
     def __init__(
         self,
-        repair: RunningRepair,
+        repair: RepairContext,
         token_range: TokenRange,
         peers: Iterable[str],
         *,
@@ -113,7 +113,7 @@ class RangeRun:
         self._progress = progress
         self._session = new_session(repair.clock(), repair.random)
         self._clients = {endpoint: repair.client(endpoint, token_range, self._session) for endpoint in peers}
-        self._decider = RangeRepair(
+        self._decider = SessionStateMachine(
             token_range,
             tuple(self._clients),
             repair.options.mode,
@@ -437,7 +437,7 @@ class RangeRun:
         share = (min(complete_to, self._range.last) - self._range.first) / (self._range.last - self._range.first + 1)
         repair.moving(plan.copies, begins + (ends - begins) * _MOVED_SHARE * share)
         clients = [self._clients[endpoint] for endpoint in self._decider.live]
-        mover = RowMover(repair, self._decider, clients, self._open_session)
+        mover = SyncTask(repair, self._decider, clients, self._open_session)
         self._decider.moved(all_arrived=await mover.move(plan))
 
     async def _open_session(self, client: PeerClient) -> None:

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.coordinator.context import RunningRepair
+from antientropy.coordinator.context import RepairContext
 from antientropy.core.modes import RepairMode
-from antientropy.core.repair import RangeRepair
+from antientropy.core.repair import SessionStateMachine
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import RepairPlan, Transfer
 from antientropy.errors import PeerError, RowRefusedError, SessionLostError
@@ -30,7 +30,7 @@ Tokens = NDArray[np.uint64]
 Result = TypeVar("Result")
 
 
-class RowMover:
+class SyncTask:
     """Carries one plan out.
 
     Args:
@@ -42,8 +42,8 @@ class RowMover:
 
     def __init__(
         self,
-        repair: RunningRepair,
-        decider: RangeRepair,
+        repair: RepairContext,
+        decider: SessionStateMachine,
         clients: list[PeerClient],
         open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
     ) -> None:
@@ -199,7 +199,7 @@ class RowMover:
 class _Travelling:
     """Counts the rows of a page while they travel; those that are not known to have arrived do not stay counted."""
 
-    def __init__(self, repair: RunningRepair) -> None:
+    def __init__(self, repair: RepairContext) -> None:
         self._repair = repair
         self._rows = self._arrived = 0
 

@@ -1,7 +1,7 @@
 """Decides what to do next until all replicas of a range are equal. No I/O, no clock.
 
-This node is replica 0, its peers are replicas 1, 2, ... :class:`~antientropy.coordinator.session.RangeRun` asks
-:meth:`RangeRepair.next` for a step, carries it out, reports what came of it, and asks again:
+This node is replica 0, its peers are replicas 1, 2, ... :class:`~antientropy.coordinator.session.RepairSession` asks
+:meth:`SessionStateMachine.next` for a step, carries it out, reports what came of it, and asks again:
 
 * ``Compare`` the roots. If all are equal, the range has ended after one round trip for each peer.
 * ``Locate`` the rows that differ, with each peer whose root is another one.
@@ -60,7 +60,7 @@ class Locate:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """Move rows, then tell :meth:`RangeRepair.moved`."""
+    """Move rows, then tell :meth:`SessionStateMachine.moved`."""
 
     plan: RepairPlan
     complete_to: int
@@ -135,7 +135,7 @@ class _Peer:
 
 
 @dataclass(slots=True)
-class RangeRepair:
+class SessionStateMachine:
     """See the module.
 
     Args:

@@ -36,8 +36,8 @@ from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, St
 from antientropy.history import RepairedRange, recall_response
 from antientropy.membership import Membership
 from antientropy.models import RepairStatistics
-from antientropy.participant.sessions import Lease, LeaseTable, ServedSession, Serving, lost_session, shutting_down
-from antientropy.participant.validation import Comparisons
+from antientropy.participant.sessions import Lease, LeaseTable, ServedSession, SessionRegistry, lost_session, shutting_down
+from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import ReplicaMarks
 from antientropy.rpc import codec as wire
@@ -53,7 +53,7 @@ _TELL_SECONDS: Final = 1.0
 class RowCalls:
     """Answers Locate, Fetch, Measure, Push and Send."""
 
-    def __init__(self, node: Serving) -> None:
+    def __init__(self, node: SessionRegistry) -> None:
         self._node = node
 
     async def locate(self, request: pb.LocateRequest) -> pb.LocateResponse:
@@ -196,7 +196,7 @@ class PeerService:
         self._repaired = repaired
         self.marks: Final = {name: ReplicaMarks(replica.store) for name, replica in replicas.items()}
         """What each replica has promised about deletes, by keyspace; the coordinator of this node works with it too."""
-        self._node = Serving(
+        self._node = SessionRegistry(
             replicas=replicas,
             marks=self.marks,
             membership=membership,
@@ -208,7 +208,7 @@ class PeerService:
             epoch_seconds=epoch_seconds,
             leases=LeaseTable(config.lease_seconds),
         )
-        self._comparisons = Comparisons(self._node)
+        self._comparisons = Validator(self._node)
         self._rows = RowCalls(self._node)
         self._refusals = LogLimiter()
 

@@ -151,7 +151,7 @@ class ServedSession:
 
 
 @dataclass(slots=True, eq=False)
-class Serving:
+class SessionRegistry:
     """The answering side of one node. For its event loop."""
 
     replicas: Mapping[str, Replica]

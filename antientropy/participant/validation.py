@@ -22,7 +22,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerMessageError, StoreError, TooLongAwayError
 from antientropy.limits import SERVED_SESSIONS_MAX
-from antientropy.participant.sessions import Lease, ServedSession, Serving, late_message, lost_session
+from antientropy.participant.sessions import Lease, ServedSession, SessionRegistry, late_message, lost_session
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_clean
 from antientropy.rpc import codec as wire
@@ -66,10 +66,10 @@ class _Scans:
         return self.last
 
 
-class Comparisons:
+class Validator:
     """Answers Compare."""
 
-    def __init__(self, node: Serving) -> None:
+    def __init__(self, node: SessionRegistry) -> None:
         self._node = node
         self._opening_snapshots = 0
         self._rebuilding: dict[Replica, Future[None]] = {}

@@ -34,7 +34,7 @@ SETTLED_SECONDS: Final = 60
 SETTLED_INTERVALS: Final = 60
 
 
-class Troubles:
+class Diagnostics:
     """Told of every call, and asked once per round."""
 
     def __init__(self, state: ClusterState, interval_seconds: float) -> None:

@@ -34,7 +34,7 @@ from gossiper.core.application_states import (
     left_value,
     status_of,
 )
-from gossiper.core.diagnostics import Troubles
+from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.rumours import CLOCK_SECONDS, FANOUT_DEFAULT, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
@@ -175,7 +175,7 @@ class GossipEngine:
             fanout=config.push_fanout,
             quiet_keys=config.quiet_keys,
         )
-        self._troubles = Troubles(self.state, interval_seconds)
+        self._troubles = Diagnostics(self.state, interval_seconds)
         self.user_events = UserEvents(self.state, self._rumours, rng, self.monitors)
         speaks_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self.owners = Owners(self.state, config.monitor_policy.fresh_seconds)
@@ -240,7 +240,7 @@ class GossipEngine:
 
     def _refusals(self, event: EngineEvent) -> list[Effect]:
         """Tell what was left out of a message."""
-        refused, self.state.refused = self.state.refused, Counter()
+        refused, self.state.rejected = self.state.rejected, Counter()
         effects: list[Effect] = [Count("gossiper_refused_entries_total", *each) for each in refused.items()]
         if "forged" in refused:
             sender, _ = _origin(event)

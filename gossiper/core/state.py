@@ -117,7 +117,7 @@ class ClusterState:
         self.now = now
         """The time of the event being handled; set by the engine."""
         self._wall_offset = now.wall - now.monotonic
-        self.refused: Counter[str] = Counter()
+        self.rejected: Counter[str] = Counter()
         """Entries of messages that were ignored, by reason. The engine takes and clears them."""
         self.forgery = ""
         """The last one that was "forged", and why it is not believed."""
@@ -255,14 +255,14 @@ class ClusterState:
         possible = is_possible(table.generation[rows], table.interval_ms[rows], heartbeats, wall=self.latest_wall)
         impossible = int(np.count_nonzero(newer & ~own & ~possible))
         if impossible:
-            self.refused["invalid_heartbeat"] += impossible
+            self.rejected["invalid_heartbeat"] += impossible
         taken = newer & ~own & possible
         self._take_signs_of_life(rows[taken], heartbeats[taken], self.table.row(sender))
 
     def _apply_one(self, state: EndpointState, sender: str) -> bool:
         reason = self._reason_to_refuse(state)
         if reason is not None:
-            self.refused[reason] += 1
+            self.rejected[reason] += 1
             return False
         if self.signatures is not None and not self._is_proven(state, self.signatures):
             return False
@@ -316,12 +316,12 @@ class ClusterState:
             return True
         if state.from_version > known:
             return False  # it has overtaken others; the next exchange of digests brings them all
-        if self.refused["forged"] < FORGERIES_PER_MESSAGE_MAX:
+        if self.rejected["forged"] < FORGERIES_PER_MESSAGE_MAX:
             fault = signatures.fault(whole_after(values, known, state))
             if not fault:
                 return True
             self.forgery = f"{state.endpoint}: {fault}"
-        self.refused["forged"] += 1
+        self.rejected["forged"] += 1
         return False
 
     def may_know(self, endpoint: str) -> bool:
@@ -330,10 +330,10 @@ class ClusterState:
 
     def _join(self, state: EndpointState, sender_row: int | None) -> bool:
         if not self.may_know(state.endpoint):
-            self.refused["not_allowed"] += 1
+            self.rejected["not_allowed"] += 1
             return False
         if self._room <= 0:
-            self.refused["too_many_endpoints"] += 1
+            self.rejected["too_many_endpoints"] += 1
             return False
         self._room -= 1
         row = self.table.add(state.endpoint)
@@ -383,7 +383,7 @@ class ClusterState:
         """Take a newer heartbeat and newer values of the present generation."""
         table = self.table
         if table.stopped[row] and state.latest_tick > int(table.heartbeat[row]):
-            self.refused["after_last_words"] += 1
+            self.rejected["after_last_words"] += 1
             return False
         if state.heartbeat > int(table.heartbeat[row]) and not table.stopped[row]:
             self._take_signs_of_life(_one(row), np.array([state.heartbeat]), sender_row)

@@ -89,7 +89,7 @@ def refuse_gone(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
     own = engine.config.endpoint
     engine.state.apply([state for state in states if _is_gone(state) and state.endpoint != own], own)
     engine.state.take_events()
-    engine.state.refused.clear()  # from a time without TLS
+    engine.state.rejected.clear()  # from a time without TLS
 
 
 def _is_gone(state: EndpointState) -> bool:

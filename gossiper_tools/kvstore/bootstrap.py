@@ -238,9 +238,9 @@ class Bootstrap:
         if last is None or last.state not in (SessionState.COMPLETED, SessionState.PARTIAL):
             self._waits(f"they cannot be fetched yet: {'no result' if last is None else last.message}")
             return frozenset()
-        if last.left_out:
-            self._waits("; ".join(f"{endpoint} {why}" for endpoint, why in last.left_out.items()))
-        return frozenset() if last.left_out.keys() - others else others - last.left_out.keys()
+        if last.skipped:
+            self._waits("; ".join(f"{endpoint} {why}" for endpoint, why in last.skipped.items()))
+        return frozenset() if last.skipped.keys() - others else others - last.skipped.keys()
 
     def _waits(self, why: str) -> None:
         """Say what is in the way; an operator may have to help, for example to wipe a backup that is too old."""

@@ -64,7 +64,7 @@ def host_of(peer: str) -> str:
     return address.rpartition(":")[0] or peer
 
 
-class Entrance(grpc.aio.ServerInterceptor):
+class AdmissionInterceptor(grpc.aio.ServerInterceptor):
     """Lets calls in.
 
     Args:

@@ -24,10 +24,10 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from peerkit.rpc.admission import Entrance, OnMalformed
+from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import Tls
-from peerkit.tls.dual_port import BothWays
+from peerkit.tls.dual_port import DualPortProxy
 
 # Otherwise the C core writes a line to standard error for every connection that ends without a goodbye.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
@@ -93,7 +93,7 @@ _ADVICE: Final = {
 
 
 #: Of servers that take plain text, too.
-_both_ways: Final[WeakKeyDictionary[grpc.aio.Server, BothWays]] = WeakKeyDictionary()
+_both_ways: Final[WeakKeyDictionary[grpc.aio.Server, DualPortProxy]] = WeakKeyDictionary()
 
 
 class ListenError(Exception):
@@ -195,7 +195,7 @@ def new_server(
     options = {"max_allowed_incoming_connections": connections_max, **options}
     return grpc.aio.server(
         interceptors=[
-            Entrance(calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed)
+            AdmissionInterceptor(calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed)
         ],
         options=with_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
@@ -234,7 +234,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None)
     credentials = None if tls is None else tls.server_credentials()
     both = None
     if tls is not None and tls.optional and credentials is not None:
-        both = _both_ways.get(server) or BothWays(server, credentials)
+        both = _both_ways.get(server) or DualPortProxy(server, credentials)
         _both_ways[server] = both
     for address in await _addresses(host, port):
         text = f"[{address}]" if ":" in address else address

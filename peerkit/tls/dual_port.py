@@ -21,7 +21,7 @@ _FIRST_BYTE_SECONDS_MAX: Final = 3.0
 _READ_BYTES: Final = 65_536
 
 
-class BothWays:
+class DualPortProxy:
     """Passes connections on to a server that has not started."""
 
     def __init__(self, server: grpc.aio.Server, credentials: grpc.ServerCredentials) -> None:

@@ -21,7 +21,7 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX
-from antientropy.history import FILE_NAME, RepairedRange, RepairRecord, records_of_peers, summaries
+from antientropy.history import FILE_NAME, RepairedRange, RepairHistory, records_of_peers, summaries
 from antientropy.limits import REPAIRED_RANGES_MAX
 from antientropy.rpc.codec import hash_of_replicas
 from antientropy.v1 import repair_pb2 as pb
@@ -56,14 +56,14 @@ async def test_a_restart_forgets_nothing(tmp_path: Path) -> None:
 
 
 def test_later_repairs_take_the_place_of_earlier_ones(tmp_path: Path) -> None:
-    record = RepairRecord(tmp_path)
+    record = RepairHistory(tmp_path)
     record.load()
     record.add_range("kv", entry(FULL, 1.0))
     record.add_range("kv", entry(TokenRange(10, 19), 2.0))
     record.add_range("other", entry(FULL, 3.0))
     expected = [entry(TokenRange(0, 9), 1.0), entry(TokenRange(10, 19), 2.0), entry(TokenRange(20, TOKEN_MAX), 1.0)]
     assert record.ranges("kv") == expected
-    again = RepairRecord(tmp_path)
+    again = RepairHistory(tmp_path)
     again.load()
     assert again.ranges("kv") == expected
     assert again.ranges("unknown") == []
@@ -71,24 +71,24 @@ def test_later_repairs_take_the_place_of_earlier_ones(tmp_path: Path) -> None:
 
 def test_the_file_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("antientropy.history.RECORD_LINES_MAX", 20)
-    record = RepairRecord(tmp_path)
+    record = RepairHistory(tmp_path)
     record.load()
     for at in range(100):
         record.add_range("kv", entry(FULL, at))
     assert len((tmp_path / FILE_NAME).read_text().splitlines()) <= 20
-    again = RepairRecord(tmp_path)
+    again = RepairHistory(tmp_path)
     again.load()
     assert again.ranges("kv") == [entry(FULL, 99)]
 
 
 def test_damaged_lines_are_left_out_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    record = RepairRecord(tmp_path)
+    record = RepairHistory(tmp_path)
     record.load()
     record.add_range("kv", entry(LOW, 1.0))
     path = tmp_path / FILE_NAME
     with path.open("ab") as file:
         file.write(b'{"repaired": 7}\n\xff\xfe\n[]\n' + path.read_bytes()[:40])
-    again = RepairRecord(tmp_path)
+    again = RepairHistory(tmp_path)
     again.load()
     assert again.ranges("kv") == [entry(LOW, 1.0)]
     assert "4 lines cannot be read" in caplog.text

@@ -15,7 +15,7 @@ from played_nodes import PlayedNodes, play
 
 from antientropy.core import tombstones as deletes
 from antientropy.core.rows import Row
-from antientropy.maintenance import Upkeep
+from antientropy.maintenance import Maintenance
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
@@ -233,7 +233,7 @@ GOSSIP = (
     ),
 )
 PURGED_EARLY = Removal(
-    Upkeep,
+    Maintenance,
     "_purge_some",
     (
         "self._peers.marks[keyspace].read().purged(permitted, self._config.purge).floors",

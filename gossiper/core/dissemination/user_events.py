@@ -124,9 +124,9 @@ class UserEvents:
         effects: list[Effect] = []
         for event in message.user_events:
             if event.lamport_time > self.lamport_time + LAMPORT_LEAD_MAX:
-                self._state.refused["invalid_lamport_time"] += 1
+                self._state.rejected["invalid_lamport_time"] += 1
             elif event.generation > self._state.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
-                self._state.refused["invalid_generation"] += 1
+                self._state.rejected["invalid_generation"] += 1
             elif event.endpoint != self._state.endpoint and self._is_new(event):
                 self.lamport_time = max(self.lamport_time, event.lamport_time)
                 self._rumours.tell_user_event(event, told_by=message.sender.endpoint, hops=message.hops)

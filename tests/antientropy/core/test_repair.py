@@ -17,7 +17,7 @@ from antientropy.core.repair import (
     Located,
     Move,
     PassLimits,
-    RangeRepair,
+    SessionStateMachine,
     Rebuild,
     Step,
     Wait,
@@ -39,7 +39,7 @@ def located(here: dict[int, int], there: dict[int, int], **more: object) -> Loca
     return Located(difference(columns(here), columns(there)), **more)  # type: ignore[arg-type] # fields by name
 
 
-def unequal(repair: RangeRepair, found: Located, now: float = 0.0) -> Step:
+def unequal(repair: SessionStateMachine, found: Located, now: float = 0.0) -> Step:
     """Answer the comparison and the search with every peer, and return what comes next."""
     step = repair.next(now)
     assert isinstance(step, Compare), step
@@ -48,7 +48,7 @@ def unequal(repair: RangeRepair, found: Located, now: float = 0.0) -> Step:
     return locate(repair, found, now)
 
 
-def locate(repair: RangeRepair, found: Located, now: float = 0.0) -> Step:
+def locate(repair: SessionStateMachine, found: Located, now: float = 0.0) -> Step:
     step = repair.next(now)
     while isinstance(step, Locate):
         for peer in step.peers:
@@ -58,7 +58,7 @@ def locate(repair: RangeRepair, found: Located, now: float = 0.0) -> Step:
 
 
 def test_equal_replicas_end_after_one_comparison() -> None:
-    repair = RangeRepair(FULL, ["b", "c"])
+    repair = SessionStateMachine(FULL, ["b", "c"])
     assert repair.next(0.0) == Compare(("b", "c"))
     for peer in ("b", "c"):
         repair.compared(peer, equal=True)
@@ -67,7 +67,7 @@ def test_equal_replicas_end_after_one_comparison() -> None:
 
 
 def test_rows_move_once_and_everybody_is_compared_again() -> None:
-    repair = RangeRepair(FULL, ["b", "c"])
+    repair = SessionStateMachine(FULL, ["b", "c"])
     repair.next(0.0)
     repair.compared("b", equal=True)
     repair.compared("c", equal=False)
@@ -87,7 +87,7 @@ def test_rows_move_once_and_everybody_is_compared_again() -> None:
 
 
 def test_a_peer_that_failed_is_not_asked_again() -> None:
-    repair = RangeRepair(FULL, ["b", "c"])
+    repair = SessionStateMachine(FULL, ["b", "c"])
     repair.failed("b", "cannot be reached")
     assert repair.next(0.0) == Compare(("c",))
     repair.failed("c", "is full")
@@ -96,7 +96,7 @@ def test_a_peer_that_failed_is_not_asked_again() -> None:
 
 
 def test_a_peer_that_has_lost_its_session_is_compared_anew_a_few_times() -> None:
-    repair = RangeRepair(FULL, ["b", "c"])
+    repair = SessionStateMachine(FULL, ["b", "c"])
     for _ in range(STARTS_ANEW_MAX):
         assert isinstance(unequal(repair, located({}, {1: 1})), Move)
         # Each of several transfers notices it.
@@ -118,7 +118,7 @@ def test_a_peer_that_has_lost_its_session_is_compared_anew_a_few_times() -> None
     ],
 )
 def test_hashes_that_contradict_the_rows_are_made_anew_once(found: Located, reason: str) -> None:
-    repair = RangeRepair(FULL, ["b"])
+    repair = SessionStateMachine(FULL, ["b"])
     rebuilds = []
     while not isinstance(step := unequal(repair, found), End):
         if isinstance(step, Rebuild):
@@ -130,7 +130,7 @@ def test_hashes_that_contradict_the_rows_are_made_anew_once(found: Located, reas
 
 
 def test_rows_that_did_not_arrive_are_no_contradiction() -> None:
-    repair = RangeRepair(FULL, ["b"])
+    repair = SessionStateMachine(FULL, ["b"])
     for _ in range(4):
         assert isinstance(unequal(repair, located({1: 1}, {1: 2})), Move)
         repair.moved(all_arrived=False)
@@ -139,7 +139,7 @@ def test_rows_that_did_not_arrive_are_no_contradiction() -> None:
 
 def test_what_one_pass_does_not_hold_the_next_ones_find() -> None:
     """Passes that get further do not count: a range of any size is repaired."""
-    repair = RangeRepair(FULL, ["b"], limits=PassLimits(passes_max=2))
+    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=2))
     rows = dict.fromkeys(range(100), 1)
     held: dict[int, int] = {}
     for last in range(9, 100, 10):
@@ -155,7 +155,7 @@ def test_what_one_pass_does_not_hold_the_next_ones_find() -> None:
 
 
 def test_an_end_with_more_behind_it_is_not_complete() -> None:
-    repair = RangeRepair(FULL, ["b"], RepairMode.PREVIEW)
+    repair = SessionStateMachine(FULL, ["b"], RepairMode.PREVIEW)
     step = unequal(repair, located({}, {1: 1, 50: 1}, complete_to=9))
     assert isinstance(step, End)
     assert not step.complete
@@ -163,10 +163,10 @@ def test_an_end_with_more_behind_it_is_not_complete() -> None:
 
 
 def test_rows_written_just_before_are_waited_for_and_then_move() -> None:
-    repair = RangeRepair(FULL, ["b"], limits=SECONDS)
+    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
     step = unequal(repair, located({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(step, Move), "version 99 may be half a second old"
-    repair = RangeRepair(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
+    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
     move = unequal(repair, located({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(move, Move)
     assert move.plan.tokens.tolist() == [1]
@@ -178,7 +178,7 @@ def test_rows_written_just_before_are_waited_for_and_then_move() -> None:
 
 
 def test_rows_written_after_the_beginning_are_left_to_their_writes() -> None:
-    repair = RangeRepair(FULL, ["b"], limits=SECONDS)
+    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
     step = unequal(repair, located({}, {1: 101}), now=100.0)
     assert isinstance(step, End)
     assert step.complete
@@ -188,7 +188,7 @@ def test_rows_written_after_the_beginning_are_left_to_their_writes() -> None:
 
 
 def test_old_rows_that_differ_at_the_end_make_it_incomplete() -> None:
-    repair = RangeRepair(FULL, ["b"], limits=PassLimits(passes_max=1, version_at=int))
+    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=1, version_at=int))
     assert isinstance(unequal(repair, located({}, {1: 1}), now=100.0), Move)
     repair.moved(all_arrived=True)
     step = unequal(repair, located({}, {2: 1}), now=100.0)
@@ -198,7 +198,7 @@ def test_old_rows_that_differ_at_the_end_make_it_incomplete() -> None:
 
 
 def test_content_that_hides_behind_other_rows_is_looked_for_before_the_end() -> None:
-    repair = RangeRepair(FULL, ["b"], limits=SECONDS)
+    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
     repair.next(100.0)
     repair.compared("b", equal=False)
     assert repair.next(100.0) == Locate(("b",), with_digests=False)
@@ -207,7 +207,7 @@ def test_content_that_hides_behind_other_rows_is_looked_for_before_the_end() -> 
 
 
 def test_pull_ends_when_this_node_lacks_nothing() -> None:
-    repair = RangeRepair(FULL, ["b"], RepairMode.PULL)
+    repair = SessionStateMachine(FULL, ["b"], RepairMode.PULL)
     move = unequal(repair, located({1: 1}, {2: 1}))
     assert isinstance(move, Move)
     assert [(one.source, one.target) for one in move.plan.transfers] == [(1, 0)]
@@ -220,7 +220,7 @@ def test_pull_ends_when_this_node_lacks_nothing() -> None:
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
 def test_every_range_ends_whatever_the_peers_say(rng: random.Random, peers: int, mode: RepairMode) -> None:
-    repair = RangeRepair(FULL, [f"p{number}" for number in range(peers)], mode, SECONDS)
+    repair = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, SECONDS)
     now = 100.0
     for _ in range(100):
         now += rng.random()

@@ -328,9 +328,9 @@ def test_what_is_said_after_the_last_word_is_refused_whole(last_word: str) -> No
     before = contents(state)
     owner.publish({"late": "value"})
     for late in (owner.delta(owner.versions()[-2]), owner.delta(0), replace(owner.delta(0), values=())):
-        state.refused.clear()
+        state.rejected.clear()
         assert state.apply([late], OWNER) == 0
-        assert state.refused == {"after_last_words": 1}
+        assert state.rejected == {"after_last_words": 1}
         assert contents(state) == before
         check_within_tick(state)
 
@@ -376,9 +376,9 @@ def test_what_the_wall_clock_refutes_changes_nothing(changes: dict[str, int], re
     state.apply([message], OWNER)
     if reason is not None:
         assert contents(state) == before
-        assert state.refused == {reason: 1}
+        assert state.rejected == {reason: 1}
     else:
-        assert not state.refused
+        assert not state.rejected
 
 
 def test_nobody_else_writes_the_local_row() -> None:

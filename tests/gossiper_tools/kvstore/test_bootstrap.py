@@ -44,7 +44,7 @@ class PlayedRepairs:
         down = set(self.now().endpoints) - self.now().alive
         left_out = dict.fromkeys(sorted({*outcome, *down}), "down")
         state = SessionState.PARTIAL if left_out else SessionState.COMPLETED
-        yield RepairUpdate("1", "done", state, 1.0, RepairStatistics(), left_out=left_out)
+        yield RepairUpdate("1", "done", state, 1.0, RepairStatistics(), skipped=left_out)
 
 
 async def started(store: MemoryRowStore, generation: int, *, before: int, host_id: str = HERE) -> Bootstrap:
