@@ -23,7 +23,18 @@ from antientropy.core import tombstones as deletes
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
-from antientropy.core.repair import Compare, End, Locate, Located, Move, PassLimits, SessionStateMachine, Rebuild, Step, Wait
+from antientropy.core.repair import (
+    Compare,
+    End,
+    Locate,
+    Located,
+    Move,
+    PassLimits,
+    Rebuild,
+    SessionStateMachine,
+    Step,
+    Wait,
+)
 from antientropy.core.rows import RowSums
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange

@@ -36,7 +36,14 @@ from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, St
 from antientropy.history import RepairedRange, recall_response
 from antientropy.membership import Membership
 from antientropy.models import RepairStatistics
-from antientropy.participant.sessions import Lease, LeaseTable, ServedSession, SessionRegistry, lost_session, shutting_down
+from antientropy.participant.sessions import (
+    Lease,
+    LeaseTable,
+    ServedSession,
+    SessionRegistry,
+    lost_session,
+    shutting_down,
+)
 from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import ReplicaMarks

@@ -19,12 +19,15 @@ from gossiper.testing.virtual_loop import (
     run,
 )
 from gossiper.transport.memory import MemoryTransport
-from peerkit.rpc.fake_network import MemoryNetwork
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 RunVirtual = Callable[..., Any]
 """The type of the fixture ``run_virtual``, for annotations."""
 
 __all__ = [
+    "Crossing",
+    "Fault",
+    "FaultKind",
     "MemoryCluster",
     "MemoryNetwork",
     "MemoryTransport",

@@ -195,7 +195,9 @@ def new_server(
     options = {"max_allowed_incoming_connections": connections_max, **options}
     return grpc.aio.server(
         interceptors=[
-            AdmissionInterceptor(calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed)
+            AdmissionInterceptor(
+                calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed
+            )
         ],
         options=with_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,

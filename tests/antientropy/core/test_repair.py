@@ -17,8 +17,8 @@ from antientropy.core.repair import (
     Located,
     Move,
     PassLimits,
-    SessionStateMachine,
     Rebuild,
+    SessionStateMachine,
     Step,
     Wait,
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import grpc
-import grpc.aio
 import numpy as np
 import pytest
 from google.protobuf.message import Message
