@@ -27,8 +27,7 @@ from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDige
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
-from gossiper.member.peers_file import refuse_gone, saved_peers
-from gossiper.member.persistence import Identity, MemberFiles
+from gossiper.member.persistence import Identity, MemberFiles, refuse_gone, saved_peers
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, ReloadResult, Seeds
 from gossiper.transport.base import Handler, Transport
 from peerkit.logs import get_logger

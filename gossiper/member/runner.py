@@ -68,8 +68,7 @@ from gossiper.errors import (
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.joining import Joined, Joining
-from gossiper.member.peers_file import changes_peers, peers_to_keep
-from gossiper.member.persistence import MemberFiles
+from gossiper.member.persistence import MemberFiles, changes_peers, peers_to_keep
 from gossiper.member.reports import log_event
 from gossiper.member.subscriptions import Answers, Subscription
 from gossiper.member.watchdog import ApplicationWatch

@@ -26,7 +26,7 @@ from gossiper.core.messages import (
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
 from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX
-from gossiper.member.peers_file import peers_to_keep
+from gossiper.member.persistence import peers_to_keep
 from gossiper.member.reports import failure_detector_report
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(4))

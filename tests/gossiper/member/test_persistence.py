@@ -22,8 +22,17 @@ from gossiper.core.messages import EndpointState, Sender
 from gossiper.core.quarantine import SavedPeer, seen_now
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
-from gossiper.member.peers_file import peers_to_keep, refuse_gone, saved_peers
-from gossiper.member.persistence import IDENTITY_NAME, LOCK_NAME, PEERS_NAME, Identity, MemberFiles, reset
+from gossiper.member.persistence import (
+    IDENTITY_NAME,
+    LOCK_NAME,
+    PEERS_NAME,
+    Identity,
+    MemberFiles,
+    peers_to_keep,
+    refuse_gone,
+    reset,
+    saved_peers,
+)
 
 HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
 OTHER_ID = "11111111-2222-4333-8444-555555555555"
