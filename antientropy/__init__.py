@@ -43,12 +43,12 @@ if TYPE_CHECKING:
     from antientropy.models import (
         FlowPreview,
         RangeSummary,
+        RepairInfo,
         RepairOptions,
+        RepairState,
         RepairStatistics,
         RepairUpdate,
         ReplicaDescription,
-        SessionInfo,
-        SessionState,
     )
     from antientropy.replica.indexed import Replica, ReplicaSnapshot
     from antientropy.rpc.throttle import Throttle
@@ -73,6 +73,7 @@ __all__ = [
     "RepairAdmin",
     "RepairConfig",
     "RepairError",
+    "RepairInfo",
     "RepairMetrics",
     "RepairMode",
     "RepairOptions",
@@ -80,6 +81,7 @@ __all__ = [
     "RepairRunningError",
     "RepairScheduler",
     "RepairService",
+    "RepairState",
     "RepairStatistics",
     "RepairUpdate",
     "Replica",
@@ -94,8 +96,6 @@ __all__ = [
     "RowStore",
     "SchedulerSettings",
     "ServiceStoppedError",
-    "SessionInfo",
-    "SessionState",
     "StoreClosedError",
     "StoreCorruptError",
     "StoreError",
@@ -114,7 +114,7 @@ __all__ = [
 _NAMES = {
     "admin": "RepairAdmin",
     "models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
-    "SessionInfo SessionState",
+    "RepairInfo RepairState",
     "config": "RepairConfig",
     "core.hashing": "row_digest token_of",
     "core.merkle": "HashTree Root",

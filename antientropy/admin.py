@@ -21,8 +21,8 @@ from antientropy.errors import (
     StoreError,
     UnknownKeyspaceError,
 )
-from antientropy.limits import HISTORY_SESSIONS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
-from antientropy.models import RepairOptions, SessionInfo, SessionState
+from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
+from antientropy.models import RepairInfo, RepairOptions, RepairState
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
@@ -36,12 +36,12 @@ Context = grpc.aio.ServicerContext[Any, Any]
 ASKED_RANGES_MAX: Final = 1_024
 #: An endpoint or a data centre: a DNS name, a colon and a port, generously.
 NAME_LENGTH_MAX: Final = 300
-SESSION_ID_LENGTH_MAX: Final = 64
+REPAIR_ID_LENGTH_MAX: Final = 64
 HISTORY_LIMIT_DEFAULT: Final = 20
 
 _NUMBERS: Final[dict[Enum, int]] = {
     **{mode: pb.RepairMode.Value(f"REPAIR_MODE_{mode.name}") for mode in RepairMode},
-    **{state: pb.SessionState.Value(f"SESSION_STATE_{state.name}") for state in SessionState},
+    **{state: pb.RepairState.Value(f"REPAIR_STATE_{state.name}") for state in RepairState},
 }
 _MODES: Final = {0: RepairMode.REPAIR} | {_NUMBERS[mode]: mode for mode in RepairMode}
 #: Most special first; any other fault of a repair is a conflict with what is going on.
@@ -120,24 +120,24 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 async for update in updates:
                     yield filled(pb.RepairUpdate(keyspace=keyspace), update)
 
-    async def ListSessions(  # noqa: N802 - named by the protocol
+    async def ListRepairs(  # noqa: N802 - named by the protocol
         self,
-        request: pb.ListSessionsRequest,  # noqa: ARG002 - has no fields
+        request: pb.ListRepairsRequest,  # noqa: ARG002 - has no fields
         context: Context,  # noqa: ARG002 - cannot fail
-    ) -> pb.ListSessionsResponse:
+    ) -> pb.ListRepairsResponse:
         """Repairs that are under way, the oldest first."""
-        sessions = sorted(await self._service.sessions(), key=lambda session: session.started_at)
-        return pb.ListSessionsResponse(now=self._clock(), sessions=_session_messages(sessions))
+        repairs = sorted(await self._service.active_repairs(), key=lambda repair: repair.started_at)
+        return pb.ListRepairsResponse(now=self._clock(), repairs=_repair_messages(repairs))
 
     async def ListHistory(  # noqa: N802 - named by the protocol
         self, request: pb.ListHistoryRequest, context: Context
     ) -> pb.ListHistoryResponse:
         """Repairs that have ended, the last one first."""
         async with _answering(context):
-            if request.limit > HISTORY_SESSIONS_MAX:
-                raise RepairRequestError(f"{request.limit} sessions: at most {HISTORY_SESSIONS_MAX} can be listed")
-            sessions = await self._service.history(request.limit or HISTORY_LIMIT_DEFAULT)
-            return pb.ListHistoryResponse(now=self._clock(), sessions=_session_messages(sessions))
+            if request.limit > HISTORY_REPAIRS_MAX:
+                raise RepairRequestError(f"{request.limit} repairs: at most {HISTORY_REPAIRS_MAX} can be listed")
+            repairs = await self._service.history(request.limit or HISTORY_LIMIT_DEFAULT)
+            return pb.ListHistoryResponse(now=self._clock(), repairs=_repair_messages(repairs))
         _aborted()
 
     async def CancelRepairs(  # noqa: N802 - named by the protocol
@@ -145,15 +145,15 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     ) -> pb.CancelRepairsResponse:
         """End one repair, or all."""
         async with _answering(context):
-            if request.all == bool(request.session_id):
-                raise RepairRequestError("name one session, or ask for all")
-            running = await self._service.sessions()
-            asked = running if request.all else [_named(request.session_id, running)]
-            for session in asked:
-                await self._service.cancel(session.session_id)
-            ended = {session.session_id: session for session in await self._service.history()}
-            cancelled = [ended.get(session.session_id, session) for session in asked]
-            return pb.CancelRepairsResponse(cancelled=_session_messages(cancelled))
+            if request.all == bool(request.repair_id):
+                raise RepairRequestError("name one repair, or ask for all")
+            running = await self._service.active_repairs()
+            asked = running if request.all else [_named(request.repair_id, running)]
+            for repair in asked:
+                await self._service.cancel(repair.repair_id)
+            ended = {repair.repair_id: repair for repair in await self._service.history()}
+            cancelled = [ended.get(repair.repair_id, repair) for repair in asked]
+            return pb.CancelRepairsResponse(cancelled=_repair_messages(cancelled))
         _aborted()
 
     async def SummarizeRepairs(  # noqa: N802 - named by the protocol
@@ -231,24 +231,24 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         return self._service.keyspaces[0]
 
 
-def _named(asked: str, sessions: list[SessionInfo]) -> SessionInfo:
-    """The session whose id begins so."""
-    if not 0 < len(asked) <= SESSION_ID_LENGTH_MAX or not asked.isascii() or not asked.isprintable():
-        raise RepairRequestError("name a session by its id or the beginning of it; 'nodetool repair_admin list' has it")
-    matching = [session for session in sessions if session.session_id.startswith(asked.lower())]
+def _named(asked: str, repairs: list[RepairInfo]) -> RepairInfo:
+    """The repair whose id begins so."""
+    if not 0 < len(asked) <= REPAIR_ID_LENGTH_MAX or not asked.isascii() or not asked.isprintable():
+        raise RepairRequestError("name a repair by its id or the beginning of it; 'nodetool repair_admin list' has it")
+    matching = [repair for repair in repairs if repair.repair_id.startswith(asked.lower())]
     if not matching:
         raise RepairRequestError(
             f"no repair that is under way here begins with {asked}; 'nodetool repair_admin list' shows them, "
             "and only the node that coordinates a repair knows it: ask that one"
         )
     if len(matching) > 1:
-        some = ", ".join(sorted(session.session_id for session in matching)[:3])
-        raise RepairRequestError(f"{len(matching)} sessions begin with {asked} ({some}); give more of the id")
+        some = ", ".join(sorted(repair.repair_id for repair in matching)[:3])
+        raise RepairRequestError(f"{len(matching)} repairs begin with {asked} ({some}); give more of the id")
     return matching[0]
 
 
-def _session_messages(sessions: list[SessionInfo]) -> list[pb.SessionInfo]:
-    return [filled(pb.SessionInfo(), session) for session in sessions]
+def _repair_messages(repairs: list[RepairInfo]) -> list[pb.RepairInfo]:
+    return [filled(pb.RepairInfo(), repair) for repair in repairs]
 
 
 # --- requests are checked whole before anything begins ---

@@ -79,7 +79,7 @@ class RepairConfig:
     """All rows are read again and checked, and the index with them, once in this time, evenly spread; then one of the
     replicas has all of them make their hashes anew. 0: never. Too small: the disk is always busy. Too large: damage is
     found late."""
-    session_seconds_max: float = 7 * 86_400.0
+    repair_seconds_max: float = 7 * 86_400.0
     """Deadline of a whole repair: one that is so slow is superseded by the next."""
     tls: Path | None = None
     """Directory with the certificate of this node; see ``peerkit.tls.credentials``. None: plain text."""
@@ -111,7 +111,7 @@ class RepairConfig:
                 "not_ready_wait_seconds",
                 "pass_rows_max",
                 "pass_bytes_max",
-                "session_seconds_max",
+                "repair_seconds_max",
             )
             if not getattr(self, name) > 0
         ]

@@ -26,9 +26,9 @@ from antientropy.core import tombstones as deletes
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import PeerMessageError
-from antientropy.limits import HISTORY_SESSIONS_MAX, RECORD_LINES_MAX, REPAIRED_RANGES_MAX
+from antientropy.limits import HISTORY_REPAIRS_MAX, RECORD_LINES_MAX, REPAIRED_RANGES_MAX
 from antientropy.membership import Membership, ReplicatedRange
-from antientropy.models import RangeSummary, RepairStatistics, SessionInfo, SessionState
+from antientropy.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
 from antientropy.rpc import codec as wire
 from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
@@ -67,7 +67,7 @@ class RepairHistory:
 
     def __init__(self, data_dir: Path | None) -> None:
         self._path = None if data_dir is None else data_dir / FILE_NAME
-        self._sessions: deque[SessionInfo] = deque(maxlen=HISTORY_SESSIONS_MAX)
+        self._repairs: deque[RepairInfo] = deque(maxlen=HISTORY_REPAIRS_MAX)
         self._ranges: dict[str, list[RepairedRange]] = {}
         self._lines = 0
         self._is_failing = False
@@ -93,18 +93,18 @@ class RepairHistory:
         self._rewrite()
 
     @property
-    def sessions(self) -> list[SessionInfo]:
+    def repairs(self) -> list[RepairInfo]:
         """Repairs that have ended, the last one first."""
-        return list(reversed(self._sessions))
+        return list(reversed(self._repairs))
 
     def ranges(self, keyspace: str) -> Sequence[RepairedRange]:
         """The last complete repair of each range: ascending, disjoint."""
         return self._ranges.get(keyspace, [])
 
-    def add_session(self, session: SessionInfo) -> None:
+    def add_repair(self, repair: RepairInfo) -> None:
         """A repair has ended."""
-        self._sessions.append(session)
-        self._append(_session_line(session))
+        self._repairs.append(repair)
+        self._append(_repair_line(repair))
 
     def add_range(self, keyspace: str, repaired: RepairedRange) -> None:
         """A range was repaired with all its replicas; what was known of these tokens is forgotten."""
@@ -122,8 +122,8 @@ class RepairHistory:
     # --- the file ---
 
     def _take(self, entry: dict[str, Any]) -> None:
-        if "session" in entry:
-            self._sessions.append(_session_of(entry["session"]))
+        if "repair" in entry:
+            self._repairs.append(_repair_of(entry["repair"]))
             return
         fields = entry["repaired"]
         fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
@@ -160,7 +160,7 @@ class RepairHistory:
     def _all_lines(self) -> Iterator[str]:
         for keyspace, ranges in self._ranges.items():
             yield from (_range_line(keyspace, repaired) for repaired in ranges)
-        yield from map(_session_line, self._sessions)
+        yield from map(_repair_line, self._repairs)
 
     def _failed(self, error: OSError) -> None:
         if not self._is_failing:
@@ -175,19 +175,19 @@ def _line(entry: dict[str, Any]) -> str:
     return json.dumps(entry, default=name, separators=(",", ":")) + "\n"
 
 
-def _session_line(session: SessionInfo) -> str:
-    return _line({"session": asdict(session)})
+def _repair_line(repair: RepairInfo) -> str:
+    return _line({"repair": asdict(repair)})
 
 
 def _range_line(keyspace: str, repaired: RepairedRange) -> str:
     return _line({"keyspace": keyspace, "repaired": asdict(repaired)})
 
 
-def _session_of(fields: dict[str, Any]) -> SessionInfo:
-    return SessionInfo(
+def _repair_of(fields: dict[str, Any]) -> RepairInfo:
+    return RepairInfo(
         **fields
         | {
-            "state": SessionState(fields["state"]),
+            "state": RepairState(fields["state"]),
             "mode": RepairMode(fields["mode"]),
             "replicas": tuple(fields["replicas"]),
             "token_ranges": tuple(TokenRange(**token_range) for token_range in fields["token_ranges"]),

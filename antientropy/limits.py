@@ -57,7 +57,7 @@ ROWS_PER_READ_MAX: Final = 100_000
 #: What would be logged again and again, such as refusals of one kind, is one line in this time.
 LOG_INTERVAL_SECONDS: Final = 60.0
 #: Repairs that have ended and are remembered: a year of one a day and some hundreds by hand; about 1 kB each.
-HISTORY_SESSIONS_MAX: Final = 1_000
+HISTORY_REPAIRS_MAX: Final = 1_000
 #: Lines of the record of repairs, after which it is written anew without what is of no use any more.
 RECORD_LINES_MAX: Final = 10_000
 #: Differing rows that one pass finds and moves, an updated one counted twice: 6 MB here.

@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Final
 
 from antientropy.core.modes import RepairMode
-from antientropy.models import RepairStatistics, SessionState
+from antientropy.models import RepairState, RepairStatistics
 from peerkit.metrics import Metrics
 
 #: What each metric means; its labels stand in braces. All sums are since the start.
@@ -38,7 +38,7 @@ TEXTS: Final = MappingProxyType(
     }
 )
 
-#: What ``record_session`` sums, by the field of the statistics.
+#: What ``record_repair`` sums, by the field of the statistics.
 _SUMS: Final = {
     "rows_differing": "antientropy_differences_total",
     "rows_moved": "antientropy_rows_moved_total",
@@ -57,8 +57,8 @@ class RepairMetrics(Metrics):
     def __init__(self) -> None:
         super().__init__(TEXTS)
 
-    def record_session(
-        self, keyspace: str, state: SessionState, statistics: RepairStatistics, mode: RepairMode = RepairMode.REPAIR
+    def record_repair(
+        self, keyspace: str, state: RepairState, statistics: RepairStatistics, mode: RepairMode = RepairMode.REPAIR
     ) -> None:
         """A repair has ended. Once for each.
 
@@ -66,7 +66,7 @@ class RepairMetrics(Metrics):
             ValueError: the state is not final.
         """
         if not state.is_final:
-            raise ValueError(f"{state.value} is no end of a session")
+            raise ValueError(f"{state.value} is no end of a repair")
         self.increment("antientropy_sessions_total", keyspace=keyspace, state=state.value)
         for field, name in _SUMS.items():
             if field != "rows_differing" or mode is not RepairMode.PREVIEW:

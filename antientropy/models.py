@@ -41,7 +41,7 @@ class RepairOptions:
         return self.force or self.mode is not RepairMode.REPAIR
 
 
-class SessionState(Enum):
+class RepairState(Enum):
     """The state of a repair; the first three are under way. Recorded by these names."""
 
     PREPARING = "preparing"
@@ -56,7 +56,7 @@ class SessionState(Enum):
     @property
     def is_final(self) -> bool:
         """True if the repair has ended."""
-        return self in (SessionState.COMPLETED, SessionState.PARTIAL, SessionState.FAILED, SessionState.CANCELLED)
+        return self in (RepairState.COMPLETED, RepairState.PARTIAL, RepairState.FAILED, RepairState.CANCELLED)
 
 
 @dataclass(slots=True)
@@ -104,10 +104,10 @@ class FlowPreview:
 class RepairUpdate:
     """A step of a repair, for people (``message``) and for programs (the rest)."""
 
-    session_id: str
+    repair_id: str
     message: str
     """One line in nodetool's words; empty when only numbers changed."""
-    state: SessionState
+    state: RepairState
     progress: float
     """Share of the work that is done, 0 to 1."""
     statistics: RepairStatistics
@@ -128,12 +128,12 @@ class RepairUpdate:
 
 
 @dataclass(frozen=True, slots=True)
-class SessionInfo:
+class RepairInfo:
     """A repair as ``nodetool repair_admin list`` and ``history`` show it."""
 
-    session_id: str
+    repair_id: str
     keyspace: str
-    state: SessionState
+    state: RepairState
     coordinator: str
     replicas: tuple[str, ...]
     token_ranges: tuple[TokenRange, ...]
@@ -179,7 +179,7 @@ class ScheduledRange:
     repaired_at: float | None
     """Start of its last complete repair in seconds since the epoch; None: never."""
     due_at: float
-    session_id: str = ""
+    repair_id: str = ""
     """Of the repair that is under way; empty: none."""
     stalled: bool = False
     """Not repaired for longer than the period allows."""

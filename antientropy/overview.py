@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from antientropy.models import SessionInfo
+from antientropy.models import RepairInfo
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 
@@ -27,17 +27,17 @@ async def repair_overview(service: RepairService, scheduler: RepairScheduler) ->
             }
             for part in scheduler.annotated(await service.summarize(keyspace, ask_peers=True))
         ]
-    sessions = await service.sessions() or await service.history(1)
-    return {"ranges": ranges, "sessions": [_session(session) for session in sessions]}
+    repairs = await service.active_repairs() or await service.history(1)
+    return {"ranges": ranges, "repairs": [_describe_repair(repair) for repair in repairs]}
 
 
-def _session(session: SessionInfo) -> dict[str, object]:
-    statistics = session.statistics
+def _describe_repair(repair: RepairInfo) -> dict[str, object]:
+    statistics = repair.statistics
     return {
-        "keyspace": session.keyspace,
-        "state": session.state.value,
-        "ended": session.ended_at is not None,
-        "progress": session.progress,
+        "keyspace": repair.keyspace,
+        "state": repair.state.value,
+        "ended": repair.ended_at is not None,
+        "progress": repair.progress,
         "rows_moved": statistics.rows_moved,
         "find_bytes": statistics.find_bytes,
         "move_bytes": statistics.move_bytes,

@@ -14,7 +14,7 @@ from antientropy.core.schedule import PlannedRange, RepairSchedule, SchedulerSet
 from antientropy.errors import AntiEntropyError
 from antientropy.membership import Membership
 from antientropy.metrics import RepairMetrics
-from antientropy.models import RangeSummary, RepairOptions, ScheduledRange, ScheduleStatus, SessionState
+from antientropy.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
 from antientropy.service import RepairService
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
@@ -57,7 +57,7 @@ class RepairScheduler:
         self._schedule = RepairSchedule(settings, clock())
         self._task: asyncio.Task[None] | None = None
         self._repairing: list[PlannedRange] = []
-        self._session_id = ""
+        self._repair_id = ""
         self._paused = False
         self._wake = asyncio.Event()
         self._forget: Callable[[], None] = lambda: None
@@ -113,7 +113,7 @@ class RepairScheduler:
                 token_range=planned.token_range,
                 repaired_at=planned.repaired_at,
                 due_at=self._schedule.due_at(planned, offset),
-                session_id=self._session_id if (planned.keyspace, planned.token_range) in busy else "",
+                repair_id=self._repair_id if (planned.keyspace, planned.token_range) in busy else "",
                 stalled=self._schedule.is_stalled(planned, now),
                 failures=planned.failures,
                 last_error=planned.last_error,
@@ -191,20 +191,20 @@ class RepairScheduler:
         options = RepairOptions(token_ranges=tuple(sorted(planned.token_range for planned in due)))
         reason = "the repair ended without a result"
         try:
-            async with asyncio.timeout(self._settings.session_seconds_max):
+            async with asyncio.timeout(self._settings.repair_seconds_max):
                 async with aclosing(self._service.repair(due[0].keyspace, options)) as updates:
                     async for update in updates:
-                        self._session_id = update.session_id
+                        self._repair_id = update.repair_id
                         reason = update.message or reason
                         outcome = update.state.value if update.is_last else outcome
         except TimeoutError:
-            reason = f"took longer than {self._settings.session_seconds_max:g} s"
+            reason = f"took longer than {self._settings.repair_seconds_max:g} s"
         except AntiEntropyError as error:
             reason = str(error)
         finally:
-            self._repairing, self._session_id = [], ""
+            self._repairing, self._repair_id = [], ""
         self._metrics.increment("antientropy_scheduled_repairs_total", outcome=outcome)
-        if outcome != SessionState.COMPLETED.value:
+        if outcome != RepairState.COMPLETED.value:
             logger.warning("scheduled repair of keyspace %s: %s", due[0].keyspace, reason)
         await self._observe()
         # Those that were repaired are in the record now, whatever became of the others.

@@ -37,11 +37,11 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.history import RepairedRange, RepairHistory, records_of_peers, summaries
-from antientropy.limits import HISTORY_SESSIONS_MAX
+from antientropy.limits import HISTORY_REPAIRS_MAX
 from antientropy.maintenance import Maintenance
 from antientropy.membership import ChosenRange, Membership, chosen_ranges, ring_change
 from antientropy.metrics import RepairMetrics
-from antientropy.models import RangeSummary, RepairOptions, RepairUpdate, ReplicaDescription, SessionInfo, SessionState
+from antientropy.models import RangeSummary, RepairInfo, RepairOptions, RepairState, RepairUpdate, ReplicaDescription
 from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.replica.watermarks import version_vouched
@@ -89,24 +89,24 @@ class RepairCoordinator:
         """
         running = self.running
         try:
-            async with asyncio.timeout(running.config.session_seconds_max):
+            async with asyncio.timeout(running.config.repair_seconds_max):
                 await self._prepare()
                 for number in range(len(running.ranges)):
                     await self._repair_range(number)
             running.end(*self._outcome())
         except asyncio.CancelledError:
-            running.end(SessionState.CANCELLED, f"Repair cancelled{self.cancelled and f': {self.cancelled}'}")
+            running.end(RepairState.CANCELLED, f"Repair cancelled{self.cancelled and f': {self.cancelled}'}")
             raise
         except TimeoutError:
-            limit_seconds = running.config.session_seconds_max
-            running.end(SessionState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; start it again")
+            limit_seconds = running.config.repair_seconds_max
+            running.end(RepairState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; start it again")
         except TooLongAwayError as error:
-            running.end(SessionState.FAILED, f"Repair failed: {error}")
+            running.end(RepairState.FAILED, f"Repair failed: {error}")
         except Exception as error:
-            running.end(SessionState.FAILED, f"Repair failed: {error}")
+            running.end(RepairState.FAILED, f"Repair failed: {error}")
             raise
         finally:
-            self._record.add_session(running.info)
+            self._record.add_repair(running.info)
 
     async def _prepare(self) -> None:
         running = self.running
@@ -245,7 +245,7 @@ class RepairCoordinator:
 
     # --- the end ---
 
-    def _outcome(self) -> tuple[SessionState, str]:
+    def _outcome(self) -> tuple[RepairState, str]:
         """The final state, and a line for people with the numbers, or with what to do."""
         running = self.running
         running.left_out = self._lost | {
@@ -259,18 +259,18 @@ class RepairCoordinator:
         reasons += [f"tokens {token_range}: {why}" for token_range, why in self._undone.items()]
         if not self._took_part and (reasons or self._dead):
             reasons = reasons or [f"{endpoint} {_IS_DOWN}" for endpoint in self._dead]
-            return SessionState.FAILED, f"{what} failed: no replica took part: {'; '.join(reasons)}"
+            return RepairState.FAILED, f"{what} failed: no replica took part: {'; '.join(reasons)}"
         if not self._took_part:
             if all(set(chosen.replicas) <= {running.local} for chosen in running.ranges):
                 alone = f"Replication factor is 1. No repair is needed for keyspace '{running.keyspace}'"
-                return SessionState.COMPLETED, alone
-            return SessionState.COMPLETED, f"{what} completed successfully: no other replica was to take part"
+                return RepairState.COMPLETED, alone
+            return RepairState.COMPLETED, f"{what} completed successfully: no other replica was to take part"
         if reasons:
-            return SessionState.PARTIAL, f"{what} partly done: {'; '.join(reasons)} ({self._moved()})"
+            return RepairState.PARTIAL, f"{what} partly done: {'; '.join(reasons)} ({self._moved()})"
         notes = [f"left out: {', '.join(self._dead)}, down"] if self._dead else []
         notes += [] if all(chosen.complete for chosen in running.ranges) else [_MAY_BE_MORE]
         text = f"{what} completed successfully: {self._moved()}"
-        return SessionState.COMPLETED, f"{text} ({'; '.join(notes)})" if notes else text
+        return RepairState.COMPLETED, f"{text} ({'; '.join(notes)})" if notes else text
 
     def _moved(self) -> str:
         statistics = self.running.statistics
@@ -369,8 +369,8 @@ class RepairService:
     async def stop(self) -> None:
         """Cancel repairs, close sessions and channels. Idempotent; not to be started again."""
         self._started = False
-        for session_id, task in list(self._tasks.items()):
-            self._repairs[session_id].cancelled = "this node was stopped"
+        for repair_id, task in list(self._tasks.items()):
+            self._repairs[repair_id].cancelled = "this node was stopped"
             task.cancel()
         await asyncio.gather(self._upkeep.stop(), *self._tasks.values(), return_exceptions=True)
         await self.peers.stop()
@@ -419,13 +419,13 @@ class RepairService:
             keyspace, root, tombstone_count, stored_bytes, replica.tree_depth, tuple(sorted(everybody))
         )
 
-    async def sessions(self) -> list[SessionInfo]:
+    async def active_repairs(self) -> list[RepairInfo]:
         """Repairs that this node coordinates now, the latest first."""
         return [repair.running.info for repair in reversed(self._repairs.values())]
 
-    async def history(self, limit: int = HISTORY_SESSIONS_MAX) -> list[SessionInfo]:
+    async def history(self, limit: int = HISTORY_REPAIRS_MAX) -> list[RepairInfo]:
         """Repairs that have ended, the latest first."""
-        return self._record.sessions[:limit]
+        return self._record.repairs[:limit]
 
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
         """Summarize when each range that this node holds was repaired with all its replicas.
@@ -465,7 +465,7 @@ class RepairService:
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before its first step cannot say so itself.
         task.add_done_callback(lambda _task: running.close())
-        self._tasks[running.session_id] = task
+        self._tasks[running.repair_id] = task
         try:
             while (update := await running.next_update()) is not None:
                 yield update
@@ -481,15 +481,15 @@ class RepairService:
                 await asyncio.gather(task, return_exceptions=True)
             self._forget(repair)
 
-    async def cancel(self, session_id: str) -> None:
+    async def cancel(self, repair_id: str) -> None:
         """End a repair. Rows that were moved stay.
 
         Raises:
             RepairRequestError: no such repair is running.
         """
-        task = self._tasks.get(session_id)
+        task = self._tasks.get(repair_id)
         if task is None:
-            raise RepairRequestError(f"session {session_id} is not running on this node")
+            raise RepairRequestError(f"repair {repair_id} is not running on this node")
         task.cancel()
         await asyncio.wait({task})
 
@@ -502,7 +502,7 @@ class RepairService:
         # From here on nothing is waited for, so that of two repairs at once one sees the other.
         self._check_started()
         running = RepairContext(
-            session_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
+            repair_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
             keyspace=keyspace,
             options=options,
             ranges=ranges,
@@ -518,7 +518,7 @@ class RepairService:
             clock=self._clock,
         )
         repair = RepairCoordinator(running, self._record)
-        self._repairs[running.session_id] = repair
+        self._repairs[running.repair_id] = repair
         return repair
 
     async def _until_free(self, keyspace: str, ranges: Sequence[ChosenRange]) -> None:
@@ -533,25 +533,25 @@ class RepairService:
             if now() >= until:
                 raise RepairRunningError(
                     f"a repair of keyspace {keyspace} is running on this node "
-                    f"(session {overlapping[0].running.session_id}); "
+                    f"(repair {overlapping[0].running.repair_id}); "
                     "wait for it to end, or cancel it"
                 )
             await asyncio.sleep(_OWN_REPAIR_LOOK_SECONDS)
 
     async def _run(self, repair: RepairCoordinator) -> None:
-        with span("repair", keyspace=repair.running.keyspace, session=repair.running.session_id) as told:
+        with span("repair", keyspace=repair.running.keyspace, repair_id=repair.running.repair_id) as told:
             try:
                 await repair.run()
             finally:
                 info = repair.running.info
-                self.metrics.record_session(info.keyspace, info.state, info.statistics, info.mode)
+                self.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
                 self._forget(repair)
                 if told is not None:
                     told.set_attributes({"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved})
 
     def _forget(self, repair: RepairCoordinator) -> None:
-        self._repairs.pop(repair.running.session_id, None)
-        self._tasks.pop(repair.running.session_id, None)
+        self._repairs.pop(repair.running.repair_id, None)
+        self._tasks.pop(repair.running.repair_id, None)
 
     def _check_started(self) -> None:
         if not self._started:

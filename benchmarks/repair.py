@@ -29,7 +29,7 @@ from typing import Any, Final
 import grpc.aio
 import numpy as np
 
-from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, Row, SessionState, TokenRange
+from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, RepairState, Row, TokenRange
 from benchmarks.common import Json, numbers, parser, say, show, table
 from benchmarks.relay import Relay
 from benchmarks.rows import KEY_BYTES, VALUE_BYTES, changes, make_stores, row, version_at, version_time
@@ -103,7 +103,7 @@ class Replica:
         begun = time.perf_counter()
         async for update in self._service.repair("rows"):
             last = update
-        if last.state is not SessionState.COMPLETED and not (beside_writes and last.state is SessionState.PARTIAL):
+        if last.state is not RepairState.COMPLETED and not (beside_writes and last.state is RepairState.PARTIAL):
             raise RuntimeError(f"the repair is {last.state.value}: {last.message}")
         return {
             "find_bytes": last.statistics.find_bytes,

@@ -20,7 +20,7 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError
 from antientropy.limits import DETAIL_LINES_MAX, UPDATES_QUEUED_MAX
 from antientropy.membership import ChosenRange, Membership
-from antientropy.models import FlowPreview, RepairOptions, RepairStatistics, RepairUpdate, SessionInfo, SessionState
+from antientropy.models import FlowPreview, RepairInfo, RepairOptions, RepairState, RepairStatistics, RepairUpdate
 from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import ReplicaMarks
@@ -47,7 +47,7 @@ Result = TypeVar("Result")
 class RepairContext:
     """See the module."""
 
-    session_id: str
+    repair_id: str
     keyspace: str
     options: RepairOptions
     ranges: Sequence[ChosenRange]
@@ -67,7 +67,7 @@ class RepairContext:
 
     started_at: float = field(init=False)
     ended_at: float | None = None
-    state: SessionState = SessionState.PREPARING
+    state: RepairState = RepairState.PREPARING
     detail: str = ""
     """Why it is not complete."""
     statistics: RepairStatistics = field(default_factory=RepairStatistics)
@@ -109,7 +109,7 @@ class RepairContext:
 
     def say(self, message: str, *, trace: bool = False) -> None:
         """Tell people something. ``trace``: only who has asked for every step is shown it."""
-        logger.log(logging.DEBUG if trace else logging.INFO, "repair %s: %s", self.session_id, message)
+        logger.log(logging.DEBUG if trace else logging.INFO, "repair %s: %s", self.repair_id, message)
         self._publish(message, trace=trace)
 
     def say_detail(self, message: str) -> None:
@@ -120,7 +120,7 @@ class RepairContext:
         elif self._details == DETAIL_LINES_MAX + 1:
             self.say("There is much to do: from here on only numbers are shown; --trace shows every step")
 
-    def entered(self, state: SessionState) -> None:
+    def entered(self, state: RepairState) -> None:
         """The repair does something else now."""
         self.state = state
 
@@ -149,28 +149,28 @@ class RepairContext:
         moved = (self.statistics.rows_moved - self._moved_before) / planned if planned else 0.0
         return before + (after - before) * min(max(moved, 0.0), 1.0)
 
-    def end(self, state: SessionState, message: str) -> None:
+    def end(self, state: RepairState, message: str) -> None:
         """The repair has ended; there will be no more updates."""
         self.state, self.ended_at = state, self.clock()
         # 100 % is only shown where nothing is missing.
-        progress = 1.0 if state is SessionState.COMPLETED else min(self.progress, 0.99)
+        progress = 1.0 if state is RepairState.COMPLETED else min(self.progress, 0.99)
         self._progress = progress, progress
-        self.detail = "" if state is SessionState.COMPLETED else message
+        self.detail = "" if state is RepairState.COMPLETED else message
         self.say(message)
         self.close()
 
     def close(self) -> None:
         """Nothing more will be told."""
         if not self.state.is_final:
-            self.end(SessionState.CANCELLED, "Repair cancelled before it began")
+            self.end(RepairState.CANCELLED, "Repair cancelled before it began")
         self._closed = True
         self._news.set()
 
     @property
-    def info(self) -> SessionInfo:
+    def info(self) -> RepairInfo:
         """As it stands now."""
-        return SessionInfo(
-            session_id=self.session_id,
+        return RepairInfo(
+            repair_id=self.repair_id,
             keyspace=self.keyspace,
             state=self.state,
             coordinator=self.local,
@@ -197,7 +197,7 @@ class RepairContext:
             self._updates.pop()
         self._updates.append(
             RepairUpdate(
-                session_id=self.session_id,
+                repair_id=self.repair_id,
                 message=message,
                 state=self.state,
                 progress=self.progress,

@@ -40,7 +40,7 @@ from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerError, PeerMessageError, RangeHeldError, SessionLostError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
-from antientropy.models import SessionState
+from antientropy.models import RepairState
 from antientropy.participant.sessions import new_session
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_clean
@@ -231,7 +231,7 @@ class RepairSession:
 
     async def _compare(self, peers: tuple[str, ...]) -> None:
         repair = self._repair
-        repair.entered(SessionState.COMPARING)
+        repair.entered(RepairState.COMPARING)
         if not self._fenced:
             await repair.in_thread(self._fence)
             self._fenced = True
@@ -371,7 +371,6 @@ class RepairSession:
             return Locator(
                 snapshot,
                 remote_count=answer.root_count,
-                first=answer.symbols,
                 strategy=repair.options.strategy,
                 with_digests=with_digests,
                 salt=salt,
@@ -443,7 +442,7 @@ class RepairSession:
 
     async def _move(self, plan: RepairPlan, complete_to: int) -> None:
         repair = self._repair
-        repair.entered(SessionState.STREAMING)
+        repair.entered(RepairState.STREAMING)
         begins, ends = self._progress
         share = (min(complete_to, self._range.last) - self._range.first) / (self._range.last - self._range.first + 1)
         repair.moving(plan.copies, begins + (ends - begins) * _MOVED_SHARE * share)

@@ -96,7 +96,7 @@ class SchedulerSettings:
     """First pause after a failure; doubled with each further one. Too small: a broken disk is tried all the time."""
     retry_seconds_max: float = 3600.0
     """Longest such pause. Too large: a range stays unrepaired long after its replica is well again."""
-    session_seconds_max: float = 10_800.0
+    repair_seconds_max: float = 10_800.0
     """A repair that takes longer is ended; the next one goes on with what still differs. Too large: one that hangs
     holds others up."""
 
@@ -108,7 +108,7 @@ class SchedulerSettings:
                 "check_interval_seconds",
                 "retry_seconds",
                 "retry_seconds_max",
-                "session_seconds_max",
+                "repair_seconds_max",
             )
             if not (math.isfinite(getattr(self, name)) and getattr(self, name) > 0)
         ]

@@ -228,11 +228,10 @@ class PeerClient:
                 # The session has ended there, so it must not pass for one that is open.
                 raise PeerMessageError(f"hashes of another epoch than {epoch}, which is also {told}")
             return RootsAnswer(False, 0, theirs, told, recorded)
-        symbols = wire.decode_glance(answer.symbols)
         count = root.count + answer.rows_more
         if count < 0:
             raise PeerMessageError(f"a replica of {count} rows")
-        return RootsAnswer(False, count, theirs, epoch, recorded, symbols)
+        return RootsAnswer(False, count, theirs, epoch, recorded)
 
     async def locate(self, request: LocateRequest) -> LocateAnswer:
         """One step of the locator (:class:`antientropy.core.diff.locator.Locator`), on the snapshot of the session.
@@ -345,7 +344,7 @@ class PeerClient:
         try:
             with self._peer_errors():
                 # What does not get on is ended below.
-                seconds = self._config.session_seconds_max
+                seconds = self._config.repair_seconds_max
                 pushing = self._calls.request_stream("Push", requests(), seconds, seconds)
                 answer = _typed(await self._patiently(pushing, lambda: sent), pb.PushResponse)
                 find_bytes += answer.ByteSize()
@@ -439,7 +438,7 @@ class PeerClient:
         begun = asyncio.get_running_loop().time()
         find_bytes, row_bytes = request.ByteSize(), 0
         self._spent(find_bytes, 0)
-        seconds = self._config.session_seconds_max
+        seconds = self._config.repair_seconds_max
         # Send tells by itself that it gets on.
         patient = method == "Fetch"
         stream = self._calls.response_stream(

@@ -3,8 +3,8 @@
 isort:skip_file
 What an operator asks a repair service. Served on the administration listener only.
 
-Times are seconds since the epoch, by the clock of the node that answers. A session is named by its id or by any
-beginning of it that no other session has.
+Times are seconds since the epoch, by the clock of the node that answers. A repair is named by its id or by any
+beginning of it that no other repair has.
 """
 
 from collections import abc as _abc
@@ -48,34 +48,34 @@ REPAIR_MODE_PULL: RepairMode.ValueType  # 4
 """Rows come to the coordinator only."""
 Global___RepairMode: _TypeAlias = RepairMode  # noqa: Y015
 
-class _SessionState:
+class _RepairState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SessionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SessionState.ValueType], _builtins.type):
+class _RepairStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RepairState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
-    SESSION_STATE_UNSPECIFIED: _SessionState.ValueType  # 0
-    SESSION_STATE_PREPARING: _SessionState.ValueType  # 1
-    SESSION_STATE_COMPARING: _SessionState.ValueType  # 2
-    SESSION_STATE_STREAMING: _SessionState.ValueType  # 3
-    SESSION_STATE_COMPLETED: _SessionState.ValueType  # 7
+    REPAIR_STATE_UNSPECIFIED: _RepairState.ValueType  # 0
+    REPAIR_STATE_PREPARING: _RepairState.ValueType  # 1
+    REPAIR_STATE_COMPARING: _RepairState.ValueType  # 2
+    REPAIR_STATE_STREAMING: _RepairState.ValueType  # 3
+    REPAIR_STATE_COMPLETED: _RepairState.ValueType  # 7
     """Final, as the three that follow."""
-    SESSION_STATE_PARTIAL: _SessionState.ValueType  # 8
-    SESSION_STATE_FAILED: _SessionState.ValueType  # 9
-    SESSION_STATE_CANCELLED: _SessionState.ValueType  # 10
+    REPAIR_STATE_PARTIAL: _RepairState.ValueType  # 8
+    REPAIR_STATE_FAILED: _RepairState.ValueType  # 9
+    REPAIR_STATE_CANCELLED: _RepairState.ValueType  # 10
 
-class SessionState(_SessionState, metaclass=_SessionStateEnumTypeWrapper): ...
+class RepairState(_RepairState, metaclass=_RepairStateEnumTypeWrapper): ...
 
-SESSION_STATE_UNSPECIFIED: SessionState.ValueType  # 0
-SESSION_STATE_PREPARING: SessionState.ValueType  # 1
-SESSION_STATE_COMPARING: SessionState.ValueType  # 2
-SESSION_STATE_STREAMING: SessionState.ValueType  # 3
-SESSION_STATE_COMPLETED: SessionState.ValueType  # 7
+REPAIR_STATE_UNSPECIFIED: RepairState.ValueType  # 0
+REPAIR_STATE_PREPARING: RepairState.ValueType  # 1
+REPAIR_STATE_COMPARING: RepairState.ValueType  # 2
+REPAIR_STATE_STREAMING: RepairState.ValueType  # 3
+REPAIR_STATE_COMPLETED: RepairState.ValueType  # 7
 """Final, as the three that follow."""
-SESSION_STATE_PARTIAL: SessionState.ValueType  # 8
-SESSION_STATE_FAILED: SessionState.ValueType  # 9
-SESSION_STATE_CANCELLED: SessionState.ValueType  # 10
-Global___SessionState: _TypeAlias = SessionState  # noqa: Y015
+REPAIR_STATE_PARTIAL: RepairState.ValueType  # 8
+REPAIR_STATE_FAILED: RepairState.ValueType  # 9
+REPAIR_STATE_CANCELLED: RepairState.ValueType  # 10
+Global___RepairState: _TypeAlias = RepairState  # noqa: Y015
 
 @_typing.final
 class DescribeReplicaRequest(_message.Message):
@@ -247,7 +247,7 @@ class RepairUpdate(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_ID_FIELD_NUMBER: _builtins.int
     KEYSPACE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -257,11 +257,11 @@ class RepairUpdate(_message.Message):
     PREVIEWS_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     LEFT_OUT_FIELD_NUMBER: _builtins.int
-    session_id: _builtins.str
+    repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
     """One line for people, in the words of nodetool; empty when only numbers changed."""
-    state: Global___SessionState.ValueType
+    state: Global___RepairState.ValueType
     progress: _builtins.float
     """Share of the work that is done, 0 to 1."""
     rows_to_move: _builtins.int
@@ -283,10 +283,10 @@ class RepairUpdate(_message.Message):
     def __init__(
         self,
         *,
-        session_id: _builtins.str = ...,
+        repair_id: _builtins.str = ...,
         keyspace: _builtins.str = ...,
         message: _builtins.str = ...,
-        state: Global___SessionState.ValueType = ...,
+        state: Global___RepairState.ValueType = ...,
         progress: _builtins.float = ...,
         statistics: Global___RepairStatistics | None = ...,
         rows_to_move: _builtins.int = ...,
@@ -296,7 +296,7 @@ class RepairUpdate(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "left_out", b"left_out", "message", b"message", "previews", b"previews", "progress", b"progress", "rows_to_move", b"rows_to_move", "session_id", b"session_id", "state", b"state", "statistics", b"statistics", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "left_out", b"left_out", "message", b"message", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "state", b"state", "statistics", b"statistics", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -430,10 +430,10 @@ class FlowPreview(_message.Message):
 Global___FlowPreview: _TypeAlias = FlowPreview  # noqa: Y015
 
 @_typing.final
-class SessionInfo(_message.Message):
+class RepairInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_ID_FIELD_NUMBER: _builtins.int
     KEYSPACE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     COORDINATOR_FIELD_NUMBER: _builtins.int
@@ -447,9 +447,9 @@ class SessionInfo(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     RESTRICTED_FIELD_NUMBER: _builtins.int
-    session_id: _builtins.str
+    repair_id: _builtins.str
     keyspace: _builtins.str
-    state: Global___SessionState.ValueType
+    state: Global___RepairState.ValueType
     coordinator: _builtins.str
     started_at: _builtins.float
     updated_at: _builtins.float
@@ -470,9 +470,9 @@ class SessionInfo(_message.Message):
     def __init__(
         self,
         *,
-        session_id: _builtins.str = ...,
+        repair_id: _builtins.str = ...,
         keyspace: _builtins.str = ...,
-        state: Global___SessionState.ValueType = ...,
+        state: Global___RepairState.ValueType = ...,
         coordinator: _builtins.str = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         token_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
@@ -487,16 +487,16 @@ class SessionInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "ended_at", b"ended_at", "statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "coordinator", b"coordinator", "detail", b"detail", "ended_at", b"ended_at", "keyspace", b"keyspace", "mode", b"mode", "progress", b"progress", "replicas", b"replicas", "restricted", b"restricted", "session_id", b"session_id", "started_at", b"started_at", "state", b"state", "statistics", b"statistics", "token_ranges", b"token_ranges", "updated_at", b"updated_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at", "coordinator", b"coordinator", "detail", b"detail", "ended_at", b"ended_at", "keyspace", b"keyspace", "mode", b"mode", "progress", b"progress", "repair_id", b"repair_id", "replicas", b"replicas", "restricted", b"restricted", "started_at", b"started_at", "state", b"state", "statistics", b"statistics", "token_ranges", b"token_ranges", "updated_at", b"updated_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_at: _TypeAlias = _typing.Literal["ended_at"]  # noqa: Y015
     _WhichOneofArgType__ended_at: _TypeAlias = _typing.Literal["_ended_at", b"_ended_at"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_at) -> _WhichOneofReturnType__ended_at | None: ...
 
-Global___SessionInfo: _TypeAlias = SessionInfo  # noqa: Y015
+Global___RepairInfo: _TypeAlias = RepairInfo  # noqa: Y015
 
 @_typing.final
-class ListSessionsRequest(_message.Message):
+class ListRepairsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -508,32 +508,32 @@ class ListSessionsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListSessionsRequest: _TypeAlias = ListSessionsRequest  # noqa: Y015
+Global___ListRepairsRequest: _TypeAlias = ListRepairsRequest  # noqa: Y015
 
 @_typing.final
-class ListSessionsResponse(_message.Message):
+class ListRepairsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NOW_FIELD_NUMBER: _builtins.int
-    SESSIONS_FIELD_NUMBER: _builtins.int
+    REPAIRS_FIELD_NUMBER: _builtins.int
     now: _builtins.float
     @_builtins.property
-    def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SessionInfo]:
+    def repairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairInfo]:
         """The oldest first."""
 
     def __init__(
         self,
         *,
         now: _builtins.float = ...,
-        sessions: _abc.Iterable[Global___SessionInfo] | None = ...,
+        repairs: _abc.Iterable[Global___RepairInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "repairs", b"repairs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListSessionsResponse: _TypeAlias = ListSessionsResponse  # noqa: Y015
+Global___ListRepairsResponse: _TypeAlias = ListRepairsResponse  # noqa: Y015
 
 @_typing.final
 class ListHistoryRequest(_message.Message):
@@ -560,19 +560,19 @@ class ListHistoryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NOW_FIELD_NUMBER: _builtins.int
-    SESSIONS_FIELD_NUMBER: _builtins.int
+    REPAIRS_FIELD_NUMBER: _builtins.int
     now: _builtins.float
     @_builtins.property
-    def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SessionInfo]: ...
+    def repairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairInfo]: ...
     def __init__(
         self,
         *,
         now: _builtins.float = ...,
-        sessions: _abc.Iterable[Global___SessionInfo] | None = ...,
+        repairs: _abc.Iterable[Global___RepairInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "repairs", b"repairs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -582,20 +582,20 @@ Global___ListHistoryResponse: _TypeAlias = ListHistoryResponse  # noqa: Y015
 class CancelRepairsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_ID_FIELD_NUMBER: _builtins.int
     ALL_FIELD_NUMBER: _builtins.int
-    session_id: _builtins.str
+    repair_id: _builtins.str
     """Empty: all that are under way, and only when `all` is set."""
     all: _builtins.bool
     def __init__(
         self,
         *,
-        session_id: _builtins.str = ...,
+        repair_id: _builtins.str = ...,
         all: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "repair_id", b"repair_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -607,13 +607,13 @@ class CancelRepairsResponse(_message.Message):
 
     CANCELLED_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def cancelled(self) -> _containers.RepeatedCompositeFieldContainer[Global___SessionInfo]:
+    def cancelled(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairInfo]:
         """As they are now."""
 
     def __init__(
         self,
         *,
-        cancelled: _abc.Iterable[Global___SessionInfo] | None = ...,
+        cancelled: _abc.Iterable[Global___RepairInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -948,7 +948,7 @@ class ScheduledRange(_message.Message):
     TOKEN_RANGE_FIELD_NUMBER: _builtins.int
     REPAIRED_AT_FIELD_NUMBER: _builtins.int
     DUE_AT_FIELD_NUMBER: _builtins.int
-    SESSION_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_ID_FIELD_NUMBER: _builtins.int
     STALLED_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     LAST_ERROR_FIELD_NUMBER: _builtins.int
@@ -957,7 +957,7 @@ class ScheduledRange(_message.Message):
     repaired_at: _builtins.float
     """Of the last repair that completed. Unset: never."""
     due_at: _builtins.float
-    session_id: _builtins.str
+    repair_id: _builtins.str
     """Empty: not under way."""
     stalled: _builtins.bool
     """Not repaired for longer than the period allows."""
@@ -977,7 +977,7 @@ class ScheduledRange(_message.Message):
         token_range: Global___TokenRange | None = ...,
         repaired_at: _builtins.float | None = ...,
         due_at: _builtins.float = ...,
-        session_id: _builtins.str = ...,
+        repair_id: _builtins.str = ...,
         stalled: _builtins.bool = ...,
         failures: _builtins.int = ...,
         last_error: _builtins.str = ...,
@@ -985,7 +985,7 @@ class ScheduledRange(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_repaired_at", b"_repaired_at", "repaired_at", b"repaired_at", "token_range", b"token_range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_repaired_at", b"_repaired_at", "due_at", b"due_at", "failures", b"failures", "keyspace", b"keyspace", "last_error", b"last_error", "repaired_at", b"repaired_at", "session_id", b"session_id", "stalled", b"stalled", "token_range", b"token_range", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_repaired_at", b"_repaired_at", "due_at", b"due_at", "failures", b"failures", "keyspace", b"keyspace", "last_error", b"last_error", "repair_id", b"repair_id", "repaired_at", b"repaired_at", "stalled", b"stalled", "token_range", b"token_range", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__repaired_at: _TypeAlias = _typing.Literal["repaired_at"]  # noqa: Y015
     _WhichOneofArgType__repaired_at: _TypeAlias = _typing.Literal["_repaired_at", b"_repaired_at"]  # noqa: Y015

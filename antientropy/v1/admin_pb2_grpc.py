@@ -44,10 +44,10 @@ class RepairAdminServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_admin__pb2.RepairRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_admin__pb2.RepairUpdate.FromString,
                 _registered_method=True)
-        self.ListSessions = channel.unary_unary(
-                '/antientropy.v1.RepairAdminService/ListSessions',
-                request_serializer=antientropy_dot_v1_dot_admin__pb2.ListSessionsRequest.SerializeToString,
-                response_deserializer=antientropy_dot_v1_dot_admin__pb2.ListSessionsResponse.FromString,
+        self.ListRepairs = channel.unary_unary(
+                '/antientropy.v1.RepairAdminService/ListRepairs',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.ListRepairsRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.ListRepairsResponse.FromString,
                 _registered_method=True)
         self.ListHistory = channel.unary_unary(
                 '/antientropy.v1.RepairAdminService/ListHistory',
@@ -103,7 +103,7 @@ class RepairAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListSessions(self, request, context):
+    def ListRepairs(self, request, context):
         """Repairs that are under way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -170,10 +170,10 @@ def add_RepairAdminServiceServicer_to_server(servicer, server):
                     request_deserializer=antientropy_dot_v1_dot_admin__pb2.RepairRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_admin__pb2.RepairUpdate.SerializeToString,
             ),
-            'ListSessions': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListSessions,
-                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.ListSessionsRequest.FromString,
-                    response_serializer=antientropy_dot_v1_dot_admin__pb2.ListSessionsResponse.SerializeToString,
+            'ListRepairs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRepairs,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.ListRepairsRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.ListRepairsResponse.SerializeToString,
             ),
             'ListHistory': grpc.unary_unary_rpc_method_handler(
                     servicer.ListHistory,
@@ -276,7 +276,7 @@ class RepairAdminService(object):
             _registered_method=True)
 
     @staticmethod
-    def ListSessions(request,
+    def ListRepairs(request,
             target,
             options=(),
             channel_credentials=None,
@@ -289,9 +289,9 @@ class RepairAdminService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/antientropy.v1.RepairAdminService/ListSessions',
-            antientropy_dot_v1_dot_admin__pb2.ListSessionsRequest.SerializeToString,
-            antientropy_dot_v1_dot_admin__pb2.ListSessionsResponse.FromString,
+            '/antientropy.v1.RepairAdminService/ListRepairs',
+            antientropy_dot_v1_dot_admin__pb2.ListRepairsRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.ListRepairsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -3,8 +3,8 @@
 isort:skip_file
 What an operator asks a repair service. Served on the administration listener only.
 
-Times are seconds since the epoch, by the clock of the node that answers. A session is named by its id or by any
-beginning of it that no other session has.
+Times are seconds since the epoch, by the clock of the node that answers. A repair is named by its id or by any
+beginning of it that no other repair has.
 """
 
 from antientropy.v1 import admin_pb2 as _admin_pb2
@@ -39,7 +39,7 @@ class RepairAdminServiceStub:
     """What this node's replica of a keyspace holds."""
     Repair: _grpc.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]
     """Repairs with this node as the coordinator; the last update has a final state. Cancelling the call ends the repair."""
-    ListSessions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSessionsRequest, _admin_pb2.ListSessionsResponse]
+    ListRepairs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]
     """Repairs that are under way."""
     ListHistory: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListHistoryRequest, _admin_pb2.ListHistoryResponse]
     """Repairs that have ended, the last one first."""
@@ -61,7 +61,7 @@ class RepairAdminServiceAsyncStub(RepairAdminServiceStub):
     """What this node's replica of a keyspace holds."""
     Repair: _aio.UnaryStreamMultiCallable[_admin_pb2.RepairRequest, _admin_pb2.RepairUpdate]  # type: ignore[assignment]
     """Repairs with this node as the coordinator; the last update has a final state. Cancelling the call ends the repair."""
-    ListSessions: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSessionsRequest, _admin_pb2.ListSessionsResponse]  # type: ignore[assignment]
+    ListRepairs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRepairsRequest, _admin_pb2.ListRepairsResponse]  # type: ignore[assignment]
     """Repairs that are under way."""
     ListHistory: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListHistoryRequest, _admin_pb2.ListHistoryResponse]  # type: ignore[assignment]
     """Repairs that have ended, the last one first."""
@@ -94,11 +94,11 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Repairs with this node as the coordinator; the last update has a final state. Cancelling the call ends the repair."""
 
     @_abc_1.abstractmethod
-    def ListSessions(
+    def ListRepairs(
         self,
-        request: _admin_pb2.ListSessionsRequest,
+        request: _admin_pb2.ListRepairsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.ListSessionsResponse, _abc.Awaitable[_admin_pb2.ListSessionsResponse]]:
+    ) -> _typing.Union[_admin_pb2.ListRepairsResponse, _abc.Awaitable[_admin_pb2.ListRepairsResponse]]:
         """Repairs that are under way."""
 
     @_abc_1.abstractmethod

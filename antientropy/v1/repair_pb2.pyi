@@ -146,7 +146,6 @@ class CompareResponse(_message.Message):
 
     EQUAL_FIELD_NUMBER: _builtins.int
     ROWS_MORE_FIELD_NUMBER: _builtins.int
-    SYMBOLS_FIELD_NUMBER: _builtins.int
     FLOORS_FIELD_NUMBER: _builtins.int
     HASHES_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
@@ -157,8 +156,6 @@ class CompareResponse(_message.Message):
     """The rest is set when not equal, but `repaired_version` and `floors`.
     Rows of the range here, less those of the request.
     """
-    symbols: _builtins.bytes
-    """First symbols of the sketch of the range, see Locate. Empty: no snapshot is open."""
     floors: _builtins.bytes
     """As in the request: the greatest floors of both sides. Empty: those of the request."""
     hashes: _builtins.int
@@ -178,7 +175,6 @@ class CompareResponse(_message.Message):
         *,
         equal: _builtins.bool = ...,
         rows_more: _builtins.int = ...,
-        symbols: _builtins.bytes = ...,
         floors: _builtins.bytes = ...,
         hashes: _builtins.int = ...,
         refusal: Global___Refusal | None = ...,
@@ -187,7 +183,7 @@ class CompareResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "floors", b"floors", "hashes", b"hashes", "refusal", b"refusal", "repaired_version", b"repaired_version", "rows_more", b"rows_more", "scan", b"scan", "symbols", b"symbols"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "floors", b"floors", "hashes", b"hashes", "refusal", b"refusal", "repaired_version", b"repaired_version", "rows_more", b"rows_more", "scan", b"scan"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from antientropy.errors import AntiEntropyError, StoreError
-from antientropy.models import SessionState
+from antientropy.models import RepairState
 from antientropy.service import RepairService
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
@@ -235,7 +235,7 @@ class Bootstrap:
         except AntiEntropyError as error:
             self._waits(f"they cannot be fetched yet: {error}")
             return frozenset()
-        if last is None or last.state not in (SessionState.COMPLETED, SessionState.PARTIAL):
+        if last is None or last.state not in (RepairState.COMPLETED, RepairState.PARTIAL):
             self._waits(f"they cannot be fetched yet: {'no result' if last is None else last.message}")
             return frozenset()
         if last.skipped:

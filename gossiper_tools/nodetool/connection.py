@@ -158,14 +158,14 @@ class Node:
             request.token_ranges.add(first=token_range[0], last=token_range[1])
         return self._repair.Repair(request, timeout=timeout_seconds)
 
-    def session(self, session_id: str, timeout_seconds: float) -> repair_pb2.SessionInfo | None:
-        """A session by its whole id; None if the node does not know it or does not answer in time."""
+    def find_repair(self, repair_id: str, timeout_seconds: float) -> repair_pb2.RepairInfo | None:
+        """A repair by its whole id; None if the node does not know it or does not answer in time."""
         try:
-            active = self._repair.ListSessions(repair_pb2.ListSessionsRequest(), timeout=timeout_seconds)
+            active = self._repair.ListRepairs(repair_pb2.ListRepairsRequest(), timeout=timeout_seconds)
             ended = self._repair.ListHistory(repair_pb2.ListHistoryRequest(), timeout=timeout_seconds)
         except grpc.RpcError:
             return None
-        return {session.session_id: session for session in (*ended.sessions, *active.sessions)}.get(session_id)
+        return {repair.repair_id: repair for repair in (*ended.repairs, *active.repairs)}.get(repair_id)
 
     def is_answering(self) -> bool:
         """True if the node answers anything at all within the timeout."""

@@ -123,7 +123,7 @@ def fields_of(message: Message) -> dict[str, Any]:
 
 
 def word_of(message: Message, name: str) -> str | None:
-    """A field as a word: ``LIVENESS_ALIVE`` is ``up``, ``SESSION_STATE_PARTIAL`` is ``partial``, others ``unknown``."""
+    """A field as a word: ``LIVENESS_ALIVE`` is ``up``, ``REPAIR_STATE_PARTIAL`` is ``partial``, others ``unknown``."""
     values: Any = message.DESCRIPTOR.fields_by_name[name].enum_type
     value = values.values_by_number.get(getattr(message, name))
     word = "unknown" if value is None else value.name.rpartition("_")[2].lower()

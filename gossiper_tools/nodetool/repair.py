@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairUpdate
     from gossiper_tools.nodetool.connection import Node, UpdateStream
 
-#: A repair of everything; the session timeout of Cassandra's automatic repair.
-SESSION_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
+#: A repair of everything; the repair timeout of Cassandra's automatic repair.
+REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
 
 
 def token(text: str) -> int:
@@ -173,7 +173,7 @@ def _updates(node: Node, stream: UpdateStream) -> Iterator[RepairUpdate]:
             waiting.put(error)
 
     threading.Thread(target=read, name="repair-updates", daemon=True).start()
-    session_id = ""
+    repair_id = ""
     while True:
         try:
             update = waiting.get(timeout=node.timeout_seconds)
@@ -181,23 +181,23 @@ def _updates(node: Node, stream: UpdateStream) -> Iterator[RepairUpdate]:
             # Comparing a large replica may be silent for long; a node that does not answer anything is gone.
             if node.is_answering():
                 continue
-            raise UnreachableError(f"{node.address} fell silent; {_later(session_id)}") from None
+            raise UnreachableError(f"{node.address} fell silent; {_later(repair_id)}") from None
         if update is None:
             return
         if isinstance(update, Exception):
             try:
                 node.raise_for_repair(update)
             except UnreachableError as failure:
-                if not session_id:
+                if not repair_id:
                     raise
-                raise UnreachableError(f"{failure.message}; {_later(session_id)}") from None
+                raise UnreachableError(f"{failure.message}; {_later(repair_id)}") from None
         else:
-            session_id = update.session_id
+            repair_id = update.repair_id
             yield update
 
 
-def _later(session_id: str) -> str:
-    which = f" {one_line(session_id)[:ID_LENGTH]}" if session_id else ""
+def _later(repair_id: str) -> str:
+    which = f" {one_line(repair_id)[:ID_LENGTH]}" if repair_id else ""
     return f"the outcome of repair{which} is not known, see 'nodetool repair_admin history' when the node answers"
 
 
@@ -350,11 +350,11 @@ def _own_datacenter(node: Node) -> str:
 @click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation found that replicas differ.")
 @click.option(
     "--session-timeout",
-    "session_timeout_seconds",
+    "repair_timeout_seconds",
     type=seconds,
-    default=SESSION_TIMEOUT_SECONDS_DEFAULT,
+    default=REPAIR_TIMEOUT_SECONDS_DEFAULT,
     metavar="SECONDS",
-    help=f"End the repair after this time.  [default: {SESSION_TIMEOUT_SECONDS_DEFAULT:g}]",
+    help=f"End the repair after this time.  [default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
 )
 def repair(
     options: Options,
@@ -373,7 +373,7 @@ def repair(
     force: bool,
     trace: bool,
     exit_code: bool,
-    session_timeout_seconds: float,
+    repair_timeout_seconds: float,
 ) -> None:
     """Make the replicas of a keyspace equal.
 
@@ -387,7 +387,7 @@ def repair(
     token_range = range_of(start_token, end_token)
     with connect(options) as node:
         updates = node.start_repair(
-            session_timeout_seconds,
+            repair_timeout_seconds,
             keyspace=keyspace,
             token_range=token_range,
             primary_only=primary_only,

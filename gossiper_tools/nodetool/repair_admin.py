@@ -1,4 +1,4 @@
-"""``repair_admin``: sessions of repair that are under way or have ended, limits, and the automatic repair."""
+"""``repair_admin``: repairs that are under way or have ended, limits, and the automatic repair."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from gossiper_tools.nodetool.options import Options, connect, node_command, node
 from gossiper_tools.nodetool.render import fields_of
 from gossiper_tools.nodetool.repair_report import (
     percent,
+    repairs_text,
     schedule_content,
     schedule_text,
-    sessions_text,
     short_id,
     summary_text,
     throttle_text,
@@ -23,7 +23,7 @@ from peerkit.cli import CommandGroup, examples
 from peerkit.logs import printable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import SessionInfo
+    from antientropy.v1.admin_pb2 import RepairInfo
 
 HISTORY_LIMIT_DEFAULT: Final = 20
 #: The node lists no more.
@@ -50,17 +50,17 @@ _NO_LIMIT: Final = ("0", "none", "unlimited")
 def repair_admin() -> None:
     """List, cancel, throttle and schedule repairs.
 
-    Repairs are named by their session id or by the beginning of it. Only the node that coordinates a repair knows it.
+    Repairs are named by their repair id or by the beginning of it. Only the node that coordinates a repair knows it.
     """
 
 
-def _show_sessions(options: Options, sessions: Sequence[SessionInfo], now: float) -> None:
-    options.show({"sessions": [fields_of(session) for session in sessions]}, sessions_text(sessions, now))
+def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -> None:
+    options.show({"repairs": [fields_of(repair) for repair in repairs]}, repairs_text(repairs, now))
 
 
 @node_command(
     "nodetool repair_admin list",
-    "nodetool repair_admin list --output json | jq '.sessions[].progress_ratio'",
+    "nodetool repair_admin list --output json | jq '.repairs[].progress_ratio'",
     group=repair_admin,
     name="list",
 )
@@ -68,11 +68,11 @@ def _show_sessions(options: Options, sessions: Sequence[SessionInfo], now: float
 def list_command(options: Options, *, ended_too: bool) -> None:
     """List repairs that are under way."""
     with connect(options) as node:
-        answer = node.ask_repair("ListSessions")
-        sessions = list(answer.sessions)
+        answer = node.ask_repair("ListRepairs")
+        repairs = list(answer.repairs)
         if ended_too:
-            sessions += node.ask_repair("ListHistory", limit=HISTORY_LIMIT_DEFAULT).sessions
-    _show_sessions(options, sessions, answer.now)
+            repairs += node.ask_repair("ListHistory", limit=HISTORY_LIMIT_DEFAULT).repairs
+    _show_repairs(options, repairs, answer.now)
 
 
 @node_command(
@@ -89,21 +89,21 @@ def history(options: Options, *, limit: int) -> None:
     """List repairs that have ended, the last one first."""
     with connect(options) as node:
         answer = node.ask_repair("ListHistory", limit=limit)
-    _show_sessions(options, answer.sessions, answer.now)
+    _show_repairs(options, answer.repairs, answer.now)
 
 
 @node_command("nodetool repair_admin cancel 47249135", "nodetool repair_admin cancel --all", group=repair_admin)
-@click.argument("session", required=False, default="")
+@click.argument("repair_id", required=False, default="")
 @click.option("-s", "--session", "named", default="", metavar="ID", help="As the argument, in Cassandra's way.")
 @click.option("-a", "--all", "everything", is_flag=True, help="All that are under way.")
 @click.option("-f", "--force", is_flag=True, hidden=True, expose_value=False)
-def cancel(options: Options, *, session: str, named: str, everything: bool) -> None:
+def cancel(options: Options, *, repair_id: str, named: str, everything: bool) -> None:
     """End a repair, or all. Rows that were moved stay, and the next repair finds only what still differs."""
-    asked = session or named
-    if bool(asked) == everything or (session and named):
-        raise click.UsageError("name one session, or give --all", click.get_current_context())
+    asked = repair_id or named
+    if bool(asked) == everything or (repair_id and named):
+        raise click.UsageError("name one repair, or give --all", click.get_current_context())
     with connect(options) as node:
-        cancelled = node.ask_repair("CancelRepairs", session_id=asked, all=not asked).cancelled
+        cancelled = node.ask_repair("CancelRepairs", repair_id=asked, all=not asked).cancelled
     lines = [
         f"Cancelled {short_id(ended)} ({printable(ended.keyspace)}, at {percent(ended.progress)})"
         for ended in cancelled

@@ -29,22 +29,22 @@ if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import (
         FlowPreview,
         RangeSummary,
+        RepairInfo,
         RepairStatistics,
         RepairUpdate,
         Schedule,
         ScheduledRange,
-        SessionInfo,
         Throttle,
         TokenRange,
     )
 
-#: Digits of a session id that commands show and take; more only where two sessions share them.
+#: Digits of a repair id that commands show and take; more only where two repairs share them.
 ID_LENGTH: Final = 8
 FINAL: Final = frozenset({"completed", "partial", "failed", "cancelled"})
 TOKEN_MAX: Final = 2**64 - 1
 
 
-def state_of(update: RepairUpdate | SessionInfo) -> str:
+def state_of(update: RepairUpdate | RepairInfo) -> str:
     """The name of its state; "unknown" for one of another release."""
     return word_of(update, "state") or "unknown"
 
@@ -75,7 +75,7 @@ def schedule_content(schedule: Schedule) -> dict[str, Any]:
     content = fields_of(schedule)
     del content["now"]
     stalled = sum(part.stalled for part in schedule.ranges)
-    return content | {"stalled_count": stalled, "running_count": sum(bool(part.session_id) for part in schedule.ranges)}
+    return content | {"stalled_count": stalled, "running_count": sum(bool(part.repair_id) for part in schedule.ranges)}
 
 
 #: Ranges that are shown unless all are asked for.
@@ -101,9 +101,9 @@ def rough_duration(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s"
 
 
-def short_id(session: SessionInfo | ScheduledRange) -> str:
+def short_id(repair: RepairInfo | ScheduledRange) -> str:
     """The beginning of its id, which commands take."""
-    return printable(session.session_id[:ID_LENGTH])
+    return printable(repair.repair_id[:ID_LENGTH])
 
 
 def ago(moment: float, now: float) -> str:
@@ -131,52 +131,52 @@ def fitting(rows: Sequence[Sequence[str]]) -> list[str]:
     return table(rows, width_wanted(sys.stdout), short_titles=_SHORT_TITLES, spare=rows[0][:0:-1])
 
 
-# --- sessions
+# --- repairs
 
 
-def sessions_text(sessions: Sequence[SessionInfo], now: float) -> str:
+def repairs_text(repairs: Sequence[RepairInfo], now: float) -> str:
     """Repairs, how far they are or how they ended, and below why some are not complete."""
-    if not sessions:
+    if not repairs:
         return "no sessions"
-    book = AddressBook({name for one in sessions for name in (one.coordinator, *one.replicas)}, print_port=False)
+    book = AddressBook({name for one in repairs for name in (one.coordinator, *one.replicas)}, print_port=False)
     rows = [["id", "keyspace", "state", "done", "started", "took", "rows differed", "rows moved", "bytes to find"]]
     rows[0] += ["coordinator", "participants"]
     rows += [
         [
-            short_id(session),
-            printable(session.keyspace),
-            _outcome(session),
-            percent(session.progress),
-            ago(session.started_at, now),
-            duration(session.statistics.elapsed_seconds),
-            f"{session.statistics.rows_differing:,}",
-            f"{session.statistics.rows_moved:,}",
-            byte_size(session.statistics.find_bytes),
-            book.plain(session.coordinator),
-            ",".join(book.plain(name) for name in sorted(session.replicas, key=address_order)),
+            short_id(repair),
+            printable(repair.keyspace),
+            _outcome(repair),
+            percent(repair.progress),
+            ago(repair.started_at, now),
+            duration(repair.statistics.elapsed_seconds),
+            f"{repair.statistics.rows_differing:,}",
+            f"{repair.statistics.rows_moved:,}",
+            byte_size(repair.statistics.find_bytes),
+            book.plain(repair.coordinator),
+            ",".join(book.plain(name) for name in sorted(repair.replicas, key=address_order)),
         ]
-        for session in sessions
+        for repair in repairs
     ]
-    tokens = [_tokens(session) for session in sessions]
+    tokens = [_tokens(repair) for repair in repairs]
     if set(tokens) != {"all tokens"}:
         rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(rows, ["tokens", *tokens], strict=True)]
     lines = fitting(rows)
-    notes = [_RESTRICTED] if any(_outcome(session).endswith("*") for session in sessions) else []
-    notes += [f"{short_id(session)}: {one_line(session.detail)}" for session in sessions if session.detail]
+    notes = [_RESTRICTED] if any(_outcome(repair).endswith("*") for repair in repairs) else []
+    notes += [f"{short_id(repair)}: {one_line(repair.detail)}" for repair in repairs if repair.detail]
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
 
-def _tokens(session: SessionInfo) -> str:
-    if len(session.token_ranges) != 1:
-        return f"{len(session.token_ranges):,} ranges"
-    return range_text(session.token_ranges[0])
+def _tokens(repair: RepairInfo) -> str:
+    if len(repair.token_ranges) != 1:
+        return f"{len(repair.token_ranges):,} ranges"
+    return range_text(repair.token_ranges[0])
 
 
-def _outcome(session: SessionInfo) -> str:
+def _outcome(repair: RepairInfo) -> str:
     """The state; of what was no repair its mode before it, or alone where that has done its work."""
-    mode, state = fields_of(session)["mode"], state_of(session)
+    mode, state = fields_of(repair)["mode"], state_of(repair)
     if mode in {None, "repair"}:
-        return f"{state}*" if session.restricted else state
+        return f"{state}*" if repair.restricted else state
     return mode if state == "completed" else f"{mode} {state}"
 
 
@@ -227,7 +227,7 @@ def schedule_text(schedule: Schedule, *, everything: bool) -> str:
     """The automatic repair."""
     ranges, now = schedule.ranges, schedule.now
     stalled = sum(part.stalled for part in ranges)
-    running = [part for part in ranges if part.session_id]
+    running = [part for part in ranges if part.repair_id]
     windows = ", ".join(map(printable, schedule.windows))
     open_now = "open now" if schedule.in_window else "closed now"
     lines = [
@@ -241,12 +241,12 @@ def schedule_text(schedule: Schedule, *, everything: bool) -> str:
         return f"{lines[0]}\n\nNothing is repaired by itself: the node was started without it, or is stopping."
     if not ranges:
         return "\n".join([*lines, "", "No ranges yet: the node has just started, or is the first replica of none."])
-    shown = ranges if everything else [*running, *(part for part in ranges if not part.session_id)][:RANGES_SHOWN]
+    shown = ranges if everything else [*running, *(part for part in ranges if not part.repair_id)][:RANGES_SHOWN]
     rows = [["keyspace", "tokens", "last repaired", "due", "state"]]
     rows += [
         [
             *_range_cells(part, now),
-            "" if part.session_id else due_text(part.due_at, now),
+            "" if part.repair_id else due_text(part.due_at, now),
             _state(part),
         ]
         for part in shown
@@ -267,7 +267,7 @@ def _range_cells(part: RangeSummary | ScheduledRange, now: float, unrepaired: st
 
 
 def _state(part: ScheduledRange) -> str:
-    words = [f"running {short_id(part)}"] if part.session_id else []
+    words = [f"running {short_id(part)}"] if part.repair_id else []
     words += ["stalled"] if part.stalled else []
     words += [f"failed {part.failures}x"] if part.failures else []
     return ", ".join(words) or "ok"
@@ -326,7 +326,7 @@ def repair_text(update: RepairUpdate, mode: str) -> str:
     }[state]
     lines = [f"{head} in {duration(statistics.elapsed_seconds)}"]
     lines += statistics_lines(statistics, mode)
-    lines.append(labelled("  Session", one_line(update.session_id)))
+    lines.append(labelled("  Session", one_line(update.repair_id)))
     if state in {"completed", "partial"}:
         if mode == "preview":
             lines += ["", *preview_lines(update)]

@@ -14,14 +14,14 @@ from fake_repair import (
     BEGUN,
     COMPLETED,
     NOW,
-    OTHER_SESSION,
+    OTHER_REPAIR_ID,
+    REPAIR_ID,
     REPLICAS,
-    SESSION,
     FakeRepairService,
     FakeScheduler,
     FakeThrottle,
+    repair_info,
     served,
-    session,
     update,
 )
 
@@ -35,7 +35,7 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.models import FlowPreview, RangeSummary, RepairStatistics, ScheduledRange, SessionState
+from antientropy.models import FlowPreview, RangeSummary, RepairState, RepairStatistics, ScheduledRange
 from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
@@ -67,10 +67,10 @@ async def repaired(stub: Any, request: pb.RepairRequest) -> list[pb.RepairUpdate
 
 
 def test_every_mode_and_state_has_its_number() -> None:
-    modes = {admin.filled(pb.SessionInfo(), session(mode=mode)).mode for mode in RepairMode}
-    states = {admin.filled(pb.SessionInfo(), session(state=state)).state for state in SessionState}
+    modes = {admin.filled(pb.RepairInfo(), repair_info(mode=mode)).mode for mode in RepairMode}
+    states = {admin.filled(pb.RepairInfo(), repair_info(state=state)).state for state in RepairState}
     assert modes == set(pb.RepairMode.values()) - {pb.REPAIR_MODE_UNSPECIFIED}
-    assert states == set(pb.SessionState.values()) - {pb.SESSION_STATE_UNSPECIFIED}
+    assert states == set(pb.RepairState.values()) - {pb.REPAIR_STATE_UNSPECIFIED}
 
 
 RANGES = [pb.TokenRange(first=n, last=n) for n in range(admin.ASKED_RANGES_MAX + 1)]
@@ -130,7 +130,7 @@ async def test_every_number_of_an_update_arrives() -> None:
     for number, one in enumerate(fields(RepairStatistics), start=1):
         setattr(sums, one.name, {"sketch": 3, "rows": 4} if one.name == "strategies" else number)
     flow = FlowPreview("a:1", "b:1", 5, 600, 2, (b"\xff", b"key"), ("x'ff'", ""))
-    step = update("m", SessionState.COMPARING, 0.25, sums=sums, rows_to_move=7, previews=(flow,), trace=True)
+    step = update("m", RepairState.COMPARING, 0.25, sums=sums, rows_to_move=7, previews=(flow,), trace=True)
     async with stub_of(FakeRepairService(updates=[step, COMPLETED])) as stub:
         first, last = await repaired(stub, pb.RepairRequest())
     arrived = first.statistics
@@ -139,8 +139,8 @@ async def test_every_number_of_an_update_arrives() -> None:
         if one.name == "strategies":
             value = dict(arrived.strategies)
         assert value == getattr(sums, one.name), one.name
-    assert (first.session_id, first.keyspace, first.message, first.progress) == (SESSION, "kv", "m", 0.25)
-    assert (first.state, first.rows_to_move, first.trace) == (pb.SESSION_STATE_COMPARING, 7, True)
+    assert (first.repair_id, first.keyspace, first.message, first.progress) == (REPAIR_ID, "kv", "m", 0.25)
+    assert (first.state, first.rows_to_move, first.trace) == (pb.REPAIR_STATE_COMPARING, 7, True)
     assert list(first.previews) == [
         pb.FlowPreview(
             source="a:1",
@@ -162,7 +162,7 @@ async def test_cancelling_the_call_closes_the_repair() -> None:
         await call.read()
         call.cancel()
         await asyncio.wait_for(service.closed.wait(), SECONDS)
-    assert service.known[SESSION].state is SessionState.CANCELLED
+    assert service.known[REPAIR_ID].state is RepairState.CANCELLED
 
 
 async def test_a_replica_is_described() -> None:
@@ -182,65 +182,69 @@ async def test_a_replica_is_described() -> None:
     assert code is Code.NOT_FOUND
 
 
-# --- sessions
+# --- repairs
 
 
-def with_sessions() -> FakeRepairService:
+def with_repairs() -> FakeRepairService:
     service = FakeRepairService()
     service.add(
-        session(),
-        session(OTHER_SESSION, SessionState.COMPARING, started_at=NOW - 900),
-        session("a" * 36, SessionState.FAILED, detail="no replica took part", started_at=NOW - 100),
+        repair_info(),
+        repair_info(OTHER_REPAIR_ID, RepairState.COMPARING, started_at=NOW - 900),
+        repair_info("a" * 36, RepairState.FAILED, detail="no replica took part", started_at=NOW - 100),
     )
     return service
 
 
 async def test_the_history_is_bounded() -> None:
-    service = with_sessions()
+    service = with_repairs()
     async with stub_of(service) as stub:
         await stub.ListHistory(pb.ListHistoryRequest(), timeout=SECONDS)
         await stub.ListHistory(pb.ListHistoryRequest(limit=1000), timeout=SECONDS)
         refused = await refusal(stub.ListHistory(pb.ListHistoryRequest(limit=1001), timeout=SECONDS))
     assert service.calls == [("history", 20), ("history", 1000)]
-    assert refused == (Code.INVALID_ARGUMENT, "1001 sessions: at most 1000 can be listed")
+    assert refused == (Code.INVALID_ARGUMENT, "1001 repairs: at most 1000 can be listed")
 
 
-@pytest.mark.parametrize("name", [SESSION, SESSION[:5], "4724", SESSION.upper()])
-async def test_a_session_is_cancelled_by_the_beginning_of_its_id(name: str) -> None:
-    service = with_sessions()
+@pytest.mark.parametrize("name", [REPAIR_ID, REPAIR_ID[:5], "4724", REPAIR_ID.upper()])
+async def test_a_repair_is_cancelled_by_the_beginning_of_its_id(name: str) -> None:
+    service = with_repairs()
     async with stub_of(service) as stub:
-        answer = await stub.CancelRepairs(pb.CancelRepairsRequest(session_id=name), timeout=SECONDS)
-    assert [(one.session_id, one.state) for one in answer.cancelled] == [(SESSION, pb.SESSION_STATE_CANCELLED)]
-    assert service.calls[0] == ("cancel", SESSION)
-    assert service.known[OTHER_SESSION].state is SessionState.COMPARING
+        answer = await stub.CancelRepairs(pb.CancelRepairsRequest(repair_id=name), timeout=SECONDS)
+    assert [(one.repair_id, one.state) for one in answer.cancelled] == [(REPAIR_ID, pb.REPAIR_STATE_CANCELLED)]
+    assert service.calls[0] == ("cancel", REPAIR_ID)
+    assert service.known[OTHER_REPAIR_ID].state is RepairState.COMPARING
 
 
 @pytest.mark.parametrize(
     ("name", "code", "reason"),
     [
-        ("472", Code.INVALID_ARGUMENT, f"2 sessions begin with 472 ({SESSION}, {OTHER_SESSION}); give more of the id"),
+        (
+            "472",
+            Code.INVALID_ARGUMENT,
+            f"2 repairs begin with 472 ({REPAIR_ID}, {OTHER_REPAIR_ID}); give more of the id",
+        ),
         ("x", Code.INVALID_ARGUMENT, "only the node that coordinates a repair knows it: ask that one"),
         ("aaaa", Code.INVALID_ARGUMENT, "no repair that is under way here begins with aaaa"),
-        ("4" * 65, Code.INVALID_ARGUMENT, "name a session by its id"),
-        ("4\n", Code.INVALID_ARGUMENT, "name a session by its id"),
-        ("é", Code.INVALID_ARGUMENT, "name a session by its id"),
+        ("4" * 65, Code.INVALID_ARGUMENT, "name a repair by its id"),
+        ("4\n", Code.INVALID_ARGUMENT, "name a repair by its id"),
+        ("é", Code.INVALID_ARGUMENT, "name a repair by its id"),
     ],
 )
-async def test_a_name_that_is_not_one_session_changes_nothing(name: str, code: grpc.StatusCode, reason: str) -> None:
-    service = with_sessions()
+async def test_a_name_that_is_not_one_repair_changes_nothing(name: str, code: grpc.StatusCode, reason: str) -> None:
+    service = with_repairs()
     async with stub_of(service) as stub:
-        found, details = await refusal(stub.CancelRepairs(pb.CancelRepairsRequest(session_id=name), timeout=SECONDS))
+        found, details = await refusal(stub.CancelRepairs(pb.CancelRepairsRequest(repair_id=name), timeout=SECONDS))
     assert found is code
     assert reason in details
     assert service.calls == []
 
 
-async def test_one_session_or_all_but_not_both_and_not_none() -> None:
-    service = with_sessions()
+async def test_one_repair_or_all_but_not_both_and_not_none() -> None:
+    service = with_repairs()
     async with stub_of(service) as stub:
-        for request in (pb.CancelRepairsRequest(), pb.CancelRepairsRequest(session_id=SESSION, all=True)):
+        for request in (pb.CancelRepairsRequest(), pb.CancelRepairsRequest(repair_id=REPAIR_ID, all=True)):
             refused = await refusal(stub.CancelRepairs(request, timeout=SECONDS))
-            assert refused == (Code.INVALID_ARGUMENT, "name one session, or ask for all")
+            assert refused == (Code.INVALID_ARGUMENT, "name one repair_info, or ask for all")
     assert service.calls == []
 
 

@@ -16,8 +16,8 @@ from antientropy import (
     MemoryRowStore,
     RepairConfig,
     RepairOptions,
+    RepairState,
     ReplicatedRange,
-    SessionState,
     TokenRange,
 )
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX
@@ -51,7 +51,7 @@ async def test_a_restart_forgets_nothing(tmp_path: Path) -> None:
         before = await made[0].service.history(), await made[0].service.summarize("kv")
         restarted = await made.restart(0)
         assert (await restarted.service.history(), await restarted.service.summarize("kv")) == before
-        assert before[0][0].state is SessionState.COMPLETED
+        assert before[0][0].state is RepairState.COMPLETED
         assert before[1][0].differences_last == 10
 
 
@@ -102,7 +102,7 @@ async def test_a_record_that_cannot_be_written_keeps_no_repair_from_running(
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[1].apply(rows_named(10))
     async with cluster(*stores, config=RepairConfig(data_dir=tmp_path / "file")) as made:
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         assert len(await made[0].service.history()) == 1
         assert made.equal()
     assert "repairs go on, but are not recorded" in caplog.text

@@ -1,4 +1,4 @@
-"""The series of repair: counters, sessions, collectors, and the same text as the node's own metrics."""
+"""The series of repair: counters, repairs, collectors, and the same text as the node's own metrics."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import pytest
 
 from antientropy.core.modes import RepairMode
 from antientropy.metrics import RepairMetrics
-from antientropy.models import RepairStatistics, SessionState
+from antientropy.models import RepairState, RepairStatistics
 
 
-def test_sessions_are_summed_by_how_they_ended() -> None:
+def test_repairs_are_summed_by_how_they_ended() -> None:
     metrics = RepairMetrics()
     statistics = RepairStatistics(
         rows_differing=7, rows_moved=9, rows_optimal=9, find_bytes=500, move_bytes=9000, requests=4, elapsed_seconds=1.5
     )
     statistics.strategies["sketch"] = 2
-    metrics.record_session("ks", SessionState.COMPLETED, statistics)
-    metrics.record_session("ks", SessionState.COMPLETED, statistics)
-    metrics.record_session("ks", SessionState.FAILED, RepairStatistics())
-    metrics.record_session("previewed", SessionState.COMPLETED, statistics, RepairMode.PREVIEW)
+    metrics.record_repair("ks", RepairState.COMPLETED, statistics)
+    metrics.record_repair("ks", RepairState.COMPLETED, statistics)
+    metrics.record_repair("ks", RepairState.FAILED, RepairStatistics())
+    metrics.record_repair("previewed", RepairState.COMPLETED, statistics, RepairMode.PREVIEW)
     assert metrics.value("antientropy_differences_total", keyspace="previewed") == 0
     assert metrics.value("antientropy_find_bytes_total", keyspace="previewed") == 500
     assert metrics.value("antientropy_sessions_total", keyspace="ks", state="completed") == 2
@@ -30,4 +30,4 @@ def test_sessions_are_summed_by_how_they_ended() -> None:
     assert metrics.value("antientropy_session_seconds_total", keyspace="ks") == 3.0
     assert metrics.value("antientropy_strategies_total", keyspace="ks", strategy="sketch") == 4
     with pytest.raises(ValueError, match="no end"):
-        metrics.record_session("ks", SessionState.COMPARING, statistics)
+        metrics.record_repair("ks", RepairState.COMPARING, statistics)

@@ -13,8 +13,8 @@ from antientropy import (
     RepairConfig,
     RepairMode,
     RepairOptions,
+    RepairState,
     Row,
-    SessionState,
     TokenRange,
 )
 from antientropy.core import tombstones as deletes
@@ -75,7 +75,7 @@ async def test_tombstones_go_after_all_have_acknowledged(replicas: int) -> None:
             # The first repair vouches; in the second one the others acknowledge it, and the coordinator knows; with the
             # third they know.
             updates = await repaired(made[0])
-            assert updates[-1].state is SessionState.COMPLETED
+            assert updates[-1].state is RepairState.COMPLETED
             assert updates[-1].statistics.round_trips == 1
             await settled(made)
             await until(lambda: tombstones(made) == expected)  # noqa: B023 - waited for at once
@@ -128,7 +128,7 @@ async def test_a_replica_that_lacks_the_newest_row_may_lack_the_deletion_before_
         stores[1].apply([Row(b"key", ago[1], b"", deleted=True)], from_repair=True)
         async with written_all_the_time(lambda: stores[2].apply([Row(b"key", version_at(made.clock()), b"new")])):
             for _ in range(2):
-                assert (await repaired(made[1]))[-1].state is SessionState.COMPLETED
+                assert (await repaired(made[1]))[-1].state is RepairState.COMPLETED
             await settled(made)
         made.ring.dead.add("n2:1")
         await repaired(made[1])
@@ -252,7 +252,7 @@ async def test_a_forced_repair_brings_rows_also_to_peers_that_are_equal() -> Non
     stores[2].apply([Row(b"new", 100, b"")])
     async with cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0)) as made:
         last = (await repaired(made[0], RepairOptions(force=True)))[-1]
-        assert last.state is SessionState.COMPLETED, last.message
+        assert last.state is RepairState.COMPLETED, last.message
         assert made.equal()
 
 

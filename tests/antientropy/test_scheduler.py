@@ -18,9 +18,9 @@ from antientropy import (
     MemoryRowStore,
     RepairConfig,
     RepairScheduler,
+    RepairState,
     ReplicatedRange,
     SchedulerSettings,
-    SessionState,
     TokenRange,
 )
 from antientropy.core.schedule import DAY_SECONDS, PlannedRange, RepairSchedule, Window
@@ -174,7 +174,7 @@ async def test_the_schedule_knows_what_another_node_has_repaired(tmp_path: Path)
     async with scheduled(tmp_path, initial_delay_seconds=HOUR) as (made, schedulers):
         await schedulers[0].start()
         last = (await repaired(made[1]))[-1]
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         await schedulers[0].refresh()
         (planned_range,) = schedulers[0].status().ranges
         assert planned_range.repaired_at is not None
@@ -214,15 +214,15 @@ async def test_failures_are_told_and_tried_again(tmp_path: Path) -> None:
 
 
 async def test_a_repair_that_takes_too_long_or_is_stopped_leaves_nothing(tmp_path: Path) -> None:
-    async with scheduled(tmp_path, session_seconds_max=0.3) as (made, schedulers):
+    async with scheduled(tmp_path, repair_seconds_max=0.3) as (made, schedulers):
         made.network.faults = lambda crossing: Fault(FaultKind.DELAY, 30.0) if crossing.method == "Locate" else None
         await schedulers[0].start()
-        await until(lambda: schedulers[0].status().ranges != () and schedulers[0].status().ranges[0].session_id != "")
+        await until(lambda: schedulers[0].status().ranges != () and schedulers[0].status().ranges[0].repair_id != "")
         await until(lambda: any(one.failures for one in schedulers[0].status().ranges))
         assert schedulers[0].status().ranges[0].last_error == "took longer than 0.3 s"
         await schedulers[0].stop()
         await until(lambda: made.held() == 0)
-        assert {one.state for one in await made[0].service.history()} == {SessionState.CANCELLED}
+        assert {one.state for one in await made[0].service.history()} == {RepairState.CANCELLED}
 
 
 async def test_a_pause_begins_nothing_and_disabled_it_does_nothing(tmp_path: Path) -> None:

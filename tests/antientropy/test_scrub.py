@@ -14,9 +14,9 @@ from antientropy import (
     LmdbRowStore,
     MemoryRowStore,
     RepairConfig,
+    RepairState,
     Replica,
     Row,
-    SessionState,
     StoreCorruptError,
     StoreError,
     TokenRange,
@@ -167,7 +167,7 @@ async def test_a_service_scrubs_by_itself_and_the_next_repair_brings_back_what_w
                 assert (counted("rows_damaged"), counted("drifts")) == (2, 0)
                 assert damaged.row_count == len(ROWS) - 2
                 last = (await repaired(made[0]))[-1]
-                assert (last.state, last.statistics.rows_moved) == (SessionState.COMPLETED, 2)
+                assert (last.state, last.statistics.rows_moved) == (RepairState.COMPLETED, 2)
                 assert made.equal()
 
 
@@ -186,7 +186,7 @@ async def test_damaged_rows_that_a_repair_meets_do_not_keep_others_from_being_re
     with LmdbRowStore(tmp_path, durable=False) as damaged:
         async with cluster(damaged, MemoryRowStore(), sound) as made:
             last = (await repaired(made[coordinator]))[-1]
-            assert last.state is SessionState.COMPLETED
+            assert last.state is RepairState.COMPLETED
             assert made[1].rows() == made[2].rows() == {row.key: row for row in ROWS}
             assert damaged.row_count == len(ROWS), "those that were moved aside came back"
             assert 0 < len(set(damaged.quarantined()) & set(rotten)) == len(damaged.quarantined())
@@ -205,6 +205,6 @@ async def test_after_a_round_one_replica_begins_a_new_epoch_and_the_others_follo
         assert replicas[2].epoch == 0
         made.ring.dead = set()
         stores[2].apply([Row(b"another", 1, b"value")])
-        assert (await repaired(made[2]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[2]))[-1].state is RepairState.COMPLETED
         assert replicas[2].epoch > 0
         assert made.equal()

@@ -43,7 +43,7 @@ RESULTS = {
     "antientropy.ReplicaDescription",
     "antientropy.ReplicaSnapshot",
     "antientropy.Root",
-    "antientropy.SessionInfo",
+    "antientropy.RepairInfo",
     "antientropy.tables.Comparison",
     "antientropy.tables.RowDifference",
     "antientropy.tables.RowLeft",

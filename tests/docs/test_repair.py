@@ -19,8 +19,8 @@ from antientropy import (
     MemoryRowStore,
     RepairConfig,
     RepairService,
+    RepairState,
     Row,
-    SessionState,
 )
 from antientropy.testing import StoreContract
 from gossiper import AsyncGossiper, GossipConfig
@@ -142,7 +142,7 @@ async def test_members_that_gossip_finds_are_repaired() -> None:
             while not all(member.alive for member in gossiper.members()) or len(gossiper.members()) < 2:
                 await asyncio.sleep(0.05)
             updates = [update async for update in service.repair("orders")]
-    assert updates[-1].state is SessionState.COMPLETED
+    assert updates[-1].state is RepairState.COMPLETED
     assert updates[-1].statistics.rows_moved == 1
     assert [row.key for row in stores[1].scan()] == [b"key"]
 

@@ -11,7 +11,7 @@ from typing import Final
 from antientropy.core.modes import RepairMode, Strategy
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
-from antientropy.models import RepairOptions, RepairUpdate, SessionState
+from antientropy.models import RepairOptions, RepairState, RepairUpdate
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.errors import KvStoreError, StoppingError
@@ -201,7 +201,7 @@ class Clients:
             except AntiEntropyError as error:
                 outcome = f"{type(error).__name__}: {error}"
             else:
-                if last is not None and last.state is SessionState.COMPLETED:
+                if last is not None and last.state is RepairState.COMPLETED:
                     return last
                 outcome = "nothing" if last is None else f"{last.state.value}: {last.message}"
             await asyncio.sleep(_REPAIR_PAUSE_SECONDS)

@@ -20,14 +20,14 @@ from antientropy.errors import UnknownKeyspaceError
 from antientropy.models import (
     FlowPreview,
     RangeSummary,
+    RepairInfo,
     RepairOptions,
+    RepairState,
     RepairStatistics,
     RepairUpdate,
     ReplicaDescription,
     ScheduledRange,
     ScheduleStatus,
-    SessionInfo,
-    SessionState,
 )
 from antientropy.rpc.throttle import Throttle, ThrottleStatus
 
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 NOW = 1_767_323_045.0
 LOCAL = "127.0.0.1:7000"
 REPLICAS = ("127.0.0.1:7000", "127.0.0.1:7001", "127.0.0.1:7002")
-SESSION = "47249135-2703-46f2-be4d-a003cef020fa"
-OTHER_SESSION = "47251111-2703-46f2-be4d-a003cef020fa"
+REPAIR_ID = "47249135-2703-46f2-be4d-a003cef020fa"
+OTHER_REPAIR_ID = "47251111-2703-46f2-be4d-a003cef020fa"
 FULL = TokenRange.full()
 
 
@@ -64,7 +64,7 @@ def statistics(**changes: float) -> RepairStatistics:
 
 def update(
     message: str,
-    state: SessionState = SessionState.COMPARING,
+    state: RepairState = RepairState.COMPARING,
     progress: float = 0.0,
     *,
     sums: RepairStatistics | None = None,
@@ -73,7 +73,7 @@ def update(
     trace: bool = False,
 ) -> RepairUpdate:
     return RepairUpdate(
-        session_id=SESSION,
+        repair_id=REPAIR_ID,
         message=message,
         state=state,
         progress=progress,
@@ -84,14 +84,16 @@ def update(
     )
 
 
-BEGUN = update("Starting repair\nof kv", SessionState.PREPARING)
-STREAMING = update("Streaming 1200 rows", SessionState.STREAMING, 0.5, sums=statistics(), rows_to_move=2400)
-COMPLETED = update("Repair completed successfully", SessionState.COMPLETED, 1.0, sums=statistics(), rows_to_move=1200)
+BEGUN = update("Starting repair\nof kv", RepairState.PREPARING)
+STREAMING = update("Streaming 1200 rows", RepairState.STREAMING, 0.5, sums=statistics(), rows_to_move=2400)
+COMPLETED = update("Repair completed successfully", RepairState.COMPLETED, 1.0, sums=statistics(), rows_to_move=1200)
 
 
-def session(session_id: str = SESSION, state: SessionState = SessionState.STREAMING, **changes: object) -> SessionInfo:
-    info = SessionInfo(
-        session_id=session_id,
+def repair_info(
+    repair_id: str = REPAIR_ID, state: RepairState = RepairState.STREAMING, **changes: object
+) -> RepairInfo:
+    info = RepairInfo(
+        repair_id=repair_id,
         keyspace="kv",
         state=state,
         coordinator=LOCAL,
@@ -158,21 +160,21 @@ class FakeRepairService:
     """After the updates nothing more happens until ``go_on`` is set; then it completes."""
     keyspaces: tuple[str, ...] = ("kv",)
     throttle: FakeThrottle = field(default_factory=FakeThrottle)
-    known: dict[str, SessionInfo] = field(default_factory=dict)
+    known: dict[str, RepairInfo] = field(default_factory=dict)
     summaries: tuple[RangeSummary, ...] = ()
     calls: list[tuple[object, ...]] = field(default_factory=list)
     go_on: asyncio.Event = field(default_factory=asyncio.Event)
     closed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def add(self, *sessions: SessionInfo) -> None:
-        self.known.update({one.session_id: one for one in sessions})
+    def add(self, *repairs: RepairInfo) -> None:
+        self.known.update({one.repair_id: one for one in repairs})
 
     def _check(self, keyspace: str) -> None:
         if keyspace not in self.keyspaces:
             raise UnknownKeyspaceError(f"keyspace {keyspace!r} is not known here")
 
-    def _set(self, session_id: str, state: SessionState) -> None:
-        self.known[session_id] = replace(self.known[session_id], state=state)
+    def _set(self, repair_id: str, state: RepairState) -> None:
+        self.known[repair_id] = replace(self.known[repair_id], state=state)
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         self._check(keyspace)
@@ -181,7 +183,7 @@ class FakeRepairService:
     async def repair(self, keyspace: str, options: RepairOptions) -> AsyncGenerator[RepairUpdate, None]:
         self.calls.append(("repair", keyspace, options))
         self._check(keyspace)
-        self.add(session())
+        self.add(repair_info())
         try:
             for one in self.updates:
                 yield one
@@ -191,21 +193,21 @@ class FakeRepairService:
                 await self.go_on.wait()
                 yield COMPLETED
         except (asyncio.CancelledError, GeneratorExit):
-            self._set(SESSION, SessionState.CANCELLED)
+            self._set(REPAIR_ID, RepairState.CANCELLED)
             self.closed.set()
             raise
 
-    async def sessions(self) -> list[SessionInfo]:
+    async def active_repairs(self) -> list[RepairInfo]:
         return [one for one in self.known.values() if not one.state.is_final]
 
-    async def history(self, limit: int = 1_000) -> list[SessionInfo]:
+    async def history(self, limit: int = 1_000) -> list[RepairInfo]:
         self.calls.append(("history", limit))
         ended = [one for one in self.known.values() if one.state.is_final]
         return sorted(ended, key=lambda one: -one.started_at)[:limit]
 
-    async def cancel(self, session_id: str) -> None:
-        self.calls.append(("cancel", session_id))
-        self._set(session_id, SessionState.CANCELLED)
+    async def cancel(self, repair_id: str) -> None:
+        self.calls.append(("cancel", repair_id))
+        self._set(repair_id, RepairState.CANCELLED)
 
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
         assert ask_peers

@@ -219,7 +219,7 @@ def check(updates: Sequence[RepairUpdate]) -> None:
     assert [update.is_last for update in updates] == [False] * (len(updates) - 1) + [True]
     assert all("\n" not in update.message for update in updates)
     assert all(0 <= update.progress <= 1 for update in updates)
-    assert len({update.session_id for update in updates}) == 1
+    assert len({update.repair_id for update in updates}) == 1
 
 
 def messages(updates: Sequence[RepairUpdate]) -> str:

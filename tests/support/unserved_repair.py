@@ -19,5 +19,5 @@ _unserved: Any = _abort
 class UnservedRepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """Each method refuses."""
 
-    DescribeReplica = Repair = ListSessions = ListHistory = CancelRepairs = _unserved
+    DescribeReplica = Repair = ListRepairs = ListHistory = CancelRepairs = _unserved
     SummarizeRepairs = GetThrottle = SetThrottle = GetSchedule = PauseSchedule = _unserved

@@ -16,9 +16,9 @@ from antientropy import (
     MemoryRowStore,
     RepairOptions,
     RepairRequestError,
+    RepairState,
     RepairUpdate,
     ServiceStoppedError,
-    SessionState,
 )
 from antientropy.stores.lmdb_files import LmdbReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
@@ -59,7 +59,7 @@ class Halt:
 async def halted(
     made: Cluster, method: str, is_request: bool, options: RepairOptions | None = None
 ) -> AsyncIterator[tuple[str, asyncio.Task[list[RepairUpdate]]]]:
-    """A repair of the first node that stands still; its session and the task that listens."""
+    """A repair of the first node that stands still; its ID and the task that listens."""
     halt = Halt(made, method, is_request)
     seen: list[RepairUpdate] = []
 
@@ -73,7 +73,7 @@ async def halted(
     async with asyncio.timeout(10):
         await halt.reached.wait()
     try:
-        yield seen[0].session_id, task
+        yield seen[0].repair_id, task
     finally:
         made.network.faults = lambda _crossing: None
         task.cancel()
@@ -90,23 +90,23 @@ def names_of_tasks() -> list[str]:
 async def test_cancelling_leaves_nothing(method: str, is_request: bool) -> None:
     async with cluster(*stores_of(3)) as made:
         idle = names_of_tasks()
-        async with halted(made, method, is_request) as (session_id, task):
-            [session] = await made[0].service.sessions()
-            assert session.session_id == session_id
-            await made[0].service.cancel(session_id)
+        async with halted(made, method, is_request) as (repair_id, task):
+            [info] = await made[0].service.active_repairs()
+            assert info.repair_id == repair_id
+            await made[0].service.cancel(repair_id)
             updates = await task
-        assert (updates[-1].state, updates[-1].message) == (SessionState.CANCELLED, "Repair cancelled")
+        assert (updates[-1].state, updates[-1].message) == (RepairState.CANCELLED, "Repair cancelled")
         await until(lambda: made.held() == 0)
         await until(lambda: names_of_tasks() == idle)
-        [session] = await made[0].service.history()
-        assert session.state is SessionState.CANCELLED
-        assert session.statistics.rows_moved <= 2 * session.statistics.rows_differing
+        [info] = await made[0].service.history()
+        assert info.state is RepairState.CANCELLED
+        assert info.statistics.rows_moved <= 2 * info.statistics.rows_differing
         with pytest.raises(RepairRequestError, match="is not running"):
-            await made[0].service.cancel(session_id)
+            await made[0].service.cancel(repair_id)
         # Nothing is in the way of the next one, and it moves only what still differs.
         _, copies = copies_needed(made.nodes)
         again = (await repaired(made[1]))[-1]
-        assert (again.state, again.statistics.rows_moved) == (SessionState.COMPLETED, copies)
+        assert (again.state, again.statistics.rows_moved) == (RepairState.COMPLETED, copies)
         assert made.equal()
 
 
@@ -120,9 +120,9 @@ async def test_stopping_the_service_leaves_nothing(method: str) -> None:
         with pytest.raises(ServiceStoppedError, match="not running"):
             await anext(made[0].service.repair("kv"))
         await until(lambda: made.held() == 0)
-        [session] = await made[0].service.history()
-        assert session.detail == "Repair cancelled: this node was stopped"
-        assert (await repaired(await made.restart(0)))[-1].state is SessionState.COMPLETED
+        [info] = await made[0].service.history()
+        assert info.detail == "Repair cancelled: this node was stopped"
+        assert (await repaired(await made.restart(0)))[-1].state is RepairState.COMPLETED
         assert made.equal()
 
 
@@ -131,9 +131,9 @@ async def test_who_no_longer_listens_ends_the_repair() -> None:
         async with aclosing(made[0].service.repair("kv")) as updates:
             first = await anext(updates)
         assert made.held() == 0
-        [session] = await made[0].service.history()
-        assert (session.session_id, session.state) == (first.session_id, SessionState.CANCELLED)
-        assert "who asked for it has gone" in session.detail
+        [info] = await made[0].service.history()
+        assert (info.repair_id, info.state) == (first.repair_id, RepairState.CANCELLED)
+        assert "who asked for it has gone" in info.detail
 
 
 async def test_a_repair_whose_service_stops_as_it_begins_says_so() -> None:
@@ -167,8 +167,8 @@ async def test_a_reader_that_opens_after_its_repair_was_cancelled_is_closed(tmp_
         async with cluster(store, MemoryRowStore()) as made:
             task = asyncio.create_task(repaired(made[0]))
             await until(reached.is_set)
-            [session] = await made[0].service.sessions()
-            cancelling = asyncio.create_task(made[0].service.cancel(session.session_id))
+            [info] = await made[0].service.active_repairs()
+            cancelling = asyncio.create_task(made[0].service.cancel(info.repair_id))
             await asyncio.wait({cancelling}, timeout=0.3)
             free.set()
             await cancelling

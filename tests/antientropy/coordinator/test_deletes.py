@@ -23,9 +23,9 @@ from antientropy import (
     RepairConfig,
     RepairError,
     RepairOptions,
+    RepairState,
     ReplicatedRange,
     Row,
-    SessionState,
     TokenRange,
 )
 from antientropy.core import tombstones as deletes
@@ -98,12 +98,12 @@ class History:
     def pass_time(self, seconds: float = 2 * DELAY_SECONDS) -> None:
         self.made.clock.ahead += seconds
 
-    async def repair(self, coordinator: int, options: RepairOptions | None = None) -> SessionState:
+    async def repair(self, coordinator: int, options: RepairOptions | None = None) -> RepairState:
         try:
             updates = await repaired(self.made[coordinator], options)
             state, said = updates[-1].state, messages(updates)
         except RepairError as error:
-            state, said = SessionState.FAILED, str(error)
+            state, said = RepairState.FAILED, str(error)
         self.happened.append(f"{state.value}: {said}")
         self.check()
         return state
@@ -123,7 +123,7 @@ class History:
         """Repair and purge until all nodes have purged what they may."""
         for _ in range(4):
             self.pass_time()
-            assert await self.repair(0) is SessionState.COMPLETED, self.happened[-1]
+            assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
             await self.purge()
 
     def check_purged(self, tombstones: list[Row]) -> None:
@@ -175,7 +175,7 @@ class History:
         self.check()
         self.pass_time()
         for _ in EVERYBODY:
-            if await self.repair(0) is SessionState.COMPLETED:
+            if await self.repair(0) is RepairState.COMPLETED:
                 break
             refused = [
                 node
@@ -187,7 +187,7 @@ class History:
                 await self.replace(node, MemoryRowStore(), {})
         for _ in range(3):
             self.pass_time()
-            assert await self.repair(0) is SessionState.COMPLETED, self.happened[-1]
+            assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
             await self.purge()
         assert self.made.equal()
         newest = {key: max(seen.get(key, 0) for seen in self.seen) for key in KEYS}
@@ -230,7 +230,7 @@ async def test_a_restored_backup_is_refused_and_told_the_way_out(history: Histor
     assert history.store(0).tombstone_count == 0
     assert await history.restore() == 2
     state = await history.repair(coordinator)
-    assert state in (SessionState.PARTIAL, SessionState.FAILED)
+    assert state in (RepairState.PARTIAL, RepairState.FAILED)
     time = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d\+00:00"
     refusal = rf"n2:1 may bring deleted rows back: .* repaired since {time}, but tombstones older than {time} were"
     assert re.search(refusal, history.happened[-1])
@@ -253,11 +253,11 @@ async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(hi
         await history.replace(node, MemoryRowStore(), {})
         for _ in range(3):
             history.pass_time()
-            assert await history.repair(node) is SessionState.COMPLETED
+            assert await history.repair(node) is RepairState.COMPLETED
     floors = [deletes.decode_versions(history.store(node).read_mark(deletes.FLOORS_MARK)) for node in (0, 1)]
     assert all(bool(np.all(one > 0)) for one in floors)
     await history.restore()
-    assert await history.repair(1) in (SessionState.PARTIAL, SessionState.FAILED)
+    assert await history.repair(1) in (RepairState.PARTIAL, RepairState.FAILED)
     assert KEYS[0] not in made[1].rows()
     await history.heal()
 
@@ -270,7 +270,7 @@ async def test_a_forced_repair_lets_everybody_in_at_their_own_risk(history: Hist
     await history.forget_deletes()
     await history.restore()
     history.seen = [{}, {}, {}]
-    assert await history.repair(0, RepairOptions(force=True)) is SessionState.COMPLETED
+    assert await history.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
     assert not made[0].rows()[KEYS[0]].deleted, "the named risk"
     assert made.equal()
 
@@ -299,7 +299,7 @@ async def test_rows_of_a_range_that_a_node_gave_away_do_not_return_with_it(betwe
         hand(everybody)
         history.pass_time()
         # Without a trace of the delete the old row must stay out.
-        assert await history.repair(0) is (SessionState.PARTIAL if purged else SessionState.COMPLETED)
+        assert await history.repair(0) is (RepairState.PARTIAL if purged else RepairState.COMPLETED)
         found = made[0].rows().get(key)
         assert found is None or found.deleted, "the deleted row has returned"
 
@@ -330,14 +330,14 @@ async def test_a_clock_that_was_ahead_closes_nobody_for_writes_once_it_is_right(
         await made.restart(1)
         # Nobody takes part in its repair.
         made.network.faults = lambda _crossing: Fault(FaultKind.DROP)
-        assert (await repaired(made[0]))[-1].state is SessionState.FAILED
+        assert (await repaired(made[0]))[-1].state is RepairState.FAILED
         now = [Row(KEYS[2], version_at(made.clock() - 86_400), b"")]
         assert [store.apply(now) for store in stores] == [0, 0]
         made.clock.ahead = 0.0
         await until(lambda: all(store.apply(now) or store.get(KEYS[2]) for store in stores))
         made.network.faults = lambda _crossing: None
         made.clock.ahead = 86_400.0
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         made.clock.ahead = 0.0
         await made.restart(0)
         assert "refuses writes until then" in caplog.text

@@ -39,10 +39,10 @@ from antientropy import (
     RepairOptions,
     RepairRequestError,
     RepairRunningError,
+    RepairState,
     RepairUpdate,
     ReplicatedRange,
     Row,
-    SessionState,
     StoreFullError,
     Strategy,
     TokenRange,
@@ -85,7 +85,7 @@ async def test_replicas_become_equal_and_exactly_what_differs_moves(replicas: in
     async with cluster(*stores) as made:
         differing, copies = copies_needed(made.nodes)
         last = (await repaired(made[0], RepairOptions(strategy=strategy)))[-1]
-        assert (last.state, last.progress) == (SessionState.COMPLETED, 1.0)
+        assert (last.state, last.progress) == (RepairState.COMPLETED, 1.0)
         statistics = last.statistics
         assert (statistics.rows_differing, statistics.rows_moved, statistics.rows_optimal) == (
             differing,
@@ -154,7 +154,7 @@ def test_any_strategy_and_any_interleaving_of_writes_end_equal(seed: int, strate
 
             made.network.faults = write
             updates = await repaired(made[rng.randrange(replicas)], RepairOptions(strategy=strategy))
-            assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+            assert updates[-1].state is RepairState.COMPLETED, messages(updates)
             made.network.faults = lambda _crossing: None
             _, copies = copies_needed(made.nodes)
             last = (await repaired(made[0], RepairOptions(strategy=strategy)))[-1]
@@ -176,7 +176,7 @@ async def test_a_broken_way_between_two_replicas_is_gone_around() -> None:
 
         made.network.faults = cut
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+        assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert "they will go another way" in messages(updates)
         assert made.equal()
         assert updates[-1].statistics.rows_moved == 400
@@ -228,7 +228,7 @@ async def test_more_shared_tokens_than_a_page_holds_and_more_keys_than_a_list(
     async with cluster(*stores) as made:
         others = [node.rows() for node in made.nodes[1:]]
         updates = await repaired(made[0], RepairOptions(mode=mode))
-        assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+        assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert "failed" not in messages(updates)
         assert len(made[0].rows()) == 800
         assert made.equal() is (mode is RepairMode.REPAIR)
@@ -245,7 +245,7 @@ async def test_different_keys_at_one_token() -> None:
         other.apply([Row(b"second", 2, b"b")])
         async with grpc_cluster(one, other) as made:
             updates = await repaired(made[0])
-            assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+            assert updates[-1].state is RepairState.COMPLETED, messages(updates)
             assert made.equal()
             assert len(made[0].rows()) == 2
             assert updates[-1].statistics.rows_moved <= 4
@@ -270,7 +270,7 @@ async def test_much_that_differs_is_repaired_pass_by_pass() -> None:
         _, copies = copies_needed(made.nodes)
         updates = await repaired(made[0])
         last = updates[-1]
-        assert last.state is SessionState.COMPLETED, messages(updates)
+        assert last.state is RepairState.COMPLETED, messages(updates)
         assert last.statistics.rows_moved == last.statistics.rows_optimal == copies
         assert last.statistics.rows_differing == 4_000
         assert made.equal()
@@ -291,13 +291,13 @@ async def test_more_than_a_pass_holds_stays_different_on_purpose(
     stores[0].apply(rows_named(3_000))
     async with cluster(*stores) as made:
         last = (await repaired(made[0], RepairOptions(mode=mode)))[-1]
-        assert (last.state, last.progress, last.statistics.rows_moved) == (SessionState.COMPLETED, 1.0, 0)
+        assert (last.state, last.progress, last.statistics.rows_moved) == (RepairState.COMPLETED, 1.0, 0)
         if mode is RepairMode.PREVIEW:
             assert sum(flow.rows for flow in last.previews) == last.statistics.rows_differing == 3_000
         assert (await made[0].service.summarize("kv"))[0].repaired_at is None
         monkeypatch.setattr("antientropy.coordinator.session.DIFFERENCE_ROWS_MAX", 1_000)
         last = (await repaired(made[0], RepairOptions(mode=mode)))[-1]
-        assert last.state is SessionState.PARTIAL
+        assert last.state is RepairState.PARTIAL
         assert "more differs" in last.message
 
 
@@ -346,7 +346,7 @@ async def test_writes_without_end_neither_hold_a_repair_up_nor_count_as_differen
 
         made.network.faults = write
         last = (updates := await repaired(made[0], RepairOptions(mode=mode)))[-1]
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         assert (last.statistics.pairs_compared, last.statistics.pairs_equal) == (1, 1)
         assert ("they are left to them" in messages(updates)) is (mode is RepairMode.REPAIR)
 
@@ -377,7 +377,7 @@ async def test_a_repair_under_a_stream_of_writes_loses_none(tmp_path: Path) -> N
             writer.start()
             try:
                 for node in made.nodes:
-                    assert (await repaired(node))[-1].state is SessionState.COMPLETED
+                    assert (await repaired(node))[-1].state is RepairState.COMPLETED
             finally:
                 stop.set()
                 await asyncio.to_thread(writer.join)
@@ -404,7 +404,7 @@ async def test_a_preview_tells_exactly_what_a_repair_then_does_and_moves_nothing
         differing, copies = copies_needed(made.nodes)
         last = (await repaired(made[0], RepairOptions(mode=RepairMode.PREVIEW)))[-1]
         assert [node.rows() for node in made.nodes] == before
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         assert last.statistics.rows_differing == differing
         assert last.statistics.move_bytes == 0
         assert sum(flow.rows for flow in last.previews) == copies
@@ -449,7 +449,7 @@ async def test_pull_brings_rows_to_the_coordinator_only() -> None:
     async with cluster(*stores) as made:
         others = [node.rows() for node in made.nodes[1:]]
         last = (await repaired(made[0], RepairOptions(mode=RepairMode.PULL)))[-1]
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         assert [node.rows() for node in made.nodes[1:]] == others
         everything = [made[0].rows(), *others]
         for key in set().union(*others):
@@ -464,7 +464,7 @@ async def test_full_builds_every_index_anew_first() -> None:
         replicas = [node.service._replicas["kv"] for node in made.nodes]
         epochs = [replica.epoch for replica in replicas]
         updates = await repaired(made[0], RepairOptions(full=True))
-        assert updates[-1].state is SessionState.COMPLETED
+        assert updates[-1].state is RepairState.COMPLETED
         assert [replica.epoch for replica in replicas] == [epoch + 1 for epoch in epochs]
 
 
@@ -491,7 +491,7 @@ async def test_chosen_peers_data_centres_and_dead_replicas() -> None:
         async def reached(options: RepairOptions) -> set[str]:
             seen: set[str] = set()
             made.network.faults = lambda crossing: seen.add(crossing.destination)
-            assert (await repaired(made[0], options))[-1].state is SessionState.COMPLETED
+            assert (await repaired(made[0], options))[-1].state is RepairState.COMPLETED
             return seen - {names[0]}
 
         assert await reached(RepairOptions(peers=(names[3],))) == {names[3]}
@@ -505,12 +505,12 @@ async def test_chosen_peers_data_centres_and_dead_replicas() -> None:
         assert await reached(RepairOptions(force=True)) == {names[1], names[3]}
         alone = (await repaired(made[0], RepairOptions(peers=(names[2],), force=True)))[-1]
         down = f"{names[2]} is down and was not repaired; start it, then repair again"
-        assert alone.state is SessionState.FAILED
+        assert alone.state is RepairState.FAILED
         assert alone.message == f"Repair failed: no replica took part: {down}"
         some = (await repaired(made[0], RepairOptions(peers=tuple(names[2:]), force=True)))[-1]
         assert some.message.endswith(f"0 rows differed, 0 row copies moved (left out: {names[2]}, down)")
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.PARTIAL
+        assert updates[-1].state is RepairState.PARTIAL
         assert f"{names[2]} is down and is left out" in messages(updates)
         assert names[2] in updates[-1].message
 
@@ -549,7 +549,7 @@ async def test_wrong_requests() -> None:
             await anext(service.repair("other"))
         with pytest.raises(RepairRequestError, match="not running"):
             await service.cancel("nonsense")
-        assert await service.sessions() == await service.history() == []
+        assert await service.active_repairs() == await service.history() == []
 
 
 # --- what breaks ---
@@ -575,7 +575,7 @@ async def test_a_replica_that_is_lost_at_any_call_fails_alone(method: str, kind:
         mode = RepairMode.PREVIEW if method == "Measure" else RepairMode.REPAIR
         last = (await repaired(made[0], RepairOptions(mode=mode)))[-1]
         assert silent
-        assert last.state is SessionState.PARTIAL, last.message
+        assert last.state is RepairState.PARTIAL, last.message
         if mode is RepairMode.PREVIEW:
             assert sum(flow.rows for flow in last.previews) == copies
         else:
@@ -599,10 +599,10 @@ async def test_dropped_delayed_repeated_and_reordered_messages_change_nothing(se
 
         made.network.faults = disturb
         updates = await repaired(made[0])
-        assert updates[-1].state in (SessionState.COMPLETED, SessionState.PARTIAL), messages(updates)
+        assert updates[-1].state in (RepairState.COMPLETED, RepairState.PARTIAL), messages(updates)
         made.network.faults = lambda _crossing: None
         last = (await repaired(made[0]))[-1]
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         assert made.equal()
         await until(lambda: made[0].held == 0)
 
@@ -619,10 +619,10 @@ async def test_the_own_store_failing_ends_the_repair() -> None:
         updates: list[RepairUpdate] = []
         with pytest.raises(StoreFullError):
             await collected(made[0].service.repair("kv"), updates)
-        assert updates[-1].state is SessionState.FAILED
+        assert updates[-1].state is RepairState.FAILED
         assert made.held() == 0
-        [session] = await made[0].service.history()
-        assert "no space left" in session.detail
+        [info] = await made[0].service.history()
+        assert "no space left" in info.detail
 
 
 async def test_a_peer_whose_store_is_full_fails_alone() -> None:
@@ -630,7 +630,7 @@ async def test_a_peer_whose_store_is_full_fails_alone() -> None:
     stores[0].apply(rows_named(10))
     async with cluster(*stores) as made:
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.PARTIAL
+        assert updates[-1].state is RepairState.PARTIAL
         assert "no space left" in messages(updates)
         assert made[2].rows() == made[0].rows()
 
@@ -644,7 +644,7 @@ async def test_rows_that_do_not_take_fail_clearly_after_a_rebuild() -> None:
     one.apply(rows_named(10))
     async with cluster(one, other, config=RepairConfig()) as made:
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.FAILED
+        assert updates[-1].state is RepairState.FAILED
         assert "rows that were moved differ as before: building the index anew" in messages(updates)
         assert "check the disks" in messages(updates)
 
@@ -658,7 +658,7 @@ async def test_an_index_that_has_drifted_is_rebuilt_and_the_repair_completes() -
 
         replica._record(Changes.of([12_345], [1], [b"\x01" * 16], [1]))
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+        assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert "building the index anew" in messages(updates)
         assert updates[-1].statistics.rows_moved == 0
 
@@ -672,7 +672,7 @@ async def test_a_replica_whose_hashes_stay_behind_is_not_waited_for_without_end(
         failed.set_exception(StoreFullError("no space left"))
         monkeypatch.setattr(made[1].service._replicas["kv"], "rebuild", lambda _epoch: failed)
         updates = await repaired(made[0], RepairOptions(full=True))
-        assert updates[-1].state is SessionState.FAILED
+        assert updates[-1].state is RepairState.FAILED
         assert f"{made[1].endpoint} has not rebuilt its hashes yet" in updates[-1].message
         assert made.held() == 0
 
@@ -695,7 +695,7 @@ async def test_a_ring_that_changes_in_mid_repair_is_noticed_and_nothing_counts_a
 
         made.network.faults = change
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.PARTIAL, messages(updates)
+        assert updates[-1].state is RepairState.PARTIAL, messages(updates)
         assert "the ring has changed" in updates[-1].message
         assert all(one.repaired_at is None for one in await made[0].service.summarize("kv"))
         assert made.held() == 0
@@ -714,7 +714,7 @@ async def test_a_replica_that_takes_long_over_its_rows_is_no_dead_one() -> None:
     config = RepairConfig(rpc_timeout_seconds=0.2)
     async with grpc_cluster(here, there, config=config) as made:
         last = (await repaired(made[0]))[-1]
-        assert (last.state, last.statistics.rows_moved) == (SessionState.COMPLETED, 5_000)
+        assert (last.state, last.statistics.rows_moved) == (RepairState.COMPLETED, 5_000)
         assert made.equal()
 
 
@@ -731,7 +731,7 @@ async def test_a_replica_that_does_not_get_on_with_its_rows_counts_as_lost() -> 
     async with grpc_cluster(here, there, config=config) as made:
         updates = await repaired(made[0])
         go_on.set()
-        assert updates[-1].state is SessionState.FAILED
+        assert updates[-1].state is RepairState.FAILED
         assert "s in a stream of rows" in messages(updates)
 
 
@@ -749,9 +749,9 @@ async def test_one_repair_of_the_same_tokens_at_a_time_on_a_node() -> None:
         with pytest.raises(RepairRunningError, match="is running on this node"):
             await anext(made[0].service.repair("kv"))
         other = await repaired(made[0], RepairOptions(token_ranges=(TokenRange(2**63, TOKEN_MAX),)))
-        assert other[-1].state is SessionState.COMPLETED
+        assert other[-1].state is RepairState.COMPLETED
         go_on.set()
-        assert (await first)[-1].state is SessionState.COMPLETED
+        assert (await first)[-1].state is RepairState.COMPLETED
         assert made.equal()
 
 
@@ -760,7 +760,7 @@ async def test_a_repair_waits_for_a_short_one_of_the_same_node() -> None:
     stores[1].apply(rows_named(100, version=2))
     async with cluster(*stores) as made:
         states = [updates[-1].state for updates in await asyncio.gather(*(repaired(made[0]) for _ in range(3)))]
-        assert states == [SessionState.COMPLETED] * 3
+        assert states == [RepairState.COMPLETED] * 3
         assert made.equal()
 
 
@@ -784,7 +784,7 @@ async def test_two_coordinators_back_off_and_both_succeed() -> None:
     async with cluster(*stores) as made:
         results = await asyncio.gather(*(repaired(node) for node in made.nodes))
         for updates in results:
-            assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+            assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert made.equal()
         assert made.held() == 0
 
@@ -798,11 +798,11 @@ async def test_a_coordinator_that_waits_too_long_for_another_fails_clearly() -> 
         first = asyncio.create_task(repaired(made[0]))
         await reached.wait()
         updates = await repaired(made[1])
-        assert updates[-1].state is SessionState.FAILED
+        assert updates[-1].state is RepairState.FAILED
         assert "n0:1" in updates[-1].message
         assert "wait for it to end, or cancel it" in updates[-1].message
         go_on.set()
-        assert (await first)[-1].state is SessionState.COMPLETED
+        assert (await first)[-1].state is RepairState.COMPLETED
 
 
 def held(_asked: int) -> pb.CompareResponse:
@@ -844,7 +844,7 @@ async def test_a_replica_that_lies_is_left_out_and_named(lie: Callable[[int], pb
 
         made[2].service.peers.unary = answer_lies  # type: ignore[method-assign] # it lies
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.PARTIAL
+        assert updates[-1].state is RepairState.PARTIAL
         assert f"n2:1 {said}" in updates[-1].message
         assert made[0].rows() == made[1].rows() != made[2].rows()
 
@@ -873,7 +873,7 @@ async def test_heartbeats_keep_a_session_during_long_work(monkeypatch: pytest.Mo
 
         monkeypatch.setattr(stores[0], "apply", slow)
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.COMPLETED, messages(updates)
+        assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert beats >= 15
         assert made.equal()
 

@@ -11,7 +11,7 @@ from contextlib import aclosing
 import pytest
 from repair_cluster import cluster, messages, repaired, rows_named, until
 
-from antientropy import MemoryRowStore, RepairConfig, Replica, SessionState, StoreClosedError, StoreError
+from antientropy import MemoryRowStore, RepairConfig, RepairState, Replica, StoreClosedError, StoreError
 from antientropy.coordinator import session as range_run
 from antientropy.core.rows import Changes
 from antientropy.participant import validation as peer_compare
@@ -72,9 +72,9 @@ async def test_all_rows_are_looked_at_once_in_a_repair_of_many_passes() -> None:
             for number, store in enumerate(stores):
                 store.apply(rows_named(700, version=turn + 1, start=1_000 * number))
             last = (await repaired(made[0]))[-1]
-            assert last.state is SessionState.COMPLETED
+            assert last.state is RepairState.COMPLETED
             assert [store.scans - scans for store, scans in zip(stores, before, strict=True)] == [1, 1, 1]
-            assert (await repaired(made[1]))[-1].state is SessionState.COMPLETED
+            assert (await repaired(made[1]))[-1].state is RepairState.COMPLETED
             assert made.equal()
 
 
@@ -104,7 +104,7 @@ async def test_all_replicas_are_looked_at_at_once() -> None:
     async with cluster(here, there) as made:
         await until(lambda: all(node.service._replicas["kv"].is_ready for node in made.nodes))
         for _ in range(2):
-            assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+            assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         assert made.equal()
 
 
@@ -143,7 +143,7 @@ async def test_a_replica_is_waited_for_as_long_as_its_scan_gets_on(monkeypatch: 
 
         made.network.faults = go_on
         updates = await repaired(made[0])
-        assert updates[-1].state is SessionState.COMPLETED
+        assert updates[-1].state is RepairState.COMPLETED
         assert made.equal()
         told = [update.message for update in updates if update.message.startswith("Waiting: n1:1 is ")]
         assert len(told) > 3
@@ -151,17 +151,17 @@ async def test_a_replica_is_waited_for_as_long_as_its_scan_gets_on(monkeypatch: 
 
         made.network.faults = lambda _crossing: None
         stuck = await repaired(made[0])
-        assert stuck[-1].state is SessionState.FAILED
+        assert stuck[-1].state is RepairState.FAILED
         assert "n1:1 is looking for what has changed in kv" in messages(stuck)
         there.broken = True
         there.may.release()
         assert "a broken disk" in messages(await repaired(made[0]))
         there.broken = False
         there.may.release(20)
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         # The own rows are looked at first.
         there.may.release(10)
-        assert (await repaired(made[1]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[1]))[-1].state is RepairState.COMPLETED
 
 
 async def test_cancelled_while_it_looks_for_changes_a_repair_leaves_nothing_but_the_look() -> None:
@@ -179,11 +179,11 @@ async def test_cancelled_while_it_looks_for_changes_a_repair_leaves_nothing_but_
         idle = tasks()
         async with aclosing(service.repair("kv")) as updates:
             begun = await anext(updates)
-            assert begun.state is SessionState.PREPARING
-            await service.cancel(begun.session_id)
-            assert [update async for update in updates][-1].state is SessionState.CANCELLED
-        assert (await service.sessions(), made.held()) == ([], 0)
+            assert begun.state is RepairState.PREPARING
+            await service.cancel(begun.repair_id)
+            assert [update async for update in updates][-1].state is RepairState.CANCELLED
+        assert (await service.active_repairs(), made.held()) == ([], 0)
         await until(lambda: tasks() == idle)
         here.may.release(20)
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         assert made.equal()

@@ -9,7 +9,7 @@ import random
 import pytest
 from repair_cluster import cluster, messages, repaired, rows_named
 
-from antientropy import MemoryRowStore, RepairConfig, RepairOptions, SessionState, Strategy
+from antientropy import MemoryRowStore, RepairConfig, RepairOptions, RepairState, Strategy
 from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.metrics import RepairMetrics
 from antientropy.rpc.throttle import BURST_SECONDS, Throttle
@@ -121,7 +121,7 @@ def test_a_slow_transfer_is_not_cut_off(coordinator: int) -> None:
             updates = await repaired(made[coordinator])
             assert made.equal()
         last = updates[-1]
-        assert last.state is SessionState.COMPLETED
+        assert last.state is RepairState.COMPLETED
         assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (1_200, 1_200)
         assert "failed" not in messages(updates)
         assert "another way" not in messages(updates)
@@ -141,7 +141,7 @@ def test_a_slow_transfer_to_a_replica_that_has_died_ends_soon() -> None:
             made.ring.dead.add(made[1].endpoint)
             made.network.faults = lambda _crossing: Fault(FaultKind.DROP)
             begun = running_virtual_loop().elapsed_seconds
-            assert (await repair)[-1].state is SessionState.FAILED
+            assert (await repair)[-1].state is RepairState.FAILED
             assert running_virtual_loop().elapsed_seconds - begun < 60
 
     run(scenario(), limit_seconds=10_000)
@@ -170,5 +170,5 @@ async def test_a_low_limit_at_one_side_does_not_cut_off_finding() -> None:
     async with cluster(*stores, config=config) as made:
         made[1].service.throttle.update(100_000)
         last = (await repaired(made[0], RepairOptions(strategy=Strategy.ROWS)))[-1]
-        assert last.state is SessionState.COMPLETED, last.message
+        assert last.state is RepairState.COMPLETED, last.message
         assert made.equal()

@@ -10,7 +10,7 @@ import pytest
 from numpy.typing import NDArray
 from repair_cluster import cluster, collected, diverge, repaired, rows_named, until
 
-from antientropy import MemoryRowStore, RepairConfig, RepairUpdate, Row, SessionState, StoreError, StoreFullError
+from antientropy import MemoryRowStore, RepairConfig, RepairState, RepairUpdate, Row, StoreError, StoreFullError
 
 EPOCH_SECONDS = 1_799_999_000
 CONFIG = RepairConfig(
@@ -61,7 +61,7 @@ async def refused_writes(node: int, first: int, count: int) -> list[str]:
         store.apply([Row(b"only %d" % number, 20, b"x"), Row(b"dead %d" % number, 12, b"", deleted=True)])
     async with cluster(*stores, config=CONFIG) as made:
         # The repair after a complete one has the peers record that.
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         made.clock.ahead += 5
         now = int(made.clock() - EPOCH_SECONDS) * 1_000
         for number, store in enumerate(stores):
@@ -77,7 +77,7 @@ async def refused_writes(node: int, first: int, count: int) -> list[str]:
             assert "no space left" in str(error)  # noqa: PT017 - only where the coordinator's own disk is full
         stores[node].full = range(0)
         made.clock.ahead += 5
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         live = [{key: row for key, row in one.rows().items() if not row.deleted} for one in made.nodes]
         assert live[0] == live[1] == live[2]
         assert len(live[0]) > 200

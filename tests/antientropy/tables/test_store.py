@@ -11,7 +11,7 @@ import pytest
 from repair_cluster import FULL, cluster, messages, repaired
 from sql_servers import NewDatabase, run_sql
 
-from antientropy import SessionState, StoreError
+from antientropy import RepairState, StoreError
 from antientropy.core.rows import Changes, Row
 from antientropy.errors import RowRefusedError
 from antientropy.tables.conflicts import version_of
@@ -28,7 +28,7 @@ async def repair(urls: Sequence[str], table: str = "t", **options: Any) -> str:
     """Repair as a service does that has just started; what it says if the copies differ in the end."""
     async with cluster(*(store(url, table, **options) for url in urls)) as made:  # type: ignore[arg-type]
         updates = await repaired(made[0])
-    return "" if updates[-1].state is SessionState.COMPLETED else messages(updates)
+    return "" if updates[-1].state is RepairState.COMPLETED else messages(updates)
 
 
 def everything(url: str, query: str = "select * from t order by 1") -> list[Any]:
@@ -54,7 +54,7 @@ async def test_three_copies_become_equal_and_stay_so(new_database: NewDatabase, 
         assert everything(urls[1]) == everything(urls[2]) == rows
         run_sql(urls[1], f"update t set name = null, deleted = 'Y', changed = '{LATE}' where id = '0-1'")
         run_sql(urls[2], "delete from t where id = '2-2'")
-        assert (await repaired(made[0]))[-1].state is SessionState.COMPLETED
+        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         rows = everything(urls[1])
         assert (len(rows), rows[1][1], rows[1][-1]) == (9, None, "Y")
         assert everything(urls[0]) == everything(urls[2]) == rows

@@ -10,7 +10,7 @@ import pytest
 
 from antientropy.core.rows import Row
 from antientropy.errors import RepairError, RepairRunningError, StoreFullError
-from antientropy.models import RepairStatistics, RepairUpdate, SessionState
+from antientropy.models import RepairState, RepairStatistics, RepairUpdate
 from antientropy.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run
@@ -43,7 +43,7 @@ class PlayedRepairs:
             raise outcome
         down = set(self.now().endpoints) - self.now().alive
         left_out = dict.fromkeys(sorted({*outcome, *down}), "down")
-        state = SessionState.PARTIAL if left_out else SessionState.COMPLETED
+        state = RepairState.PARTIAL if left_out else RepairState.COMPLETED
         yield RepairUpdate("1", "done", state, 1.0, RepairStatistics(), skipped=left_out)
 
 

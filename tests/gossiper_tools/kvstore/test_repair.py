@@ -13,7 +13,7 @@ from kv_nodes import Nodes, client_of, until
 
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
-from antientropy.models import RepairUpdate, SessionState
+from antientropy.models import RepairState, RepairUpdate
 from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.versions import version_at
@@ -42,7 +42,7 @@ async def repair(node: KvStoreNode) -> RepairUpdate:
 async def test_a_repair_brings_rows_and_the_node_tells_of_it(nodes: Nodes) -> None:
     first, second = await two_nodes(nodes)
     last = await repair(second)
-    assert last.state is SessionState.COMPLETED, last.message
+    assert last.state is RepairState.COMPLETED, last.message
     assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (400, 400)
     series = dict(second.gossiper.metrics.snapshot())
     assert series["kvstore_rows"] == second.store.row_count == 400
@@ -50,14 +50,14 @@ async def test_a_repair_brings_rows_and_the_node_tells_of_it(nodes: Nodes) -> No
     assert all(summary.repaired_at is not None for summary in await second.repair.summarize(KEYSPACE))
     async with client_of(second) as client:
         await client.put(b"written", b"")
-        assert (await repair(first)).state is SessionState.COMPLETED
+        assert (await repair(first)).state is RepairState.COMPLETED
 
 
 async def test_a_node_that_stops_during_a_repair_stops_cleanly(nodes: Nodes) -> None:
     _, second = await two_nodes(nodes, repair_bytes_per_second=500.0)
     repairing = asyncio.create_task(repair(second))
     async with asyncio.timeout(60):
-        while not any(session.state is SessionState.STREAMING for session in await second.repair.sessions()):
+        while not any(info.state is RepairState.STREAMING for info in await second.repair.active_repairs()):
             await asyncio.sleep(0.02)
         await nodes.stop("2")
         with pytest.raises(ServiceStoppedError):

@@ -23,7 +23,7 @@ from commands import Ran, run_nodetool
 from fake_repair import (
     BEGUN,
     COMPLETED,
-    SESSION,
+    REPAIR_ID,
     STREAMING,
     FakeRepairService,
     FakeScheduler,
@@ -43,7 +43,7 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.models import FlowPreview, RepairOptions, RepairUpdate, SessionState
+from antientropy.models import FlowPreview, RepairOptions, RepairState, RepairUpdate
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
@@ -89,7 +89,7 @@ async def node_of(service: FakeRepairService, gossip: FakeGossip | None = None) 
         yield port
 
 
-def ended(state: SessionState, message: str, **changes: Any) -> RepairUpdate:
+def ended(state: RepairState, message: str, **changes: Any) -> RepairUpdate:
     return update(message, state, 1.0, sums=statistics(**changes))
 
 
@@ -109,7 +109,7 @@ def numbers(*, moving: bool = True) -> str:
         f"  Bytes for finding    : 12,345 (12.06 KiB)\n{bytes_moved}"
         "  Round trips          : 14 (20 requests)\n"
         "  Pairs compared       : 3, equal before: 1\n"
-        f"  Session              : {SESSION}\n"
+        f"  Session              : {REPAIR_ID}\n"
     )
 
 
@@ -133,9 +133,9 @@ async def test_when_only_numbers_change_a_line_says_them_now_and_then(
     repair: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quiet = [
-        update("", SessionState.STREAMING, 0.1, sums=statistics(rows_moved=1), rows_to_move=1),
-        update("", SessionState.STREAMING, 0.1, sums=statistics(rows_moved=5), rows_to_move=10),
-        update("", SessionState.STREAMING, 0.996, sums=statistics(), rows_to_move=1_234_567),
+        update("", RepairState.STREAMING, 0.1, sums=statistics(rows_moved=1), rows_to_move=1),
+        update("", RepairState.STREAMING, 0.1, sums=statistics(rows_moved=5), rows_to_move=10),
+        update("", RepairState.STREAMING, 0.996, sums=statistics(), rows_to_move=1_234_567),
     ]
     async with node_of(FakeRepairService(updates=[BEGUN, *quiet, COMPLETED])) as port:
         seldom = await repair(port)
@@ -153,7 +153,7 @@ async def test_when_only_numbers_change_a_line_says_them_now_and_then(
 
 
 async def test_what_is_seldom_is_said_when_it_happens(repair: Run) -> None:
-    last = ended(SessionState.COMPLETED, "done", rows_conflicting=2, find_bytes=118, move_bytes=0)
+    last = ended(RepairState.COMPLETED, "done", rows_conflicting=2, find_bytes=118, move_bytes=0)
     async with node_of(FakeRepairService(updates=[last])) as port:
         ran = await repair(port)
     assert "  Equal versions       : 2, of different content\n" in ran.out
@@ -201,7 +201,7 @@ async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Ru
     async with node_of(FakeRepairService()) as port:
         ran = await repair(port, "--output", "json")
     assert ran.json == {
-        "session_id": SESSION,
+        "repair_id": REPAIR_ID,
         "keyspace": "kv",
         "mode": "repair",
         "outcome": "completed",
@@ -235,8 +235,8 @@ FLOWS = (
     ),
     FlowPreview("127.0.0.1:7002", "127.0.0.1:7000", 0, 0, 0, ()),
 )
-PREVIEW = update("Previewed", SessionState.COMPLETED, 1.0, sums=statistics(rows_moved=0), previews=FLOWS)
-SAME = update("Previewed", SessionState.COMPLETED, 1.0, sums=statistics(rows_differing=0, pairs_equal=3))
+PREVIEW = update("Previewed", RepairState.COMPLETED, 1.0, sums=statistics(rows_moved=0), previews=FLOWS)
+SAME = update("Previewed", RepairState.COMPLETED, 1.0, sums=statistics(rows_differing=0, pairs_equal=3))
 
 
 async def test_a_preview_tells_rows_bytes_tombstones_and_keys_of_each_direction(repair: Run) -> None:
@@ -282,7 +282,7 @@ async def test_a_preview_for_programs(repair: Run) -> None:
 
 
 async def test_previews_and_validations_that_find_nothing_to_move(repair: Run) -> None:
-    conflicting = update("Previewed", SessionState.COMPLETED, 1.0, sums=statistics())
+    conflicting = update("Previewed", RepairState.COMPLETED, 1.0, sums=statistics())
     async with node_of(FakeRepairService(updates=[SAME])) as port:
         preview = await repair(port, "--preview", "--exit-code")
         validation = await repair(port, "--validate", "--exit-code")
@@ -299,7 +299,7 @@ async def test_previews_and_validations_that_find_nothing_to_move(repair: Run) -
 
 @pytest.mark.parametrize("mode", ["--preview", "--validate"])
 async def test_differences_are_an_exit_status_for_those_who_ask(repair: Run, mode: str) -> None:
-    partial = update("one is down", SessionState.PARTIAL, 1.0, sums=statistics())
+    partial = update("one is down", RepairState.PARTIAL, 1.0, sums=statistics())
     async with node_of(FakeRepairService(updates=[PREVIEW])) as port:
         silent = await repair(port, mode)
         told = await repair(port, mode, "--exit-code")
@@ -317,12 +317,12 @@ async def test_differences_are_an_exit_status_for_those_who_ask(repair: Run, mod
 @pytest.mark.parametrize(
     ("state", "status", "head", "line"),
     [
-        (SessionState.PARTIAL, 4, "Repair partly done", "one is down"),
-        (SessionState.FAILED, 1, "Repair failed", "one is down"),
-        (SessionState.CANCELLED, 1, "Repair was cancelled at 100%", "one is down"),
+        (RepairState.PARTIAL, 4, "Repair partly done", "one is down"),
+        (RepairState.FAILED, 1, "Repair failed", "one is down"),
+        (RepairState.CANCELLED, 1, "Repair was cancelled at 100%", "one is down"),
     ],
 )
-async def test_other_outcomes(repair: Run, state: SessionState, status: int, head: str, line: str) -> None:
+async def test_other_outcomes(repair: Run, state: RepairState, status: int, head: str, line: str) -> None:
     async with node_of(FakeRepairService(updates=[BEGUN, ended(state, "one\nis down")])) as port:
         ran = await repair(port)
         as_json = await repair(port, "--output", "json")

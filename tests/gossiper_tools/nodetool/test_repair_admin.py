@@ -1,4 +1,4 @@
-"""``nodetool repair_admin``: sessions, summaries, limits and the schedule, for people and for programs."""
+"""``nodetool repair_admin``: repairs, summaries, limits and the schedule, for people and for programs."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from commands import Ran, run_nodetool
 from fake_repair import (
     COMPLETED,
     NOW,
-    OTHER_SESSION,
+    OTHER_REPAIR_ID,
+    REPAIR_ID,
     REPLICAS,
-    SESSION,
     STREAMING,
     FakeRepairService,
     FakeScheduler,
     FakeThrottle,
+    repair_info,
     served,
-    session,
     statistics,
 )
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
-from antientropy.models import RangeSummary, ScheduledRange, SessionState
+from antientropy.models import RangeSummary, RepairState, ScheduledRange
 from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool import repair_report
@@ -47,12 +47,14 @@ def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
 ENDED = "a" * 36
 
 
-def with_sessions() -> FakeRepairService:
+def with_repairs() -> FakeRepairService:
     service = FakeRepairService(updates=[STREAMING, COMPLETED])
     service.add(
-        session(),
-        session(OTHER_SESSION, SessionState.COMPARING, started_at=NOW - 90_000, progress=0.999, replicas=REPLICAS[:2]),
-        session(ENDED, SessionState.PARTIAL, detail="127.0.0.1:7002\nis down", started_at=NOW - 3600, progress=1.0),
+        repair_info(),
+        repair_info(
+            OTHER_REPAIR_ID, RepairState.COMPARING, started_at=NOW - 90_000, progress=0.999, replicas=REPLICAS[:2]
+        ),
+        repair_info(ENDED, RepairState.PARTIAL, detail="127.0.0.1:7002\nis down", started_at=NOW - 3600, progress=1.0),
     )
     return service
 
@@ -60,8 +62,8 @@ def with_sessions() -> FakeRepairService:
 # --- list and history
 
 
-async def test_sessions_are_listed(run: Run) -> None:
-    async with served(with_sessions()) as port:
+async def test_repairs_are_listed(run: Run) -> None:
+    async with served(with_repairs()) as port:
         active = await run(port, "list")
         everything = await run(port, "list", "--all")
     ports = "127.0.0.1:7000,127.0.0.1:7001"
@@ -82,14 +84,14 @@ async def test_sessions_are_listed(run: Run) -> None:
 
 @pytest.mark.usefixtures("narrow")
 async def test_tables_fit_80_columns(run: Run) -> None:
-    service = with_sessions()
-    service.add(session("b" * 36, SessionState.PREPARING, keyspace="sessions", started_at=NOW - 1e6))
+    service = with_repairs()
+    service.add(repair_info("b" * 36, RepairState.PREPARING, keyspace="sessions", started_at=NOW - 1e6))
     many = statistics(rows_differing=12_345_678, rows_moved=23_456_789, find_bytes=123_456_789, elapsed_seconds=12_345)
-    service.add(session("c" * 36, SessionState.CANCELLED, started_at=NOW - 1e6, statistics=many))
+    service.add(repair_info("c" * 36, RepairState.CANCELLED, started_at=NOW - 1e6, statistics=many))
     ranges = [*(node_range(1, index) for index in range(16)), TokenRange(5, 2**63)]
     service.summaries = tuple(RangeSummary("kv", one, NOW - 86_400, 0, 12_345_678, NOW, True) for one in ranges)
     scheduler = FakeScheduler(
-        tuple(ScheduledRange("kv", one, NOW - 86_400, NOW, SESSION, True, 3, "down") for one in ranges)
+        tuple(ScheduledRange("kv", one, NOW - 86_400, NOW, REPAIR_ID, True, 3, "down") for one in ranges)
     )
     async with served(service, scheduler) as port:
         shown = [await run(port, name) for name in ("list", "history", "summarize", "schedule")]
@@ -100,22 +102,22 @@ async def test_tables_fit_80_columns(run: Run) -> None:
     assert "\nkv        00..-80..  24 h ago            running 47249135, stalled, failed 3x\n" in shown[3].out
 
 
-async def test_no_sessions(run: Run) -> None:
+async def test_no_repairs(run: Run) -> None:
     async with served(FakeRepairService()) as port:
         shown = [await run(port, *words) for words in (["list"], ["list", "-a"], ["history"], ["cancel", "--all"])]
         as_json = await run(port, "list", "--output", "json")
         assert await run(port, "summarize") == Ran(0, "no stats\n", "")
     assert shown == [Ran(0, "no sessions\n", "")] * 4
-    assert as_json.json == {"sessions": []}
+    assert as_json.json == {"repairs": []}
 
 
-async def test_sessions_for_programs(run: Run) -> None:
-    async with served(with_sessions()) as port:
+async def test_repairs_for_programs(run: Run) -> None:
+    async with served(with_repairs()) as port:
         active = await run(port, "--output", "json", "list")
         ended = await run(port, "history", "--output", "json")
-    _, one = active.json["sessions"]
+    _, one = active.json["repairs"]
     assert one == {
-        "session_id": SESSION,
+        "repair_id": REPAIR_ID,
         "keyspace": "kv",
         "state": "streaming",
         "mode": "repair",
@@ -141,20 +143,20 @@ async def test_sessions_for_programs(run: Run) -> None:
         "strategies": {"descent": 1, "sketch": 2},
         "elapsed_seconds": 1.2345,
     }
-    (last,) = ended.json["sessions"]
-    assert (last["session_id"], last["state"], last["detail"]) == (ENDED, "partial", "127.0.0.1:7002\nis down")
+    (last,) = ended.json["repairs"]
+    assert (last["repair_id"], last["state"], last["detail"]) == (ENDED, "partial", "127.0.0.1:7002\nis down")
     assert last["ended_time"] == "2026-01-02T03:04:05.000Z"
 
 
-async def test_sessions_of_one_keyspace_are_told_apart(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repairs_of_one_keyspace_are_told_apart(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     service = FakeRepairService()
     service.add(
-        session("a" * 36, SessionState.COMPARING, mode=RepairMode.PREVIEW, restricted=True),
-        session("b" * 36, token_ranges=(node_range(1, 3),), started_at=NOW - 90, restricted=True),
-        session("c" * 36, SessionState.COMPLETED, token_ranges=(TokenRange(0, 4), TokenRange(9, 9))),
-        session("d" * 36, SessionState.COMPLETED, token_ranges=(TokenRange(5, 2**63),), started_at=NOW - 999),
-        session("e" * 36, SessionState.COMPLETED, mode=RepairMode.PREVIEW, restricted=True, started_at=NOW - 9999),
-        session("f" * 36, SessionState.COMPLETED, restricted=True, started_at=NOW - 99_999),
+        repair_info("a" * 36, RepairState.COMPARING, mode=RepairMode.PREVIEW, restricted=True),
+        repair_info("b" * 36, token_ranges=(node_range(1, 3),), started_at=NOW - 90, restricted=True),
+        repair_info("c" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(0, 4), TokenRange(9, 9))),
+        repair_info("d" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(5, 2**63),), started_at=NOW - 999),
+        repair_info("e" * 36, RepairState.COMPLETED, mode=RepairMode.PREVIEW, restricted=True, started_at=NOW - 9999),
+        repair_info("f" * 36, RepairState.COMPLETED, restricted=True, started_at=NOW - 99_999),
     )
     async with served(service) as port:
         ran = await run(port, "list", "-a")
@@ -177,7 +179,7 @@ async def test_sessions_of_one_keyspace_are_told_apart(run: Run, monkeypatch: py
 
 
 async def test_the_history_says_why(run: Run) -> None:
-    service = with_sessions()
+    service = with_repairs()
     async with served(service) as port:
         ran = await run(port, "history", "--limit", "7")
     assert service.calls == [("history", 7)]
@@ -189,13 +191,13 @@ async def test_the_history_says_why(run: Run) -> None:
 
 
 async def test_repairs_are_cancelled(run: Run) -> None:
-    service = with_sessions()
+    service = with_repairs()
     async with served(service) as port:
         one = await run(port, "cancel", "47249", "--force")
         others = await run(port, "cancel", "--all", "--output", "json")
         several = await run(port, "cancel", "4", "--all")
     assert one == Ran(0, "Cancelled 47249135 (kv, at 43%)\n", "")
-    assert [ended["session_id"] for ended in others.json["cancelled"]] == [OTHER_SESSION]
+    assert [ended["repair_id"] for ended in others.json["cancelled"]] == [OTHER_REPAIR_ID]
     assert several.status == 2
 
 
@@ -341,7 +343,7 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     scheduler = FakeScheduler(
         (
             ScheduledRange("kv", TokenRange(0, 4), None, NOW - 5, "", True, 2, "127.0.0.1:7002\nis down"),
-            ScheduledRange("kv", TokenRange(5, 9), NOW - 90_000, NOW - 1, SESSION),
+            ScheduledRange("kv", TokenRange(5, 9), NOW - 90_000, NOW - 1, REPAIR_ID),
             ScheduledRange("kv", TokenRange(10, TOKEN_MAX), NOW - 60, NOW + 4 * 86_400, waits_for=("127.0.0.1:7003",)),
         ),
         ("22:00-06:00", "12:00-13:00"),
@@ -387,7 +389,7 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         "last_token": 4,
         "repaired_time": None,
         "due_time": "2026-01-02T03:04:00.000Z",
-        "session_id": None,
+        "repair_id": None,
         "stalled": True,
         "failure_count": 2,
         "last_error": "127.0.0.1:7002\nis down",
@@ -412,17 +414,17 @@ async def test_a_schedule_of_nothing_and_of_much(run: Run) -> None:
 
 async def test_times_outside_of_the_calendar(run: Run) -> None:
     service = FakeRepairService()
-    service.add(session(started_at=float("nan"), updated_at=1e300))
-    service.add(session(ENDED, SessionState.COMPLETED, started_at=float("-inf")))
+    service.add(repair_info(started_at=float("nan"), updated_at=1e300))
+    service.add(repair_info(ENDED, RepairState.COMPLETED, started_at=float("-inf")))
     scheduler = FakeScheduler((ScheduledRange("kv", TokenRange(0, 4), float("nan"), float("inf")),))
     async with served(service, scheduler) as port:
         texts = [await run(port, *words) for words in (["list"], ["history"], ["schedule"])]
-        sessions = await run(port, "list", "--output", "json")
+        repairs = await run(port, "list", "--output", "json")
         schedule = await run(port, "schedule", "--output", "json")
     assert [ran.status for ran in texts] == [0, 0, 0]
     assert "  ? ago    1.2 s  " in texts[1].out
     assert " ? ago          in ?  ok\n" in texts[2].out
-    assert sessions.json["sessions"][0]["started_time"] is None
+    assert repairs.json["repairs"][0]["started_time"] is None
     assert schedule.json["ranges"][0]["due_time"] is None
 
 

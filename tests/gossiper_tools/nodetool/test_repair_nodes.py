@@ -42,13 +42,13 @@ class Operator:
     async def run(self, *args: str) -> Ran:
         return await self.end(await self.begin(*args))
 
-    async def session(self, state: str) -> str:
-        """The id of the only session, as soon as it is in this state."""
+    async def wait_for_repair(self, state: str) -> str:
+        """The id of the only repair, as soon as it is in this state."""
         async with asyncio.timeout(20):
             while True:
-                sessions = await self.cluster[0].service.sessions()
-                if [one.state.value for one in sessions] == [state]:
-                    return sessions[0].session_id
+                repairs = await self.cluster[0].service.active_repairs()
+                if [one.state.value for one in repairs] == [state]:
+                    return repairs[0].repair_id
                 await asyncio.sleep(0.01)
 
 
@@ -110,9 +110,9 @@ async def test_what_differs_is_previewed_repaired_and_recorded() -> None:
     assert "\n  Pairs compared       : 2, equal before: 2\n" in again.out
     assert validation.status == 0
     assert validation.out.endswith("\nValidated data is in sync\n")
-    sessions = history.json["sessions"]
-    assert [one["state"] for one in sessions] == ["completed"] * 5
-    assert [one["rows_moved"] for one in sessions] == [0, 0, 42, 0, 0]
+    repairs = history.json["repairs"]
+    assert [one["state"] for one in repairs] == ["completed"] * 5
+    assert [one["rows_moved"] for one in repairs] == [0, 0, 42, 0, 0]
     (found,) = summary.json["ranges"]
     assert found["repaired_time"] is not None
 
@@ -146,14 +146,14 @@ async def test_a_repair_that_is_cancelled_leaves_nothing_behind() -> None:
     async with operated(*three_stores(MUCH, b"v" * 1000)) as operator:
         await operator.run("repair_admin", "throttle", "--bytes-per-second", SLOW)
         first = await operator.begin("repair")
-        session_id = await operator.session("streaming")
-        cancelled = await operator.run("repair_admin", "cancel", session_id[:6])
+        repair_id = await operator.wait_for_repair("streaming")
+        cancelled = await operator.run("repair_admin", "cancel", repair_id[:6])
         begun = await operator.end(first)
         history = await operator.run("repair_admin", "history")
         async with asyncio.timeout(20):
-            while any(node.service.session_count for node in operator.cluster.nodes):
+            while any(node.service.repair_count for node in operator.cluster.nodes):
                 await asyncio.sleep(0.01)
-    assert cancelled.out.startswith(f"Cancelled {session_id[:8]} (kv, at ")
+    assert cancelled.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
     assert begun.status == 1
     assert begun.err == "nodetool: Repair cancelled\n"
-    assert f"{session_id[:8]}  kv        cancelled" in history.out
+    assert f"{repair_id[:8]}  kv        cancelled" in history.out

@@ -171,14 +171,14 @@ def test_help_of_a_command_can_be_asked_for_in_two_ways(run: Run) -> None:
             "'xyz' is not a command of nodetool repair_admin. See 'nodetool repair_admin --help'.",
         ),
         (["help", "repair", "more"], "nodetool repair has no commands of its own. See 'nodetool repair --help'."),
-        (["repair_admin", "cancel"], "name one session, or give --all. See 'nodetool repair_admin cancel --help'."),
+        (["repair_admin", "cancel"], "name one repair, or give --all. See 'nodetool repair_admin cancel --help'."),
         (
             ["repair_admin", "cancel", "47", "--all"],
-            "name one session, or give --all. See 'nodetool repair_admin cancel --help'.",
+            "name one repair, or give --all. See 'nodetool repair_admin cancel --help'.",
         ),
         (
             ["repair_admin", "cancel", "47", "-s", "48"],
-            "name one session, or give --all. See 'nodetool repair_admin cancel --help'.",
+            "name one repair, or give --all. See 'nodetool repair_admin cancel --help'.",
         ),
         (
             ["repair_admin", "throttle", "--bytes-per-second", "fast"],
