@@ -13,10 +13,9 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Self
 
-from antientropy.admin import RepairAdmin
+from antientropy.admin import RepairAdmin, repair_overview
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreError, StoreInUseError
 from antientropy.metrics import TEXTS as REPAIR_TEXTS
-from antientropy.overview import repair_overview
 from antientropy.replica.watermarks import ReplicaMarks, record_birth
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService

@@ -19,11 +19,11 @@ from antientropy.core.rows import Row
 from antientropy.errors import StoreClosedError
 from antientropy.membership import Membership
 from antientropy.replica.indexed import Replica
-from antientropy.rpc import transport as repair_transport
 from antientropy.service import RepairService
 from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
+from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryTransport
 from gossiper_tools.kvstore import environment as surroundings

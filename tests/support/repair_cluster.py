@@ -22,7 +22,7 @@ from antientropy import (
     Row,
     TokenRange,
 )
-from antientropy.rpc.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
 Store = MemoryRowStore | LmdbRowStore

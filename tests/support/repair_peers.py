@@ -26,8 +26,9 @@ from antientropy.participant.sessions import new_session
 from antientropy.replica.indexed import Replica
 from antientropy.rpc import codec as wire
 from antientropy.rpc.client import PeerClient, RetryPolicy
-from antientropy.rpc.transport import METHODS, MemoryTransport, Shape, serve
+from antientropy.rpc.transport import METHODS, Shape
 from antientropy.stores.memory import MemoryRowStore
+from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 

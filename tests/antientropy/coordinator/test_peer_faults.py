@@ -26,7 +26,8 @@ from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.rpc import codec as wire
 from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.codec import OpenSession
-from antientropy.rpc.transport import CallError, MemoryTransport, serve
+from antientropy.rpc.transport import CallError
+from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, FaultKind
 
@@ -66,7 +67,7 @@ async def repaired(client: PeerClient, here: Node) -> None:
     answer = await client.compare(here.root())
     snapshot = here.replica.snapshot(FULL)
     try:
-        locator = Locator(snapshot, remote_count=answer.root_count, first=answer.symbols)
+        locator = Locator(snapshot, remote_count=answer.root_count)
         while (request := locator.next_request()) is not None:
             locator.feed(await client.locate(request))
         found = locator.difference
@@ -286,7 +287,8 @@ async def test_a_peer_that_was_restarted_has_lost_the_session_and_is_compared_an
     serve(world.network, there.endpoint, restarted.service)
     with pytest.raises(SessionLostError):
         await client.push(lambda: iter([row(2)]))
-    assert (await client.compare(EMPTY_ROOT)).symbols is not None
+    await client.compare(EMPTY_ROOT)
+    assert restarted.service.snapshot_count == 1
     assert (await client.push(lambda: iter([row(2)]))).applied == 1
 
 
@@ -412,7 +414,6 @@ async def locate(client: PeerClient) -> object:
 @pytest.mark.parametrize(
     ("ask", "lies", "match"),
     [
-        (compare, [pb.CompareResponse(symbols=bytes(7))], "first symbols"),
         (compare, [pb.CompareResponse(floors=b"\x08")], "cut short"),
         (compare, [pb.CompareResponse(rows_more=-5)], "replica of -5 rows"),
         (compare, [pb.CompareResponse(repaired_version=bytes(9))], "version"),

@@ -18,7 +18,8 @@ from antientropy.errors import PeerError
 from antientropy.models import RepairStatistics
 from antientropy.rpc import codec as wire
 from antientropy.rpc.client import PeerClient
-from antientropy.rpc.transport import CallError, GrpcTransport, MemoryTransport, register
+from antientropy.rpc.transport import CallError, GrpcTransport, register
+from antientropy.testing.transport import MemoryTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
 

@@ -18,14 +18,13 @@ from antientropy.rpc.transport import (
     SERVICE_NAME,
     CallError,
     GrpcTransport,
-    MemoryTransport,
     PeerCalls,
     PeerTransport,
     Shape,
     _call_errors,
     register,
-    serve,
 )
+from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
