@@ -228,7 +228,7 @@ class RepairUpdate(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class LeftOutEntry(_message.Message):
+    class SkippedEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -256,7 +256,7 @@ class RepairUpdate(_message.Message):
     ROWS_TO_MOVE_FIELD_NUMBER: _builtins.int
     PREVIEWS_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
-    LEFT_OUT_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
@@ -277,7 +277,7 @@ class RepairUpdate(_message.Message):
         """Of a preview, in its last update."""
 
     @_builtins.property
-    def left_out(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+    def skipped(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Replicas that missed anything, and why: in the last update, of a repair that is partial or failed."""
 
     def __init__(
@@ -292,11 +292,11 @@ class RepairUpdate(_message.Message):
         rows_to_move: _builtins.int = ...,
         previews: _abc.Iterable[Global___FlowPreview] | None = ...,
         trace: _builtins.bool = ...,
-        left_out: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        skipped: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "left_out", b"left_out", "message", b"message", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "state", b"state", "statistics", b"statistics", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "message", b"message", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

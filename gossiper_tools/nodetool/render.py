@@ -26,6 +26,7 @@ _NAMES: Final = {
     "failures": "failure_count",
     "first": "first_token",
     "last": "last_token",
+    "skipped": "left_out",
 }
 
 
