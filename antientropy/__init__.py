@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from antientropy.stores.base import RowReader, RowStore
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
+    from peerkit.rpc.channels import new_server
 
 __all__ = [
     "AntiEntropyError",
@@ -106,31 +107,33 @@ __all__ = [
     "Throttle",
     "TokenRange",
     "UnknownKeyspaceError",
+    "new_server",
     "row_digest",
     "token_of",
 ]
 
 #: By module; all others are errors.
 _NAMES = {
-    "admin": "RepairAdmin",
-    "models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
+    ".admin": "RepairAdmin",
+    ".models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "RepairInfo RepairState",
-    "config": "RepairConfig",
-    "core.hashing": "row_digest token_of",
-    "core.merkle": "HashTree Root",
-    "core.modes": "RepairMode Strategy",
-    "core.rows": "Changes Row RowDigests",
-    "core.schedule": "SchedulerSettings",
-    "core.tokens": "TokenRange",
-    "membership": "FixedMembership Membership ReplicatedRange",
-    "metrics": "RepairMetrics",
-    "replica.indexed": "Replica ReplicaSnapshot",
-    "scheduler": "RepairScheduler",
-    "service": "RepairService",
-    "stores.base": "RowReader RowStore",
-    "stores.lmdb": "LmdbRowStore",
-    "stores.memory": "MemoryRowStore",
-    "rpc.throttle": "Throttle",
+    ".config": "RepairConfig",
+    ".core.hashing": "row_digest token_of",
+    ".core.merkle": "HashTree Root",
+    ".core.modes": "RepairMode Strategy",
+    ".core.rows": "Changes Row RowDigests",
+    ".core.schedule": "SchedulerSettings",
+    ".core.tokens": "TokenRange",
+    ".membership": "FixedMembership Membership ReplicatedRange",
+    ".metrics": "RepairMetrics",
+    ".replica.indexed": "Replica ReplicaSnapshot",
+    ".scheduler": "RepairScheduler",
+    ".service": "RepairService",
+    ".stores.base": "RowReader RowStore",
+    ".stores.lmdb": "LmdbRowStore",
+    ".stores.memory": "MemoryRowStore",
+    ".rpc.throttle": "Throttle",
+    "peerkit.rpc.channels": "new_server",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 
@@ -139,7 +142,7 @@ def __getattr__(name: str) -> object:
     """Load a public name on first use (PEP 562)."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
+    module = import_module(_MODULES.get(name, ".errors"), __name__)
     return globals().setdefault(name, getattr(module, name))
 
 

@@ -43,6 +43,14 @@ def test_the_site_is_whole_and_loads_nothing_from_elsewhere() -> None:
             expect(field).to_have_value("majority")
 
 
+def test_no_document_or_example_mentions_the_internal_package() -> None:
+    """Users import only from the public packages. Only the guide for contributors describes ``peerkit``."""
+    texts = {name: page(name) for name in PAGES if name != "CONTRIBUTING.md"}
+    texts |= {path.name: path.read_text() for path in (ROOT / "examples").rglob("*.py")}
+    assert {"repair.md", "README.md", "two_tables.py"} <= set(texts)
+    assert [name for name, text in texts.items() if "peerkit" in text] == []
+
+
 def check(program: str, words: list[str]) -> None:
     """Raise a UsageError if there is no such command, or no such option."""
     command: click.Command = PROGRAMS[program]
