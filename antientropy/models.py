@@ -96,8 +96,6 @@ class FlowPreview:
     """Keys and values."""
     tombstones: int
     first_keys: tuple[bytes, ...]
-    first_key_texts: tuple[str, ...] = ()
-    """The keys as the store shows them to people; empty where the key is a text itself."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,18 +6,15 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, TypeVar, TypeVarTuple
 
 from antientropy.config import RepairConfig
-from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.rows import RowSums
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import PeerError
 from antientropy.limits import DETAIL_LINES_MAX, UPDATES_QUEUED_MAX
 from antientropy.membership import ChosenRange, Membership
 from antientropy.models import FlowPreview, RepairInfo, RepairOptions, RepairState, RepairStatistics, RepairUpdate
@@ -25,9 +22,8 @@ from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import ReplicaMarks
 from antientropy.rpc.client import PeerClient, Spend
-from antientropy.rpc.codec import CallTrace, OpenSession
+from antientropy.rpc.codec import CallTrace
 from antientropy.rpc.transport import PeerTransport
-from antientropy.stores.base import key_text
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -35,9 +31,6 @@ logger = get_logger(__name__)
 #: While all rows are read, people are told so often how far that is.
 TELL_SECONDS: Final = 5.0
 _BUILDING: Final = "Building the index: {}% of the rows are in it"
-_SCANNING: Final = "Looking for changes here: {}% of the rows are seen"
-#: A peer that has to look at all its rows answers after a second at the latest.
-_SCAN_BEGINS_SECONDS: Final = 2.0
 
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
@@ -80,8 +73,6 @@ class RepairContext:
     broken_links: set[tuple[str, str]] = field(default_factory=set)
     """Replicas that cannot reach each other, (source, target): their rows go another way."""
 
-    _scans: dict[str, int] = field(default_factory=dict)
-    """By endpoint: see :class:`~antientropy.rpc.client.PeerClient`."""
     _begun: float = field(default_factory=time.monotonic)
     _progress: tuple[float, float] = (0.0, 0.0)
     """Before the pass under way, and after it."""
@@ -211,18 +202,8 @@ class RepairContext:
         self._news.set()
 
     def _flows(self) -> tuple[FlowPreview, ...]:
-        store = self.replica.store
         return tuple(
-            FlowPreview(
-                source,
-                target,
-                sums.rows,
-                sums.row_bytes,
-                sums.tombstones,
-                sums.first_keys,
-                # Also those of peers: a key is the same bytes on all replicas.
-                tuple(key_text(store, key) for key in sums.first_keys),
-            )
+            FlowPreview(source, target, sums.rows, sums.row_bytes, sums.tombstones, sums.first_keys)
             for (source, target), sums in sorted(self.previews.items(), key=lambda flow: flow[0])
         )
 
@@ -253,7 +234,6 @@ class RepairContext:
             spend=self.spend,
             trace=self._say_call,
             executor=self.executor,
-            scans=self._scans,
         )
 
     def _say_call(self, call: CallTrace) -> None:
@@ -276,45 +256,22 @@ class RepairContext:
         Raises:
             StoreError: the store cannot be read.
         """
-        await self._tell_while(self.replica.rebuild(epoch), _BUILDING)
+        await self._tell_while(self.replica.rebuild(epoch))
 
-    async def refresh(self, peers: Mapping[str, TokenRange]) -> None:
-        """Have the own index ready. Where others write to the store, too, look at all rows for what they changed.
-
-        ``peers``, each with a range that it holds, then look at their rows at the same time.
+    async def wait_for_index(self) -> None:
+        """Wait until the local index is built, and report progress in the meantime.
 
         Raises:
-            StoreError: the store cannot be read.
+            StoreError: The store cannot be read.
         """
-        if self.replica.is_ready and not self.replica.is_scanned:
-            return
-        scans = self.replica.is_ready
-        others = [
-            asyncio.create_task(self._begin_scan(endpoint, token_range), name="antientropy scan of a peer")
-            for endpoint, token_range in peers.items()
-            if scans
-        ]
-        try:
-            await self._tell_while(self.replica.refresh(), _SCANNING if scans else _BUILDING)
-            if others:
-                # The first comparison hears more of those that have not answered by now.
-                await asyncio.wait(others, timeout=_SCAN_BEGINS_SECONDS)
-        finally:
-            for task in others:
-                task.cancel()
-            await asyncio.gather(*others, return_exceptions=True)
+        if not self.replica.is_ready:
+            await self._tell_while(self.replica.open_in_background())
 
-    async def _begin_scan(self, endpoint: str, token_range: TokenRange) -> None:
-        """Compare for nothing but that the peer looks at its rows before it answers."""
-        with suppress(PeerError):
-            client = self.client(endpoint, token_range, 0)
-            await client.compare(EMPTY_ROOT, epoch=self.replica.epoch, open_session=OpenSession.NEVER)
-
-    async def _tell_while(self, looking: Future[None], message: str) -> None:
+    async def _tell_while(self, looking: Future[None]) -> None:
         waiting = asyncio.wrap_future(looking)
         try:
             while not (await asyncio.wait({waiting}, timeout=TELL_SECONDS))[0]:
-                self.say(message.format(int(self.replica.scanned_share * 100)))
+                self.say(_BUILDING.format(int(self.replica.scanned_share * 100)))
             waiting.result()
         finally:
             waiting.cancel()

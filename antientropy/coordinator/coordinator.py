@@ -92,14 +92,7 @@ class RepairCoordinator:
         )
         for endpoint in self._dead:
             running.say(f"{endpoint} is down and is left out of this repair")
-        await running.refresh(
-            {
-                endpoint: chosen.token_range
-                for chosen in running.ranges
-                for endpoint in chosen.peers
-                if endpoint not in self._lost
-            }
-        )
+        await running.wait_for_index()
         if running.options.full:
             running.say("Building every index anew, with other hashes")
             epoch = await running.in_thread(lambda: running.replica.epoch)

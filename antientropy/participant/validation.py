@@ -17,10 +17,9 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core import tombstones as deletes
-from antientropy.core.diff.locator import glance
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import PeerMessageError, StoreError, TooLongAwayError
+from antientropy.errors import PeerMessageError, TooLongAwayError
 from antientropy.limits import SERVED_SESSIONS_MAX
 from antientropy.participant.sessions import Lease, ServedSession, SessionRegistry, late_message, lost_session
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
@@ -44,28 +43,6 @@ class _Refused(Exception):  # noqa: N818 - no error: an answer
         super().__init__(detail)
 
 
-class _Scans:
-    """The times that all rows of a replica were looked at, numbered: one repair goes by one of them.
-
-    Who begins while one is under way shares it. What was written since that one began may wait for the next repair.
-    """
-
-    def __init__(self, first: int) -> None:
-        self.first = first
-        self.last = first - 1
-        self.looking: Future[None] = Future()
-        """The last one."""
-
-    def wanted(self, number: int, replica: Replica) -> int:
-        """The one that counts for a repair that names ``number``; begins another one if it names none that does."""
-        if self.first <= number <= self.last:
-            return number
-        if self.last < self.first or self.looking.done():
-            self.last += 1
-            self.looking = replica.refresh()
-        return self.last
-
-
 class Validator:
     """Answers Compare."""
 
@@ -73,45 +50,36 @@ class Validator:
         self._node = node
         self._opening_snapshots = 0
         self._rebuilding: dict[Replica, Future[None]] = {}
-        self._scans: dict[str, _Scans] = {}
 
     async def compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
         """Compare roots; open, renew or close the session of the request."""
         replica = self._node.replicas.get(request.keyspace)
-        scan = 0
         try:
-            if replica is not None and (replica.is_scanned or not replica.is_ready):
-                # Numbers of before a restart say nothing.
-                scans = self._scans.setdefault(request.keyspace, _Scans(int(self._node.epoch_seconds()) + 1))
-                scan = scans.wanted(request.scan, replica)
-                if scan == scans.last:
-                    await self._wait_for(scans, replica, request.keyspace)
-            answer = await self._compare(request)
+            if replica is not None and not replica.is_ready:
+                await self._wait_for_index(replica, request.keyspace)
+            return await self._compare(request)
         except _Refused as refused:
-            answer = pb.CompareResponse(refusal=refused.refusal)
-        answer.scan = scan if replica is not None and replica.is_scanned else 0
-        return answer
+            return pb.CompareResponse(refusal=refused.refusal)
 
-    async def _wait_for(self, scans: _Scans, replica: Replica, keyspace: str) -> None:
-        """Refuse while all rows are looked at: that takes minutes for a large store, so neither side waits.
+    async def _wait_for_index(self, replica: Replica, keyspace: str) -> None:
+        """Wait briefly for the replica's index, and reject the request if it is still being built.
+
+        Building the index of a large store takes minutes, so neither side waits for it within one call.
 
         Raises:
-            StoreError: the rows cannot be read; the next request has it tried again.
+            StoreError: The rows cannot be read. The next request retries the build.
+            _Refused: The index is not ready yet.
         """
-        looking = asyncio.wrap_future(scans.looking)
+        index_build = asyncio.wrap_future(replica.open_in_background())
         try:
-            if (await asyncio.wait({looking}, timeout=_INDEX_WAIT_SECONDS))[0]:
-                return looking.result()
-        except StoreError:
-            scans.first = scans.last + 1
-            raise
+            if (await asyncio.wait({index_build}, timeout=_INDEX_WAIT_SECONDS))[0]:
+                return index_build.result()
         finally:
-            looking.cancel()
-        what = "looking for what has changed in" if replica.is_ready else "making its index of"
+            index_build.cancel()
         raise _Refused(
             pb.Refusal.KIND_NOT_READY,
-            f"{self._node.membership.local_endpoint} is {what} {keyspace}, {int(replica.scanned_share * 100)}% done; "
-            "repair again when it is ready",
+            f"{self._node.membership.local_endpoint} is making its index of {keyspace}, "
+            f"{int(replica.scanned_share * 100)}% done; repair again when it is ready",
         )
 
     async def _compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
@@ -235,7 +203,6 @@ class Validator:
             except TooLongAwayError as error:
                 raise _Refused(pb.Refusal.KIND_TOO_LONG_AWAY, str(error)) from None
         answer.rows_more = snapshot.root.count - request.row_count
-        answer.symbols = (await node.in_thread(glance, snapshot)).encode()
         return answer
 
     def _checked(self, session: ServedSession, request: pb.CompareRequest) -> Root:

@@ -35,7 +35,7 @@ from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRa
 from antientropy.core.tombstones import expired, no_versions, row_expired
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.stores.base import RowReader, RowStore, quarantining, rereading, scanning
+from antientropy.stores.base import RowReader, RowStore, quarantining, rereading
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -281,19 +281,13 @@ class Replica:
     """A store and its index. Thread-safe; methods may block and are called from worker threads.
 
     Args:
-        store: Reports what others write to it, or can look for that (:class:`~antientropy.stores.base.ScanningStore`).
+        store: The store to index.
         tree_depth: Of the hash tree; None: by the number of rows, deeper while they become more.
         epoch: Seed epoch of all hashes; None: the last one that was used, 0 at first. Replicas compare under one epoch.
-
-    Raises:
-        StoreError: the store can do neither.
     """
 
     def __init__(self, store: RowStore, *, tree_depth: int | None = None, epoch: int | None = None) -> None:
         self.store: Final = store
-        self._scanning = scanning(store)
-        if self._scanning is None and not store.subscribe(None):
-            raise StoreError("this store does not report its changes (subscribe), and has no find_changes")
         self._depth_wanted = tree_depth
         self._epoch_wanted = epoch
         self._index_lock = threading.Lock()
@@ -305,13 +299,13 @@ class Replica:
         self._pending = 0
         """Rows in the log."""
         self._open_lock = threading.Lock()
-        # One thread makes indexes and looks for changes, one after the other.
+        # One thread makes indexes, one after the other.
         self._worker = ThreadPoolExecutor(1, "antientropy index")
-        self._refreshing: Future[None] | None = None
+        self._open_future: Future[None] | None = None
         self._growing = False
         self._closed = False
         self.scanned_share = 0.0
-        """How much of its rows the replica has looked at, 0 to 1, while it makes its index or looks for changes."""
+        """How much of its rows the replica has looked at, 0 to 1, while it makes its index."""
 
     def __enter__(self) -> Replica:
         self.open()
@@ -333,8 +327,6 @@ class Replica:
                 raise StoreClosedError("the replica has been closed")
             if self._index is not None:
                 return
-            if self._scanning is not None:
-                self._scanning.find_changes(self._tell)
             epoch = self._epoch_wanted
             if epoch is None:
                 epoch = int.from_bytes(self.store.read_mark(EPOCH_MARK) or b"", "big")
@@ -357,26 +349,12 @@ class Replica:
         """Whether the index is made."""
         return self._index is not None
 
-    @property
-    def is_scanned(self) -> bool:
-        """Whether the store has to look for what others write to it: a repair begins with :meth:`refresh`."""
-        return self._scanning is not None
-
-    def refresh(self) -> Future[None]:
-        """Make the index or, of a store that is scanned, have it cover what others have written; in a thread.
-
-        Who calls while that is under way gets the same future.
-        """
+    def open_in_background(self) -> Future[None]:
+        """Run :meth:`open` in the replica's worker thread. Calls made while it is running share one future."""
         with self._log_lock:
-            if self._refreshing is None or self._refreshing.done():
-                self._refreshing = self._worker.submit(self._refresh)
-            return self._refreshing
-
-    def _refresh(self) -> None:
-        if self._scanning is not None and self.is_ready:
-            self._scanning.find_changes(self._tell)
-        else:
-            self.open()
+            if self._open_future is None or self._open_future.done():
+                self._open_future = self._worker.submit(self.open)
+            return self._open_future
 
     # --- what a repair needs ---
 

@@ -90,8 +90,6 @@ class PeerClient:
         spend: The throttle.
         trace: Told of every request.
         executor: Where rows are encoded and decoded; None: the loop's own worker threads.
-        scans: By endpoint, which look at its rows this repair goes by, where the store there must be scanned: shared by
-            the clients of a repair, so that one is enough.
     """
 
     def __init__(
@@ -111,7 +109,6 @@ class PeerClient:
         spend: Spend = unthrottled,
         trace: Callable[[CallTrace], None] = lambda _trace: None,
         executor: Executor | None = None,
-        scans: dict[str, int] | None = None,
     ) -> None:
         self.endpoint: Final = endpoint
         self.session: Final = session
@@ -133,7 +130,6 @@ class PeerClient:
         self._executor = executor
         self._open = False
         self._to_close = False
-        self._scans = {} if scans is None else scans
         self._epoch = 0
         self._turn = 0
 
@@ -190,7 +186,6 @@ class PeerClient:
         if not self._open:
             request.keyspace, request.owner = self._keyspace, self._owner
             wire.put_range(request, self._range)
-            request.scan = self._scans.get(self.endpoint, 0)
             request.repaired_version = wire.encode_version(repaired_version)
             request.confirmed_session = confirmed_session
             request.purge_version = wire.encode_version(purge_version)
@@ -204,8 +199,6 @@ class PeerClient:
             # Until the answer is known, the peer may have opened it.
             self._to_close = True
         answer = await self._unary("Compare", request, pb.CompareResponse)
-        if answer.scan:
-            self._scans[self.endpoint] = answer.scan
         with self._peer_errors():
             result = self._roots_answer(answer, root, bounds, epoch)
         wanted = open_session is OpenSession.ALWAYS or (open_session is OpenSession.IF_UNEQUAL and not result.equal)

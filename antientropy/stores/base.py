@@ -135,12 +135,11 @@ class RowStore(Protocol):
         """
         ...
 
-    def subscribe(self, listener: Listener | None) -> bool:
+    def subscribe(self, listener: Listener | None) -> None:
         """Have every later change reported; None ends it. There is one listener at a time.
 
         The listener is called after the commit and before the next one, in the order of the commits, also for purges
-        and for rows that a scrub takes out; it returns quickly, calls nothing of the store, and does not raise. False,
-        for None too: this store cannot report what others write to it, and is a :class:`ScanningStore`.
+        and for rows that a scrub takes out; it returns quickly, calls nothing of the store, and does not raise.
         """
         ...
 
@@ -189,36 +188,6 @@ class QuarantiningStore(Protocol):
     def quarantine(self, names: Sequence[bytes]) -> int:
         """Move rows that (still) do not match their digest aside; returns how many. Reported to the listener."""
         ...
-
-
-class ScanningStore(Protocol):
-    """A store that finds what others have written to it by looking at all of its rows.
-
-    Its own changes it reports at once, so it calls the listener although :meth:`RowStore.subscribe` gives False. Its
-    readers show what is known: as of the last scan, and the own changes since.
-    """
-
-    def find_changes(self, progress: Callable[[float], None]) -> None:
-        """Look, and report what has changed; reads and writes go on meanwhile.
-
-        ``progress`` is told the share that is done, 0 to 1, several times a second; what it raises ends the scan.
-
-        Raises:
-            StoreError: the rows cannot be read; what was found before is reported.
-        """
-        ...
-
-
-def key_text(store: RowStore, key: bytes) -> str:
-    """What people call a key; empty where the store does not tell: its keys are what the application gave them."""
-    able = cast("Callable[[bytes], str] | None", getattr(store, "key_text", None))
-    return "" if able is None else able(key)
-
-
-def scanning(store: RowStore) -> ScanningStore | None:
-    """The store, if it has to be scanned and does so itself."""
-    can_scan = callable(getattr(store, "find_changes", None))
-    return cast("ScanningStore", store) if can_scan and not store.subscribe(None) else None
 
 
 def rereading(reader: RowReader) -> RereadingReader | None:

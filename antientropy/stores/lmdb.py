@@ -389,11 +389,10 @@ class LmdbRowStore:
             batch.transaction.put(name.encode(), value, db=self._databases.marks)
         self._enforced, (self._floors, self._past) = enforced, limits
 
-    def subscribe(self, listener: Listener | None) -> bool:
+    def subscribe(self, listener: Listener | None) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
-        return True
 
     # --- reading ---
 

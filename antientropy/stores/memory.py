@@ -178,11 +178,10 @@ class MemoryRowStore:
             self._floors, self._past = limits_of_marks({**self._marks, name: value})
         self._marks[name] = value
 
-    def subscribe(self, listener: Listener | None) -> bool:
+    def subscribe(self, listener: Listener | None) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
-        return True
 
     # --- reading ---
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from antientropy.tables.api import Comparison, RowDifference, compare, compare_async
 from antientropy.tables.errors import DatabaseError, TableRefusedError, TablesError
-from antientropy.tables.store import TableRowStore
 from antientropy.tables.sync import RowLeft, TableRepair, repair, repair_async
 
 __all__ = [
@@ -18,7 +17,6 @@ __all__ = [
     "RowLeft",
     "TableRefusedError",
     "TableRepair",
-    "TableRowStore",
     "TablesError",
     "compare",
     "compare_async",

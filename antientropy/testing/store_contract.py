@@ -38,7 +38,7 @@ from antientropy.limits import (
     VERSION_MAX,
 )
 from antientropy.replica.indexed import Replica
-from antientropy.stores.base import Listener, RowReader, RowStore, scanning
+from antientropy.stores.base import RowReader, RowStore
 
 FULL: Final = TokenRange.full()
 #: A deadline of threads that work on a store at once.
@@ -339,8 +339,7 @@ class StoreContract:
         """Everything that came less everything that went is what is stored, after writes and purges."""
         with self.opened() as store:
             follower = Follower()
-            if not reports(store, follower):
-                pytest.skip("the store does not report its changes")
+            store.subscribe(follower)
             for rows, from_repair, floor in batches:
                 store.apply(rows, from_repair=from_repair)
                 assert follower.rows() == sorted(fingerprint(row) for row in rows_of(store))
@@ -354,8 +353,7 @@ class StoreContract:
     def test_on_open_divides_the_changes(self, store: RowStore) -> None:
         """What was reported before ``on_open`` is in the view, and nothing else, while others write."""
         follower = Follower()
-        if not reports(store, follower):
-            pytest.skip("the store does not report its changes")
+        store.subscribe(follower)
         stop = threading.Event()
 
         def write(worker: int) -> None:
@@ -410,8 +408,6 @@ class StoreContract:
         replica.open()
         try:
             store.apply([Row(b"new", 9, b"v"), Row(some_rows(1)[0].key, 9, b"", deleted=True)])
-            if replica.is_scanned:
-                replica.refresh().result(_THREADS_SECONDS)  # as each repair does
             rows = rows_of(store)
             columns = RowDigests.of(
                 [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
@@ -460,12 +456,6 @@ class Follower:
                 counts[row] = counts.get(row, 0) + sign
         assert set(counts.values()) <= {0, 1}, "a row came twice, or went without having come"
         return sorted(row for row, count in counts.items() if count)
-
-
-def reports(store: RowStore, listener: Listener) -> bool:
-    """Have changes reported, by a store that tells at least its own."""
-    tells_its_own = scanning(store) is not None
-    return store.subscribe(listener) or tells_its_own
 
 
 def uniform(version: int) -> NDArray[np.uint64]:

@@ -395,7 +395,6 @@ class FlowPreview(_message.Message):
     ROW_BYTES_FIELD_NUMBER: _builtins.int
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     FIRST_KEYS_FIELD_NUMBER: _builtins.int
-    FIRST_KEY_TEXTS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     target: _builtins.str
     rows: _builtins.int
@@ -406,10 +405,6 @@ class FlowPreview(_message.Message):
     def first_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """A few, in the order of their tokens."""
 
-    @_builtins.property
-    def first_key_texts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What people call these keys, one text for each; empty where the key says it itself, none from older nodes."""
-
     def __init__(
         self,
         *,
@@ -419,11 +414,10 @@ class FlowPreview(_message.Message):
         row_bytes: _builtins.int = ...,
         tombstones: _builtins.int = ...,
         first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
-        first_key_texts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_key_texts", b"first_key_texts", "first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "source", b"source", "target", b"target", "tombstones", b"tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "source", b"source", "target", b"target", "tombstones", b"tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

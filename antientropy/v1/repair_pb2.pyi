@@ -67,7 +67,6 @@ class CompareRequest(_message.Message):
     PURGE_VERSION_FIELD_NUMBER: _builtins.int
     FORCED_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
-    SCAN_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """Chosen by the coordinator, greater than that of its earlier sessions. 0 with OPEN_NONE only."""
     turn: _builtins.int
@@ -108,8 +107,6 @@ class CompareRequest(_message.Message):
     """Set with `repaired_version`: 21 bits of xxh3_64 over the endpoints of all replicas of the range, in order, with
     commas between. A session counts for a set of replicas that both sides agree on.
     """
-    scan: _builtins.int
-    """Of an earlier answer in the same repair: this look of the replica at its rows is recent enough. 0: none yet."""
     def __init__(
         self,
         *,
@@ -130,11 +127,10 @@ class CompareRequest(_message.Message):
         purge_version: _builtins.bytes = ...,
         forced: _builtins.bool = ...,
         replicas: _builtins.int = ...,
-        scan: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_session", b"confirmed_session", "first_token", b"first_token", "floors", b"floors", "forced", b"forced", "hashes", b"hashes", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "owner_place", b"owner_place", "purge_version", b"purge_version", "repaired_version", b"repaired_version", "replicas", b"replicas", "root_digest", b"root_digest", "row_count", b"row_count", "scan", b"scan", "session", b"session", "tokens_after", b"tokens_after", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_session", b"confirmed_session", "first_token", b"first_token", "floors", b"floors", "forced", b"forced", "hashes", b"hashes", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "owner_place", b"owner_place", "purge_version", b"purge_version", "repaired_version", b"repaired_version", "replicas", b"replicas", "root_digest", b"root_digest", "row_count", b"row_count", "session", b"session", "tokens_after", b"tokens_after", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -150,7 +146,6 @@ class CompareResponse(_message.Message):
     HASHES_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
-    SCAN_FIELD_NUMBER: _builtins.int
     equal: _builtins.bool
     rows_more: _builtins.int
     """The rest is set when not equal, but `repaired_version` and `floors`.
@@ -162,10 +157,6 @@ class CompareResponse(_message.Message):
     """Set when `hashes` differ: the own ones. Whose epoch is less builds its hashes anew, then it is asked again."""
     repaired_version: _builtins.bytes
     """Answers `confirmed_session`: up to which version all buckets of the range are recorded as repaired."""
-    scan: _builtins.int
-    """Of a store that cannot report what others write to it, so that it looks at all its rows once for each repair: names
-    that look, which is under way where this is a refusal.
-    """
     @_builtins.property
     def refusal(self) -> Global___Refusal:
         """Set: nothing was compared, no session is open."""
@@ -179,11 +170,10 @@ class CompareResponse(_message.Message):
         hashes: _builtins.int = ...,
         refusal: Global___Refusal | None = ...,
         repaired_version: _builtins.bytes = ...,
-        scan: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "floors", b"floors", "hashes", b"hashes", "refusal", b"refusal", "repaired_version", b"repaired_version", "rows_more", b"rows_more", "scan", b"scan"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "floors", b"floors", "hashes", b"hashes", "refusal", b"refusal", "repaired_version", b"repaired_version", "rows_more", b"rows_more"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

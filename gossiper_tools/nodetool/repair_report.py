@@ -354,7 +354,7 @@ def preview_lines(update: RepairUpdate) -> list[str]:
         lines += ["", "First keys:"]
     for flow in with_keys:
         lines.append(f"  {book.plain(flow.source)} -> {book.plain(flow.target)}")
-        lines += [f"    {_shown(key, text)}" for key, text in zip(flow.first_keys, _key_texts(flow), strict=True)]
+        lines += [f"    {_shown(key)}" for key in flow.first_keys]
         if flow.rows > len(flow.first_keys):
             lines.append(f"    ... and {flow.rows - len(flow.first_keys):,} more")
     return lines
@@ -367,14 +367,9 @@ def _amounts(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
     return f"{rows:,}", f"{size:,}", f"{tombstones:,}"
 
 
-def _key_texts(flow: FlowPreview) -> list[str | None]:
-    """The first keys as the node's store shows them, else the keys themselves; None: no UTF-8."""
-    texts = iter(flow.first_key_texts)
-    return [next(texts, "") or _decoded(key) for key in flow.first_keys]
-
-
-def _shown(key: bytes, text: str | None) -> str:
+def _shown(key: bytes) -> str:
     """Text as it is, other keys in hexadecimal; long ones are cut."""
+    text = _decoded(key)
     shown = f"0x{key.hex()}" if text is None or not text.isprintable() else text
     return shown if len(shown) <= _KEY_LENGTH_MAX else shown[: _KEY_LENGTH_MAX - 1] + "…"
 
@@ -396,12 +391,10 @@ def repair_content(update: RepairUpdate, mode: str) -> dict[str, Any]:
 
 
 def _flow_content(flow: FlowPreview) -> dict[str, Any]:
-    content = fields_of(flow) | {
-        "first_keys": _key_texts(flow),
+    return fields_of(flow) | {
+        "first_keys": [_decoded(key) for key in flow.first_keys],
         "first_keys_hex": [key.hex() for key in flow.first_keys],
     }
-    del content["first_key_texts"]
-    return content
 
 
 def tell_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:

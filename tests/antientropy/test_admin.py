@@ -129,7 +129,7 @@ async def test_every_number_of_an_update_arrives() -> None:
     sums = RepairStatistics()
     for number, one in enumerate(fields(RepairStatistics), start=1):
         setattr(sums, one.name, {"sketch": 3, "rows": 4} if one.name == "strategies" else number)
-    flow = FlowPreview("a:1", "b:1", 5, 600, 2, (b"\xff", b"key"), ("x'ff'", ""))
+    flow = FlowPreview("a:1", "b:1", 5, 600, 2, (b"\xff", b"key"))
     step = update("m", RepairState.COMPARING, 0.25, sums=sums, rows_to_move=7, previews=(flow,), trace=True)
     async with stub_of(FakeRepairService(updates=[step, COMPLETED])) as stub:
         first, last = await repaired(stub, pb.RepairRequest())
@@ -149,7 +149,6 @@ async def test_every_number_of_an_update_arrives() -> None:
             row_bytes=600,
             tombstones=2,
             first_keys=[b"\xff", b"key"],
-            first_key_texts=["x'ff'", ""],
         )
     ]
     assert not last.trace

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-import sqlite3
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, cast
 
@@ -28,10 +27,6 @@ from gossiper_tools.nodetool.main import main as nodetool
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
-TABLE = (
-    "CREATE TABLE orders"
-    " (customer TEXT, number INTEGER, note TEXT, changed_at TEXT, deleted_at TEXT, PRIMARY KEY (customer, number))"
-)
 
 
 def example(with_text: str) -> str:
@@ -55,12 +50,11 @@ def test_a_store_of_ones_own_is_tested(tmp_path: Path) -> None:
     assert f"The contract has {len(tests)} tests" in TEXT
 
 
-async def test_tables_of_two_machines_become_equal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    paths = [tmp_path / "one.db", tmp_path / "other.db"]
+async def test_stores_of_two_machines_become_equal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    paths = [tmp_path / "one", tmp_path / "other"]
     for number, path in enumerate(paths):
-        with closing(sqlite3.connect(path)) as connection, connection:
-            connection.execute(TABLE)
-            connection.execute("INSERT INTO orders VALUES ('ann', ?, 'x', '2026-01-31', NULL)", (number,))
+        with LmdbRowStore(path) as store:
+            store.apply([Row(b"order %d" % number, 1, b"paid")])
     names: dict[str, object] = {"__name__": "replica"}
     exec(example("FixedMembership("), names)
     main = cast("Callable[..., Coroutine[None, None, None]]", names["main"])
@@ -68,16 +62,18 @@ async def test_tables_of_two_machines_become_equal(tmp_path: Path, capsys: pytes
         one.bind(("127.0.0.1", 0))
         other.bind(("127.0.0.1", 0))
         addresses = [f"127.0.0.1:{taken.getsockname()[1]}" for taken in (one, other)]
-    running = [
-        asyncio.create_task(main(f"sqlite:///{path}", *addresses[:: 1 - 2 * at])) for at, path in enumerate(paths)
-    ]
+    # A process can open an LMDB directory only once, so the test reads through the stores that the example opens.
+    stores: list[LmdbRowStore] = []
+
+    def open_store(path: Path) -> LmdbRowStore:
+        stores.append(LmdbRowStore(path))
+        return stores[-1]
+
+    names["LmdbRowStore"] = open_store
+    running = [asyncio.create_task(main(str(path), *addresses[:: 1 - 2 * at])) for at, path in enumerate(paths)]
 
     def equal() -> bool:
-        with closing(sqlite3.connect(paths[0])) as one, closing(sqlite3.connect(paths[1])) as other:
-            rows = [
-                connection.execute("SELECT * FROM orders ORDER BY number").fetchall() for connection in (one, other)
-            ]
-        return rows[0] == rows[1] and len(rows[0]) == 2
+        return [sorted(row.key for row in store.scan()) for store in stores] == [[b"order 0", b"order 1"]] * 2
 
     async with asyncio.timeout(40):
         while not equal():
@@ -145,14 +141,3 @@ async def test_members_that_gossip_finds_are_repaired() -> None:
     assert updates[-1].state is RepairState.COMPLETED
     assert updates[-1].statistics.rows_moved == 1
     assert [row.key for row in stores[1].scan()] == [b"key"]
-
-
-def test_a_table_is_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    with closing(sqlite3.connect("shop.db")) as connection, connection:
-        connection.execute(TABLE)
-        connection.execute("INSERT INTO orders VALUES ('ann', 1, 'x', '2026-01-31', NULL)")
-    names: dict[str, Any] = {}
-    exec(example("# the column that marks deleted rows"), names)
-    names["store"].find_changes()
-    assert names["store"].row_count == 1

@@ -223,9 +223,9 @@ class PromptReplica(Replica):
         done.exception()
         return done
 
-    def refresh(self) -> Future[None]:
+    def open_in_background(self) -> Future[None]:
         """The same."""
-        done = super().refresh()
+        done = super().open_in_background()
         done.exception()
         return done
 

@@ -368,7 +368,7 @@ def test_a_scan_ends_with_its_replica() -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(MemoryReader, "digests", held)
-        opening = replica.refresh()
+        opening = replica.open_in_background()
         assert opened.wait(10)
         with ThreadPoolExecutor(1) as pool:
             closed = pool.submit(replica.close)

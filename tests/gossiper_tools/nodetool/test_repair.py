@@ -230,9 +230,7 @@ async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Ru
 
 FLOWS = (
     FlowPreview("127.0.0.1:7000", "127.0.0.1:7001", 1200, 123_456, 12, (b"user:1", b"\xff\x00", b"k" * 40)),
-    FlowPreview(
-        "127.0.0.1:7001", "127.0.0.1:7000", 3, 300, 0, (b"tab\there", b"i\x80", b"t"), ("", "'user:1', 7", "'\x1b'")
-    ),
+    FlowPreview("127.0.0.1:7001", "127.0.0.1:7000", 3, 300, 0, (b"tab\there", b"'user:1', 7", b"\x1b")),
     FlowPreview("127.0.0.1:7002", "127.0.0.1:7000", 0, 0, 0, ()),
 )
 PREVIEW = update("Previewed", RepairState.COMPLETED, 1.0, sums=statistics(rows_moved=0), previews=FLOWS)
@@ -259,7 +257,7 @@ async def test_a_preview_tells_rows_bytes_tombstones_and_keys_of_each_direction(
         "  127.0.0.1:7001 -> 127.0.0.1:7000\n"
         "    0x7461620968657265\n"
         "    'user:1', 7\n"
-        "    0x74\n"
+        "    0x1b\n"
     )
 
 
@@ -277,7 +275,7 @@ async def test_a_preview_for_programs(repair: Run) -> None:
         "first_keys": ["user:1", None, "k" * 40],
         "first_keys_hex": [b"user:1".hex(), "ff00", b"k".hex() * 40],
     }
-    assert content["previews"][1]["first_keys"] == ["tab\there", "'user:1', 7", "'\x1b'"]
+    assert content["previews"][1]["first_keys"] == ["tab\there", "'user:1', 7", "\x1b"]
     assert len(content["previews"]) == 3
 
 

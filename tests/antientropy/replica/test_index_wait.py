@@ -1,0 +1,86 @@
+"""Tests for repairs that start while a replica is still building its index."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import aclosing
+
+import pytest
+from repair_cluster import cluster, messages, repaired, rows_named
+
+from antientropy import MemoryRowStore, RepairConfig, RepairState, StoreError
+from antientropy.coordinator import session
+from antientropy.participant import validation
+from antientropy.stores.memory import MemoryReader
+from peerkit.rpc.fake_network import Crossing
+
+
+class BlockedStore(MemoryRowStore):
+    """A store whose reads, and therefore its index build, block until ``unblocked`` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.unblocked = threading.Event()
+        self.is_broken = False
+
+    def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
+        assert self.unblocked.wait(20)
+        if self.is_broken:
+            raise StoreError("a broken disk")
+        return super().read(on_open)
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(validation, "_INDEX_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(session, "_NOT_READY_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(session, "TELL_SECONDS", 0.0)
+
+
+async def test_coordinator_waits_while_index_build_makes_progress() -> None:
+    remote = BlockedStore()
+    remote.apply(rows_named(100))
+    async with cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+        replica = nodes[1].service._replicas["kv"]
+
+        def advance(crossing: Crossing) -> None:
+            if crossing.is_request and crossing.method == "Compare":
+                replica.scanned_share += 0.1
+                if replica.scanned_share > 0.95:
+                    remote.unblocked.set()
+
+        nodes.network.faults = advance
+        updates = await repaired(nodes[0])
+        assert updates[-1].state is RepairState.COMPLETED
+        assert nodes.equal()
+        assert sum("%" in update.message and "n1:1" in update.message for update in updates) > 3
+
+
+async def test_stalled_or_failed_index_build_fails_the_repair_and_is_retried() -> None:
+    remote = BlockedStore()
+    async with cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+        updates = await repaired(nodes[0])
+        assert updates[-1].state is RepairState.FAILED
+        assert "index" in messages(updates)
+        remote.is_broken = True
+        remote.unblocked.set()
+        assert "a broken disk" in messages(await repaired(nodes[0]))
+        remote.is_broken = False
+        assert (await repaired(nodes[0]))[-1].state is RepairState.COMPLETED
+
+
+async def test_repair_can_be_cancelled_while_waiting_for_the_local_index() -> None:
+    local, remote = BlockedStore(), MemoryRowStore()
+    remote.apply(rows_named(100))
+    async with cluster(local, remote) as nodes:
+        service = nodes[0].service
+        async with aclosing(service.repair("kv")) as updates:
+            first_update = await anext(updates)
+            assert first_update.state is RepairState.PREPARING
+            await service.cancel(first_update.repair_id)
+            assert [update async for update in updates][-1].state is RepairState.CANCELLED
+        assert nodes.held() == 0
+        local.unblocked.set()
+        assert (await repaired(nodes[0]))[-1].state is RepairState.COMPLETED
+        assert nodes.equal()

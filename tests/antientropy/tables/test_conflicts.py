@@ -1,0 +1,25 @@
+"""Tests for parsing the timestamps that decide which of two conflicting rows wins."""
+
+from __future__ import annotations
+
+import pytest
+
+from antientropy.tables.conflicts import version_of
+
+
+@pytest.mark.parametrize(
+    ("text", "version"),
+    [
+        (None, 0),
+        ("2026-01-01 10:00:00", 1767261600_000000),
+        ("2026-01-01T11:00:00.25+01:00", 1767261600_250000),
+        ("1767261600", 1767261600_000000),
+        ("1767261600.25", 1767261600_250000),
+        ("1767261600250", 1767261600_250000),
+        ("1767261600250000", 1767261600_250000),
+        ("1767261600250000999", 1767261600_250000),
+        ("1901-01-01", 0),
+    ],
+)
+def test_times_in_all_forms(text: str | None, version: int) -> None:
+    assert version_of(text) == version
