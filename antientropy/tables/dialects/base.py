@@ -232,17 +232,11 @@ class Database(ABC):
         self, selection: Selection, keys: U64, text: Callable[[Field], str] | None = None
     ) -> Iterator[tuple[int, RowText]]:
         """Key and values of the selected rows that have these keys; ``text`` is SQL for values in another form."""
-        for some in batches(selection, keys):
-            yield from self.rows_where(selection, self.among(selection, some), text)
-
-    def rows_where(
-        self, selection: Selection, condition: str, text: Callable[[Field], str] | None = None
-    ) -> Iterator[tuple[int, RowText]]:
-        """The same of the selected rows that meet a condition."""
         texts = ", ".join(map(text or self.text, selection.fields))
-        where = self.where(selection, condition)
-        for key, *values in self.ask(f"select {self.key(selection)}, {texts} from {selection.table.name}{where}"):
-            yield int(key) % 2**64, tuple(values)
+        for some in batches(selection, keys):
+            where = self.where(selection, self.among(selection, some))
+            for key, *values in self.ask(f"select {self.key(selection)}, {texts} from {selection.table.name}{where}"):
+                yield int(key) % 2**64, tuple(values)
 
     def __enter__(self) -> Self:
         return self

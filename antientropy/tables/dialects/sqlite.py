@@ -333,11 +333,11 @@ class _Sqlite(Database):
     def ask(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
         return self._file.query(query, parameters or ())
 
-    def rows_where(
-        self, selection: Selection, condition: str, text: Callable[[Field], str] | None = None
+    def rows(
+        self, selection: Selection, keys: U64, text: Callable[[Field], str] | None = None
     ) -> Iterator[tuple[int, RowText]]:
         """Texts come as bytes, since they may be no UTF-8."""
-        for key, values in super().rows_where(selection, condition, text):
+        for key, values in super().rows(selection, keys, text):
             yield key, _decoded(values)
 
     def text(self, field: Field) -> str:

@@ -220,11 +220,6 @@ class Writer(ABC):
         fields = self.selection.key if batch.is_deletion else self.fields
         return [self.literal(field, is_stored=batch.is_stored) for field in fields]
 
-    def numbers(self) -> U64:
-        """The keys of the rows there as the database numbers them, in the order of the batch."""
-        found = self.database.ask(f"select {self.database.key(self.selection)} from {ROWS} order by {NUMBER}")
-        return np.array([int(number) % 2**64 for (number,) in found], np.uint64)
-
     def write_rows(self, *, is_deletion: bool) -> Iterator[str]:
         """Make the table's rows equal to those of the batch."""
         if is_deletion:
