@@ -13,7 +13,6 @@ from antientropy.cli.repair import repair_tables
 from antientropy.cli.watch import watch_tables
 from antientropy.tables.api import compare_pair, open_pair, pair_of
 from antientropy.tables.dialects.base import Database
-from antientropy.tables.dialects.sqlite import SERVE, serve
 from antientropy.tables.errors import TableRefusedError, TablesError
 from peerkit.cli import FAILED, CommandGroup, examples, run_command
 
@@ -27,7 +26,6 @@ Databases:
   postgresql://user:password@host:5432/database
   mysql://user:password@host:3306/database    also for MariaDB
   sqlite:///relative.db   sqlite:////absolute.db
-  sqlite://user@host/absolute.db         by ssh; gossiper is there, too
   A password can come from PGPASSWORD or ~/.pgpass.
 
 \b
@@ -121,13 +119,6 @@ def compare_tables(
     if refused:
         return FAILED if refused == len(chosen) else PARTLY
     return DIFFERENT if different else 0
-
-
-@antientropy.command(SERVE, hidden=True)
-@click.argument("path", type=click.Path(exists=True, dir_okay=False))
-def serve_sqlite(path: str) -> None:
-    """Answer another machine's questions about a file, through standard input and output."""
-    serve(path)
 
 
 def _tables_of_both(databases: tuple[Database, Database], schema: str | None) -> list[str]:

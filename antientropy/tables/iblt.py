@@ -121,13 +121,6 @@ class Cells:
         packed = np.frombuffer(data, CELL)
         return cls(*(packed[name].astype(np.uint64) for name in CELL.names or ()))
 
-    def pack(self) -> bytes:
-        """The inverse."""
-        packed = np.empty(len(self.counts), CELL)
-        for name in CELL.names or ():
-            packed[name] = getattr(self, name)
-        return packed.tobytes()
-
     @classmethod
     def of(cls, elements: Elements, size: int) -> Cells:
         """The cells of rows that are at hand."""

@@ -255,8 +255,6 @@ _MODULES: Final = {
 def open_database(url: str, *, writable: bool = False) -> Database:
     """Connect to ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
 
-    ``sqlite://user@host/file.db`` is a file on another machine.
-
     Args:
         url: of the database.
         writable: without a snapshot; each statement sees what is committed, and is committed itself.

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
-import sys
 import threading
 from collections.abc import Callable
+from dataclasses import astuple
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -170,7 +168,8 @@ def test_databases_make_the_same_cells_as_we(new_database: NewDatabase, kind: st
         for size in (5, 5_000):
             count, cells = database.cells(selection, None, size)
             expected = Cells.of(database.packed(selection, None), size)
-            assert (count, cells.pack()) == (200, expected.pack())
+            assert count == 200
+            assert np.array_equal(astuple(cells), astuple(expected))
 
 
 def test_rows_that_a_replica_gets_a_moment_later_are_no_difference(new_database: NewDatabase) -> None:
@@ -276,21 +275,13 @@ def test_a_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
         assert not database.blocks_others()
 
 
-def test_a_file_on_another_machine(new_database: NewDatabase, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ssh = tmp_path / "ssh"
-    ssh.write_text('#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done\necho "$2" > "$0.host"\nexec sh -c "$3"\n')
-    ssh.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}")
-    table = "create table t (id integer primary key, n)"
-    rows = f"insert into t values {', '.join(f'({n}, {n / 7})' for n in range(3000))}"
-    here = new_database("sqlite", table, rows)
-    there = new_database("sqlite", table, rows, "update t set n = x'ff' where id = 7", "delete from t where id = 9")
-    result = compare(here, there.replace("sqlite:///", "sqlite://clerk@shop"), table="t", lag_seconds=0)
-    assert (result.changed, result.only_first, result.only_second) == (1, 1, 0)
-    assert result.rows[0].second == {"id": "7", "n": "X'FF'"}
-    assert Path(f"{ssh}.host").read_text() == "clerk@shop\n"
-    with pytest.raises(DatabaseError, match="no answer from the other machine"):
-        compare(here, "sqlite://shop/nowhere.db", table="t")
+@pytest.mark.parametrize("writable", [False, True])
+@pytest.mark.parametrize("url", ["sqlite://clerk:secret@shop/orders.db", "sqlite://shop:22/~/orders.db"])
+def test_remote_sqlite_url_is_rejected_and_names_sqlite3_rsync(url: str, *, writable: bool) -> None:
+    with pytest.raises(DatabaseError, match="sqlite3_rsync") as raised:
+        open_database(url, writable=writable)
+    assert "orders.db" in str(raised.value)
+    assert "secret" not in str(raised.value)
 
 
 def test_a_hot_standby_and_reading_rights_are_enough(postgresql: SqlServer) -> None:
