@@ -18,7 +18,6 @@ from antientropy.tables.comparison import TablePair
 from antientropy.tables.conflicts import Task, Tasks, by_source, by_time, numbered_twice
 from antientropy.tables.dialects.base import batches, open_database
 from antientropy.tables.dialects.writer import Batch, Writer
-from antientropy.tables.dialects.writers import open_writer
 from antientropy.tables.difference import RowText, TableDifference
 from antientropy.tables.errors import TableRefusedError
 from antientropy.tables.iblt import U64, Elements, among
@@ -121,7 +120,7 @@ def repair(
         @cache
         def writer(side: int) -> Writer:
             database = stack.enter_context(open_database((url_a, url_b)[side], writable=True))
-            return open_writer(database, replace(pair.selections[side], where=None))
+            return database.open_writer(replace(pair.selections[side], where=None))
 
         repairing = _Repairing(table, pair, choose, writer, lag_seconds)
         return repairing.apply() if apply else repairing.preview(sql)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit, urlunsplit
 
 import numpy as np
@@ -18,6 +18,9 @@ from antientropy.tables.difference import PARTS, Parts, RowText
 from antientropy.tables.errors import DatabaseError
 from antientropy.tables.iblt import GROUPS, HALF_MASK, PLACE_BITS, U64, Cells, Elements
 from antientropy.tables.schema import Field, Kind, Selection, Table
+
+if TYPE_CHECKING:
+    from antientropy.tables.dialects.writer import Writer
 
 #: Longer values enter the text of a row by their SHA-256: a server may refuse to build a text of many megabytes.
 LONG_BYTES: Final = 1_000
@@ -114,6 +117,14 @@ class Database(ABC):
     @abstractmethod
     def packed(self, selection: Selection, condition: str | None) -> Elements:
         """Digest and key of the selected rows that meet a condition."""
+
+    @abstractmethod
+    def open_writer(self, selection: Selection) -> Writer:
+        """Return a writer for the selected table. The database must have been opened with ``writable=True``.
+
+        Raises:
+            TableRefusedError: The table cannot be written safely.
+        """
 
     # -- what follows from that
 

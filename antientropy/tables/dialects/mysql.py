@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from antientropy.tables.dialects.base import Database, without_password
+from antientropy.tables.dialects.writer import ROWS, Writer, number_literal, string_literal
 from antientropy.tables.difference import PART_BYTES, PARTS, Parts
 from antientropy.tables.errors import DatabaseError, ReadEndedError, RowsRefusedError, TableRefusedError
 from antientropy.tables.iblt import GROUPS, U64, Cells, Elements
@@ -220,6 +222,9 @@ class _Mysql(Database):
         """The usual operator means ``or`` here."""
         return f"concat({', '.join(texts)})"
 
+    def open_writer(self, selection: Selection) -> Writer:
+        return _MysqlWriter(self, selection)
+
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
@@ -291,3 +296,99 @@ def _float_text(name: str) -> str:
     small = f"concat('0.', repeat('0', -1 - {power}), {digits})"
     plain = f"if(locate('e', {text}) = 0, {text}, if({power} > 0, {large}, {small}))"
     return f"concat(if({name} < 0, '-', ''), {plain})"
+
+
+class _MysqlWriter(Writer):
+    """Triggers cannot be switched off there, so tables that have some are refused."""
+
+    lock_parents = " lock in share mode"
+    dropping = "drop temporary table if exists {}"
+
+    def prepare(self) -> None:
+        ask = self.database.ask
+        for statement in self.settings():
+            ask(statement)
+        ask("set session transaction isolation level read committed")
+        ask("set innodb_lock_wait_timeout = 1")
+        parts = [part.replace("``", "`") for part in re.findall("`((?:[^`]|``)+)`", self.table)]
+        self._schema, self._name = parts if len(parts) > 1 else (ask("select database()")[0][0], parts[0])
+        schema, name = string_literal(self._schema), string_literal(self._name)
+        ((engine,),) = ask(
+            f"select engine from information_schema.tables where table_schema = {schema} and table_name = {name}"
+        )
+        if engine != "InnoDB":
+            raise TableRefusedError(
+                f"{self._name} is a table of {engine}, which has no transactions, so what fails in the middle would"
+                f" stay so; change it: alter table {self._name} engine = InnoDB"
+            )
+        if not ask(
+            f"""select 1 from (
+                select privilege_type, '%' s, {name} t from information_schema.user_privileges
+                union all select privilege_type, table_schema, {name} from information_schema.schema_privileges
+                union all select privilege_type, table_schema, table_name from information_schema.table_privileges) p
+            where privilege_type = 'TRIGGER' and {schema} like s and t = {name} limit 1"""
+        ):
+            raise TableRefusedError(
+                f"without the right to see them nobody knows whether {self._name} has triggers, which would run for"
+                f" each repaired row; grant it: grant trigger on {self._name} to this_user"
+            )
+        triggers = ask(
+            f"""select trigger_name from information_schema.triggers
+            where event_object_schema = {schema} and event_object_table = {name}"""
+        )
+        if triggers:
+            raise TableRefusedError(
+                f"{self._name} has a trigger, {triggers[0][0]}, which would run for each repaired row, and this"
+                " database cannot switch it off; drop it, repair, and create it again"
+            )
+
+    def references(self) -> Iterable[Sequence[str]]:
+        this = f"({string_literal(self._schema)}, {string_literal(self._name)})"
+        found = self.database.ask(
+            f"""select constraint_name, column_name, referenced_column_name,
+                table_schema, table_name, referenced_table_schema, referenced_table_name
+            from information_schema.key_column_usage where referenced_table_name is not null
+                and {this} in ((table_schema, table_name), (referenced_table_schema, referenced_table_name))
+            order by ordinal_position"""
+        )
+        for name, column, parent_column, *tables in found:
+            yield name, self._full(*tables[:2]), column, self._full(*tables[2:]), parent_column
+
+    def _full(self, schema: str, name: str) -> str:
+        if (schema, name) == (self._schema, self._name):
+            return self.table
+        return f"{self.database.quote(schema)}.{self.database.quote(name)}"
+
+    def settings(self) -> Sequence[str]:
+        """Of the session: 0 is a value, a backslash is one, and nothing is cut off in silence."""
+        return (
+            "set time_zone = '+00:00'",
+            "set sql_mode = 'NO_AUTO_VALUE_ON_ZERO,NO_BACKSLASH_ESCAPES,STRICT_ALL_TABLES'",
+            "set foreign_key_checks = 0",
+        )
+
+    def stored(self, field: Field) -> str:
+        """Its texts are exact; of places on a map the bytes are."""
+        if field.kind is Kind.OTHER:
+            return f"hex({self.database.quote(field.name)})"
+        return self.database.text(field)
+
+    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
+        """Bits are made of numbers, not of text."""
+        if field.kind is Kind.BYTES or (field.kind is Kind.OTHER and is_stored):
+            return "x'{}'".format
+        return number_literal if field.kind is Kind.NUMBER else string_literal
+
+    def unchanged(self) -> Iterator[str]:
+        """Those that are not compared, since one may take the time of each change."""
+        known = {field.name for field in self.fields}
+        for column in self.selection.table.columns:
+            if column.name not in known and not column.is_generated:
+                yield self.database.quote(column.name)
+
+    def update(self, names: Sequence[str]) -> str:
+        changes = [f"t.{name} = r.{name}" for name in names] + [f"t.{name} = t.{name}" for name in self.unchanged()]
+        return f"update {self.table} as t join {ROWS} as r on {self.same_key} set {', '.join(changes)}"
+
+    def delete(self) -> str:
+        return f"delete t from {self.table} as t join {ROWS} as r on {self.same_key}"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Final
 
 from antientropy.tables.dialects.base import FREE_KINDS, Database, without_password
-from antientropy.tables.difference import PART_BYTES, PARTS, Parts
+from antientropy.tables.dialects.writer import NUMBER, ROWS, Batch, Writer, string_literal
+from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText
 from antientropy.tables.errors import DatabaseError, ReadEndedError, RowsRefusedError, TableRefusedError
 from antientropy.tables.iblt import CELL, GROUPS, Cells, Elements
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
@@ -244,6 +246,9 @@ class _Postgresql(Database):
             for row in rows:
                 stream.write_row(row)
 
+    def open_writer(self, selection: Selection) -> Writer:
+        return _PostgresqlWriter(self, selection)
+
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
@@ -286,3 +291,127 @@ def _text(name: str, field: Field) -> str:
         case Kind.UUID:
             return f"lower({name}::text)"
     return f"{name}::text"
+
+
+class _PostgresqlWriter(Writer):
+    """As a replica writes: without triggers and without the database's own foreign keys, if its user may do that."""
+
+    def prepare(self) -> None:
+        ask = self.database.ask
+        table = f"{string_literal(self.table)}::regclass"
+        if ask("select to_regclass('pg_dist_partition') is not null")[0][0] and ask(
+            f"select 1 from pg_dist_partition where logicalrelid = {table}"
+        ):
+            raise TableRefusedError(
+                f"{self.table} lies in shards of Citus, where its rows cannot be locked together; it can be compared,"
+                " and be the --source of a repair, but not be written"
+            )
+        ask("set lock_timeout = '500ms'")
+        try:
+            ask("set session_replication_role = replica")
+        except DatabaseError:
+            self.checks_foreign_keys = False
+        firing = "'A', 'R'" if self.checks_foreign_keys else "'A', 'O'"
+        found = ask(
+            f"""select name::text, enabled::text from (
+                select tgname name, tgenabled enabled, tgrelid relation from pg_trigger where not tgisinternal
+                union all select rulename, ev_enabled, ev_class from pg_rewrite where ev_type <> '1') t
+            where enabled in ({firing})
+                and relation in (select {table} union all select relid from pg_partition_tree({table}))
+            order by 1 limit 1"""
+        )
+        for name, enabled in found:
+            if enabled == "O":
+                raise TableRefusedError(
+                    f"{self.table} has a trigger, {name}, which would run for each repaired row, and this user may not"
+                    " switch it off; let a superuser run: grant set on parameter session_replication_role to"
+                    " this_user (PostgreSQL 15), or repair as a superuser"
+                )
+            raise TableRefusedError(
+                f"{self.table} has a trigger, {name}, which runs even for replicas, and so for each repaired row;"
+                f" disable it meanwhile: alter table {self.table} disable trigger {name}"
+            )
+        self._sequences = ask(
+            f"""select distinct a.attname::text, s.oid::regclass::text from pg_attribute a
+            left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
+            join pg_depend on (classid, refclassid, refobjid, refobjsubid)
+                    = ('pg_class'::regclass, 'pg_class'::regclass, a.attrelid, a.attnum)
+                or (classid, objid, refclassid) = ('pg_attrdef'::regclass, d.oid, 'pg_class'::regclass)
+            join pg_class s on s.relkind = 'S' and s.oid in (objid, refobjid)
+            where a.attrelid = {table} and a.attnum > 0"""
+        )
+
+    def references(self) -> Iterable[Sequence[str]]:
+        table = f"{string_literal(self.table)}::regclass"
+        # Not again for each partition.
+        return self.database.ask(
+            f"""select conname::text, conrelid::regclass::text, one.attname::text,
+                confrelid::regclass::text, other.attname::text
+            from pg_constraint c cross join unnest(conkey, confkey) k(number, parent_number)
+            join pg_attribute one on one.attrelid = conrelid and one.attnum = number
+            join pg_attribute other on other.attrelid = confrelid and other.attnum = parent_number
+            where contype = 'f' and {table} in (conrelid, confrelid) and not exists (
+                select from pg_constraint p where p.oid = c.conparentid and {table} in (p.conrelid, p.confrelid))"""
+        )
+
+    def settings(self) -> Sequence[str]:
+        role = ["set session_replication_role = replica"] if self.checks_foreign_keys else []
+        return ["set timezone = 'UTC'", *role]
+
+    def stored(self, field: Field) -> str:
+        return f"{self.database.quote(field.name)}::text"
+
+    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
+        """Text in quotes becomes whatever the column is."""
+        if is_stored:
+            return string_literal
+        convert = _input_of(field)
+        return lambda value: string_literal(convert(value))
+
+    def fill(self, batch: Batch) -> None:
+        """By COPY; and the database learns how many there are, so that it finds them by its index."""
+        fields = self.selection.key if batch.is_deletion else self.fields
+        rows: Iterable[RowText] = batch.rows
+        if not batch.is_stored:
+            inputs = [_input_of(field) for field in fields]
+            rows = (tuple(value and convert(value) for convert, value in zip(inputs, row, strict=True)) for row in rows)
+        database: Any = self.database  # only this one has COPY
+        database.copy(f"{ROWS} ({NUMBER}, {self.names(fields)})", ((number, *row) for number, row in enumerate(rows)))
+        self.database.ask(f"analyze {ROWS}")
+
+    #: Identities are written as they are.
+    overriding = " overriding system value"
+
+    def count_on(self, table: str) -> Iterator[str]:
+        """By the sequences, where these count upwards."""
+        written = {field.name for field in self.fields}
+        for column, sequence in self._sequences:
+            if column in written:
+                steps = "ceil((greatest - last_value)::numeric / step)::bigint"
+                yield (
+                    f"select setval({string_literal(sequence)}, last_value + step * {steps})"
+                    f" from {sequence}, (select max({self.database.quote(column)})::bigint greatest from {table}) r,"
+                    f" (select seqincrement step from pg_sequence where seqrelid = {string_literal(sequence)}::regclass) s"
+                    " where step > 0 and greatest >= last_value"
+                )
+
+
+def _input_of(field: Field) -> Callable[[str], str]:
+    """What makes the text that PostgreSQL reads of one that all databases share."""
+    if field.kind is Kind.BYTES:
+        return "\\x{}".format
+    return _array if field.column.kind is Kind.ARRAY else str
+
+
+def _array(text: str) -> str:
+    """``{1,"two",null}`` of ``[1, "two", null]``."""
+
+    def written(value: object) -> str:
+        if isinstance(value, list):
+            return f"{{{','.join(map(written, value))}}}"
+        if isinstance(value, str):
+            escaped = value.replace("\\", "\\\\").replace('"', '\\"')
+            return f'"{escaped}"'
+        return json.dumps(value)
+
+    return written(json.loads(text, parse_float=str, parse_int=str))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import numpy as np
 
 from antientropy.tables.dialects.base import Database, without_password
+from antientropy.tables.dialects.writer import ROWS, Writer, number_literal, string_literal
 from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText
 from antientropy.tables.errors import DatabaseError, RowsRefusedError, TableRefusedError
 from antientropy.tables.iblt import U64, Cells, Elements
@@ -215,6 +216,9 @@ class _Sqlite(Database):
         return f"""case typeof({name}) when 'text' then {self.size.format(name)} || ':' || {name}
             when 'real' then iif({name} = {whole}, {whole}, quote({name})) else quote({name}) end"""
 
+    def open_writer(self, selection: Selection) -> Writer:
+        return _SqliteWriter(self, selection)
+
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
@@ -258,3 +262,66 @@ def _text(name: str, field: Field) -> str:
             )
         case kind:
             return f"as_{kind}({name})"
+
+
+class _SqliteWriter(Writer):
+    """One writer at a time: nobody else can come between."""
+
+    lock = lock_parents = ""
+    emptying = f"delete from {ROWS}"
+    dropping = "drop table if exists temp.{}"
+
+    def prepare(self) -> None:
+        self.database.ask("pragma foreign_keys = off")
+        self._name = string_literal(self.table[1:-1].replace('""', '"'))
+
+    def references(self) -> Iterable[Sequence[str]]:
+        # A key of which no column is named is the primary one.
+        found = self.database.ask(
+            f"""select f.id, child.name, f."from", parent.name, coalesce(f."to", p.name)
+            from sqlite_schema child join pragma_foreign_key_list(child.name) f
+            join sqlite_schema parent on parent.type = 'table' and parent.name = f."table" collate nocase
+            left join pragma_table_info(parent.name) p on f."to" is null and p.pk = f.seq + 1
+            where child.type = 'table' and {self._name} in (child.name, parent.name) order by f.seq"""
+        )
+        quote = self.database.quote
+        return [(name, quote(table), column, quote(parent), other) for name, table, column, parent, other in found]
+
+    def beginning(self) -> Iterator[str]:
+        """Triggers cannot be switched off, but for the transaction nobody sees that they are gone."""
+        yield "begin immediate"
+        self._triggers = self.database.ask(
+            f"""select name, sql from sqlite_schema
+            where type = 'trigger' and tbl_name = {self._name} collate nocase order by rowid"""
+        )
+        for name, _ in self._triggers:
+            yield f"drop trigger {self.database.quote(name)}"
+
+    def ending(self) -> Iterator[str]:
+        for _, sql in self._triggers:
+            yield sql
+        yield "commit"
+
+    def stored(self, field: Field) -> str:
+        """A literal of SQLite itself, where that is exact: it ends at a zero byte, and knows nothing infinite."""
+        name = self.database.quote(field.name)
+        return f"""cast(case when {name} is null then null
+            when typeof({name}) = 'text' and length({name}) <> length(cast({name} as blob))
+                then 'cast(x''' || hex({name}) || ''' as text)'
+            when typeof({name}) = 'real' and abs({name}) = 9e999 then iif({name} > 0, '9e999', '-9e999')
+            else quote({name}) end as blob)"""
+
+    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
+        """Numbers without quotes, since a column takes what it gets."""
+        if is_stored:
+            return str
+        if field.kind is Kind.BYTES:
+            return "x'{}'".format
+        if field.kind is Kind.NUMBER:
+            return _short_number
+        return number_literal if field.kind is Kind.FLOAT else string_literal
+
+
+def _short_number(value: str) -> str:
+    """What SQLite keeps exactly as a number: 64 bits, or a float. A longer one stays a text."""
+    return number_literal(value) if len(value) <= (15 if "." in value else 18) else string_literal(value)

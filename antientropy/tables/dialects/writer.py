@@ -1,11 +1,12 @@
 """Writes rows into one table of a database, each only if it still is what was compared.
 
 Rows travel in batches. A batch is first put into a temporary table, then its rows are locked and looked at, and then a
-few statements write all of them, in one transaction. What each database writes in its own way is in ``writers.py``.
+few statements write all of them, in one transaction. What each database writes in its own way is in its own module.
 """
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -36,6 +37,8 @@ _ROWS_PER_STATEMENT: Final = 1_000
 _REFUSED_MAX: Final = 1_000
 #: Rows of the same table, which the same repair may change later.
 _REFERRED_TO: Final = "other rows refer to it"
+
+_is_number: Final = re.compile(r"-?\d+(\.\d+)?").fullmatch
 
 #: Why rows were not written, by their number in the batch.
 Reasons = dict[int, str]
@@ -456,3 +459,12 @@ def _values(literals: Sequence[Callable[[str], str]], row: RowText) -> list[str]
 
 def _is_text(field: Field) -> bool:
     return field.column.kind is Kind.TEXT or (field.column.kind is Kind.ANY and not field.column.is_integer)
+
+
+def string_literal(value: str) -> str:
+    return "'" + value.replace("'", "''") + "'"
+
+
+def number_literal(value: str) -> str:
+    """Without quotes, so that no database makes text of it; whatever else stands there is quoted."""
+    return value if _is_number(value) else string_literal(value)
