@@ -58,7 +58,8 @@ class Pair:
         table, local = engine.state.table, engine.state.local_row
         table.heartbeat[local], table.states_version[local] = own["heartbeat"], own["states_version"]
         table.states[local] = dict(_endpoint_state(own).values)
-        table.liveness[table.rows()] = LivenessCode.ALIVE
+        for slot in table.rows().tolist():
+            table.set_liveness(slot, LivenessCode.ALIVE)
         table.echo_wanted[:] = False
         assert len(table) == len(side["view"]), "all states were taken"
         return engine

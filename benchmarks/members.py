@@ -73,7 +73,8 @@ class SettledCluster(MemoryCluster):
             state.now = runner.clock()
             state.apply((other for other in states if other is not own), own.endpoint)
             rows = state.table.rows()
-            state.table.liveness[rows] = LivenessCode.ALIVE
+            for slot in rows.tolist():
+                state.table.set_liveness(slot, LivenessCode.ALIVE)
             state.table.echo_wanted[rows] = False
             state.take_events()
         return members

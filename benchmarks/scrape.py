@@ -37,7 +37,8 @@ def scrape(endpoints: int) -> Json:
             state.apply(
                 (EndpointState(name, generation, INTERVAL_MS, 1, 0, 16, values) for name in names), "127.0.0.1:1"
             )
-            state.table.liveness[state.table.rows()] = LivenessCode.ALIVE
+            for slot in state.table.rows().tolist():
+                state.table.set_liveness(slot, LivenessCode.ALIVE)
             state.table.echo_wanted[:] = False
         times = []
         for _ in range(SCRAPES):

@@ -48,7 +48,8 @@ class Liveness(StrEnum):
     """Some monitor gets no answer. It counts as alive until enough monitors agree that it is down."""
 
 
-#: A greater generation leads to "unknown" from everywhere.
+#: The allowed changes of liveness, enforced by ``EndpointTable.set_liveness``. Every state can return to UNKNOWN, which
+#: happens when the endpoint starts a higher generation or its slot is freed.
 LIVENESS_TRANSITIONS: Final = MappingProxyType(
     {
         Liveness.UNKNOWN: frozenset({Liveness.ALIVE, Liveness.DOWN}),

@@ -166,7 +166,7 @@ class ClusterState:
         table.begin_generation(row, generation, interval_ms, generation * 1000)
         table.heartbeat[row] = 1
         table.gc_version[row] = 0
-        table.liveness[row] = LivenessCode.ALIVE
+        table.set_liveness(row, LivenessCode.ALIVE)
         table.knows_local_version[:] = 0
         table.set_states(row, {}, self.now.wall_ms)
 
@@ -375,7 +375,7 @@ class ClusterState:
         table.known_since[row] = self.now.monotonic
         table.set_states(row, dict(whole.values), self.now.wall_ms)
         dead = table.stopped[row] or table.dead_status[row]
-        table.liveness[row] = LivenessCode.DOWN if dead else LivenessCode.UNKNOWN
+        table.set_liveness(row, LivenessCode.DOWN if dead else LivenessCode.UNKNOWN)
         if not table.stopped[row]:
             self._take_signs_of_life(_one(row), np.array([state.heartbeat]), sender_row)
 
@@ -541,7 +541,7 @@ class ClusterState:
                 row = self.table.add(endpoint)
                 self.table.confirmed[row] = True
                 self.table.states[row] = {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}
-                self.table.liveness[row] = LivenessCode.DOWN
+                self.table.set_liveness(row, LivenessCode.DOWN)
                 self.table.known_since[row] = self.now.monotonic
 
     def forget_past(self) -> None:
@@ -661,13 +661,13 @@ class ClusterState:
         self, row: int, code: int, event: type[EndpointAlive | EndpointSuspected | EndpointTrusted]
     ) -> None:
         old = self.view(row)
-        self.table.liveness[row] = code
+        self.table.set_liveness(row, code)
         self._events.append(event(old.endpoint, old, self.view(row)))
 
     def mark_dead(self, row: int, reason: str, observers: tuple[str, ...] = ()) -> None:
         """An endpoint was convicted, or said itself that it stopped."""
         old = self.view(row)
-        self.table.liveness[row] = LivenessCode.DOWN
+        self.table.set_liveness(row, LivenessCode.DOWN)
         self.table.echo_wanted[row] = False
         if old.alive:
             self._events.append(EndpointDead(old.endpoint, old, self.view(row), reason, observers))

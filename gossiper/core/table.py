@@ -25,7 +25,15 @@ from gossiper.core.application_states import (
     status_of,
 )
 from gossiper.core.events import EndpointView
-from gossiper.core.messages import DigestColumns, EndpointState, Liveness, Rows, States, VersionedValue
+from gossiper.core.messages import (
+    LIVENESS_TRANSITIONS,
+    DigestColumns,
+    EndpointState,
+    Liveness,
+    Rows,
+    States,
+    VersionedValue,
+)
 from gossiper.limits import STATES_BYTES_MAX, STATES_PER_MESSAGE_MAX
 
 _ROWS_INITIAL: Final = 16
@@ -51,6 +59,10 @@ class LivenessCode:
 
 #: By code.
 LIVENESS: Final = (Liveness.UNKNOWN, Liveness.ALIVE, Liveness.DOWN, Liveness.SUSPECT)
+
+
+class LivenessTransitionError(RuntimeError):
+    """A change of liveness is not listed in ``LIVENESS_TRANSITIONS``. This is a bug: no input can cause it."""
 
 
 def _column(kind: type[_Number], default: float) -> NDArray[_Number]:
@@ -91,7 +103,8 @@ class EndpointTable:
         """When the next of its values expires."""
 
         # Whether it lives. Times are in seconds of the local monotonic clock.
-        self.liveness = _column(np.int8, LivenessCode.UNKNOWN)
+        self._liveness = _column(np.int8, LivenessCode.UNKNOWN)
+        self._liveness.setflags(write=False)
         self.known_since = _column(np.float64, NEVER)
         """When this generation was first heard of."""
         self.heard_at = _column(np.float64, NEVER)
@@ -160,6 +173,11 @@ class EndpointTable:
         """The length of every column."""
         return len(self.used)
 
+    @property
+    def liveness(self) -> NDArray[np.int8]:
+        """The ``LivenessCode`` of each slot. The array is read-only; use ``set_liveness`` to change an entry."""
+        return self._liveness
+
     def row(self, endpoint: str) -> int | None:
         """The row of an endpoint; None when it is not known."""
         return self._index.get(endpoint)
@@ -212,6 +230,7 @@ class EndpointTable:
                 for name, default in self._defaults.items():
                     column = getattr(self, name)
                     setattr(self, name, np.concatenate((column, np.full_like(column, default))))
+                self._liveness.setflags(write=False)
             self._endpoints.append(endpoint)
             self.states.append({})
         self._index[endpoint] = row
@@ -226,11 +245,14 @@ class EndpointTable:
         Raises:
             KeyError: the endpoint is not known.
         """
-        row = self._index.pop(endpoint)
+        row = self._index[endpoint]
+        self.set_liveness(row, LivenessCode.UNKNOWN)
+        del self._index[endpoint]
         self._endpoints[row] = None
         self.states[row] = {}
         for name, default in self._defaults.items():
-            getattr(self, name)[row] = default
+            if name != "_liveness":
+                getattr(self, name)[row] = default
         self.heard_from[self.heard_from == row] = NO_PEER
         heapq.heappush(self._free, row)
         self._membership_changed()
@@ -240,6 +262,26 @@ class EndpointTable:
         self._used_rows = None
 
     # -- changes of one row ------------------------------------------------------------------------------------------
+
+    def set_liveness(self, row: int, code: int) -> None:
+        """Change the liveness of a slot. This is the only method that writes the column.
+
+        Setting the current value again is not a transition and has no effect.
+
+        Raises:
+            LivenessTransitionError: If ``LIVENESS_TRANSITIONS`` does not list the transition.
+        """
+        old, new = LIVENESS[self._liveness[row]], LIVENESS[code]
+        if new is old:
+            return
+        if new not in LIVENESS_TRANSITIONS[old]:
+            raise LivenessTransitionError(
+                f"invalid liveness transition for {self._endpoints[row]}: {old} -> {new}; "
+                f"expected one of: {', '.join(sorted(LIVENESS_TRANSITIONS[old]))}"
+            )
+        self._liveness.setflags(write=True)
+        self._liveness[row] = code
+        self._liveness.setflags(write=False)
 
     def begin_generation(self, row: int, generation: int, interval_ms: int, began_ms: int) -> None:
         """Begin a greater generation, of which no application state is known yet."""

@@ -81,7 +81,7 @@ def know(rng: Random, node: GossipEngine, world: dict[str, list[Life]]) -> None:
         tell(node, [replace(state, endpoint=endpoint) for state in seen])
         row = node.state.table.row(endpoint)
         if row is not None:
-            node.state.table.liveness[row] = rng.choice((LivenessCode.ALIVE, LivenessCode.ALIVE, LivenessCode.DOWN))
+            node.state.table.set_liveness(row, rng.choice((LivenessCode.ALIVE, LivenessCode.ALIVE, LivenessCode.DOWN)))
 
 
 def pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine]:

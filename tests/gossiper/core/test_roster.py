@@ -156,7 +156,7 @@ def test_dead_endpoints_leave_the_column() -> None:
             tell(node, [state(number, heartbeat=300 if number < dead else 998 + number % 3) for number in range(1000)])
             table = node.state.table
             for number in range(1000):
-                table.liveness[table.row(name(number))] = LivenessCode.DOWN if number < dead else LivenessCode.ALIVE
+                table.set_liveness(table.row(name(number)), LivenessCode.DOWN if number < dead else LivenessCode.ALIVE)
         result = exchange(one, other)
         assert result.kind == "compact"
         assert result.forms == ["sync", "ackc"]

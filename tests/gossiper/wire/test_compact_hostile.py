@@ -158,7 +158,7 @@ def test_a_hash_that_is_equal_by_chance_costs_delay(what: str, monkeypatch: pyte
     if what == "heartbeats behind":
         for node, heartbeat in ((one, 400), (other, 401)):
             tell(node, [state(100, heartbeat=heartbeat)])
-            node.state.table.liveness[node.state.table.row(name(100))] = LivenessCode.DOWN
+            node.state.table.set_liveness(node.state.table.row(name(100)), LivenessCode.DOWN)
     else:
         tell(one, [state(7, tick=50, values=[("x", "1")])])
     result = exchange(one, other)
@@ -263,7 +263,7 @@ def test_hostile_answers_change_nothing_but_heartbeats(data: st.DataObject) -> N
     """And what is sent then are states that are known."""
     one, _ = copy.deepcopy(_PAIR)
     tell(one, [state(number, heartbeat=300) for number in range(20, 50)])
-    one.state.table.liveness[one.state.table.row(name(21))] = LivenessCode.DOWN
+    one.state.table.set_liveness(one.state.table.row(name(21)), LivenessCode.DOWN)
     before = told(one)
     request: GossipDigestSyn | None = first_syn(one)
     legs = 0
@@ -379,7 +379,7 @@ def test_an_answer_after_rows_were_reused_touches_nobody_else(form: str) -> None
         case "behind":
             for node, heartbeat in ((one, 400), (other, 500)):
                 tell(node, [state(200, heartbeat=heartbeat)])
-                node.state.table.liveness[node.state.table.row(name(200))] = LivenessCode.DOWN
+                node.state.table.set_liveness(node.state.table.row(name(200)), LivenessCode.DOWN)
         case "states":
             tell(one, [state(7, values=[("x", "1")], tick=50)])
         case "roster":
