@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.diff.locator import Glance
 from antientropy.core.diff.messages import varint
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
@@ -212,17 +211,6 @@ def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
     if not (token_range.contains(int(column[0])) and token_range.contains(int(column[-1]))):
         raise PeerMessageError(f"tokens lie outside of the session's range {token_range}")
     return column
-
-
-# --- symbols ---
-
-
-def decode_glance(data: bytes) -> Glance | None:
-    """The first look at the sketch of a range; None: there is none."""
-    try:
-        return Glance.decode(data) if data else None
-    except ValueError as error:
-        raise PeerMessageError(f"first symbols: {error}") from error
 
 
 # --- rows ---
@@ -442,8 +430,6 @@ class RootsAnswer:
     peer has begun to if it is the lesser one), then compare again."""
     repaired_version: int = 0
     """Answers ``confirmed_session``: up to which version all buckets of the range are recorded as repaired there."""
-    symbols: Glance | None = None
-    """First symbols of its sketch of the range, for the locator; None when there is no session with a snapshot."""
     refusal: Refusal | None = None
     """Set: nothing was compared, no session is open."""
 

@@ -244,9 +244,7 @@ class SketchDecoder:
 
 
 #: Symbols asked for first where nothing is known of the difference.
-_FIRST_SYMBOLS: Final = 4
-#: As good as so many symbols is the estimate that came along with the first one.
-_GLANCE_SAMPLES: Final = 12
+_FIRST_SYMBOLS: Final = 3
 #: Bytes of a listed row (token and version, packed), for the choice between a sketch and a list.
 ROW_LISTED_BYTES: Final = 14
 #: Items of a node that the kept symbols decode with room for an estimate that was too low.
@@ -302,16 +300,7 @@ class SketchSearch:
         complete_to: The last token up to which nodes were searched; less than all when there was too much for one pass.
     """
 
-    def __init__(
-        self,
-        snapshot: Searched,
-        remote_count: int,
-        *,
-        by_cost: bool,
-        items_max: int,
-        expected: float | None = None,
-    ) -> None:
-        """``expected``: about how many items differ, when it is known; then the first request is for one symbol."""
+    def __init__(self, snapshot: Searched, remote_count: int, *, by_cost: bool, items_max: int) -> None:
         self._snapshot = snapshot
         self._remote_count = remote_count
         self._by_cost = by_cost
@@ -323,8 +312,7 @@ class SketchSearch:
         self.complete_to = TOKEN_MAX
         imbalance = snapshot.tree.root.count - remote_count
         self._begin(SketchDecoder(0, np.zeros(1, np.int64), snapshot.sketch.epoch, imbalance))
-        self._hint = expected
-        self._targets[:] = _FIRST_SYMBOLS if expected is None else 1
+        self._targets[:] = _FIRST_SYMBOLS
 
     def _begin(self, decoder: SketchDecoder) -> None:
         count = len(decoder.nodes)
@@ -396,8 +384,7 @@ class SketchSearch:
         What is asked for too much is never got back: the first batch aims at the estimate, later ones above it.
         """
         if self._batches and len(self._open) < _NODES_MANY:
-            known = have if self._hint is None else np.maximum(have, _GLANCE_SAMPLES)
-            items = items * (1.0 + _CONFIDENCE * _deviation(known))
+            items = items * (1.0 + _CONFIDENCE * _deviation(have))
         self._batches += 1
         onward = have + np.maximum(2.0, np.ceil(have * _GROWTH))
         targets = np.maximum(onward, np.ceil(symbols_needed(items))).astype(np.int64)
@@ -413,8 +400,6 @@ class SketchSearch:
         """
         decoder = self._decoder
         estimates = np.maximum(decoder.estimates(), 1.0)
-        if self._hint is not None and not decoder.bits and int(decoder.lengths[0]) < _GLANCE_SAMPLES:
-            estimates[:] = np.maximum(self._hint, decoder.lengths)
         own = estimates[active]
         if len(estimates) < _NODES_MANY:
             return own
@@ -482,8 +467,6 @@ class SketchSearch:
         inside = (children >= cover[0]) & (children <= cover[-1])
         children, parents = children[inside], parents[inside]
         samples = decoder.lengths[active]
-        if self._hint is not None and not decoder.bits:
-            samples = np.maximum(samples, _GLANCE_SAMPLES)
         careful = np.maximum(1.0 - _deviation(samples), _SHARE_LEAST) * items / width
         targets = np.ceil(symbols_needed(careful))
         probe = max(_PROBE_SYMBOLS, _PROBE_SYMBOLS_TOTAL // len(children))

@@ -16,7 +16,7 @@ from antientropy.core import index
 from antientropy.core.diff import by_sketch as sketch_search
 from antientropy.core.diff import by_tree as tree_search
 from antientropy.core.diff import locator as locate
-from antientropy.core.diff.locator import GLANCE_BYTES, Glance, LocateAnswer, LocateRequest, Locator, glance
+from antientropy.core.diff.locator import LocateAnswer, LocateRequest, Locator
 from antientropy.core.diff.messages import HashesAnswer, HashesRequest, RowsAnswer, RowsRequest, SymbolsRequest
 from antientropy.core.index import list_rows
 from antientropy.core.merkle import HashTree
@@ -90,14 +90,9 @@ def diverged(count: int, seed: int, share: float) -> tuple[RowDigests, RowDigest
     return own.take(fate != 0), remote.take(fate != 1)
 
 
-def search(
-    own: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, *, with_first: bool = True, rows_max: int = 10**6
-) -> Locator:
+def search(own: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, *, rows_max: int = 10**6) -> Locator:
     """The whole conversation, over the bytes of all messages."""
-    first = Glance.decode(glance(remote).encode()) if with_first else None
-    locator = Locator(
-        own, remote_count=remote.tree.root.count, first=first, strategy=strategy, salt=77, rows_max=rows_max
-    )
+    locator = Locator(own, remote_count=remote.tree.root.count, strategy=strategy, salt=77, rows_max=rows_max)
     while (request := locator.next_request()) is not None:
         arrived = LocateRequest.decode(request.encode())
         assert request.nbytes == len(arrived.encode())
@@ -137,7 +132,7 @@ def test_every_strategy_finds_what_brute_force_finds(strategy: Strategy, share: 
     st.sampled_from([0.0, 0.003, 0.05, 0.5]),
     st.sampled_from(STRATEGIES),
     st.tuples(st.integers(0, TOKEN_MAX), st.integers(0, TOKEN_MAX), st.booleans()),
-    st.tuples(st.sampled_from([None, 1, 2, 3]), st.sampled_from([None, 1, 2, 4]), st.booleans()),
+    st.tuples(st.sampled_from([None, 1, 2, 3]), st.sampled_from([None, 1, 2, 4])),
 )
 @settings(max_examples=150, deadline=None)
 def test_any_rows_in_any_range(
@@ -146,13 +141,13 @@ def test_any_rows_in_any_range(
     share: float,
     strategy: Strategy,
     ends: tuple[int, int, bool],
-    how: tuple[int | None, int | None, bool],
+    how: tuple[int | None, int | None],
 ) -> None:
     token_range = TokenRange.full() if ends[2] else TokenRange(min(ends[:2]), max(ends[:2]))
     mine, theirs = diverged(count, seed, share)
     own = Replica(mine, token_range, depth=how[0], chunk=50)
     remote = Replica(theirs, token_range, depth=how[1], chunk=70)
-    check(own, remote, search(own, remote, strategy, with_first=how[2]))
+    check(own, remote, search(own, remote, strategy))
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -314,8 +309,7 @@ def test_symbols_of_noise_end_in_other_ways(strategy: Strategy, monkeypatch: pyt
     """Sketches that find no end are left: the rows, or the trees, tell."""
     monkeypatch.setattr(sketch_search, "SYMBOLS_PER_SKETCH_MAX", 200)
     own, remote = (Replica(rows) for rows in diverged(2_000, 5, 0.05))
-    first = Glance.decode(np.random.default_rng(1).bytes(GLANCE_BYTES))
-    locator = Locator(own, remote_count=remote.tree.root.count, first=first, strategy=strategy)
+    locator = Locator(own, remote_count=remote.tree.root.count, strategy=strategy)
     while (request := locator.next_request()) is not None:
         answer = locate.answer(request, remote)
         if answer.symbols is not None:
@@ -338,7 +332,7 @@ def test_items_that_cannot_be_are_not_believed(lie: str) -> None:
         forged.fold(common.tokens[:1], common.versions[:1], np.array([1], np.int8))
     liar = replace(remote)
     liar.sketch = forged
-    locator = Locator(own, remote_count=remote.tree.root.count, first=glance(liar))
+    locator = Locator(own, remote_count=remote.tree.root.count)
     while (request := locator.next_request()) is not None:
         locator.feed(locate.answer(request, liar))
     assert outcome(locator.difference) == outcome(difference(own.rows, remote.rows))
@@ -348,8 +342,7 @@ def test_items_that_cannot_be_are_not_believed(lie: str) -> None:
 @pytest.mark.parametrize("check_bits", [0, 2, 5, 8])
 def test_checks_that_fit_by_chance_never_make_a_wrong_result(check_bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Marks cut to a few bits: mixtures are taken for items all the time, the result is the same."""
-    for module in (sketch_search, locate):
-        monkeypatch.setattr(module, "MARK_MASK", np.uint64(2 ** (16 + check_bits) - 1))
+    monkeypatch.setattr(sketch_search, "MARK_MASK", np.uint64(2 ** (16 + check_bits) - 1))
     monkeypatch.setattr(sketch_search, "SYMBOLS_PER_SKETCH_MAX", 300)
     ways: set[Strategy] = set()
     for seed in range(12):
@@ -400,7 +393,7 @@ def test_answers_that_do_not_fit_are_refused() -> None:
             locator.feed(LocateAnswer())
     locator, _, _ = first_request(Strategy.SKETCH)
     with pytest.raises(PeerMessageError, match="lacks"):
-        locator.feed(LocateAnswer(symbols=Symbols.zero(3)))
+        locator.feed(LocateAnswer(symbols=Symbols.zero(2)))
     locator, _, answer = first_request(Strategy.DESCENT)
     assert answer.hashes is not None
     with pytest.raises(PeerMessageError, match="number of hashes"):
@@ -517,8 +510,8 @@ def test_requests_beyond_a_limit_are_refused(request_: LocateRequest) -> None:
 
 
 @pytest.mark.parametrize("kind", ["missing here", "missing there", "older here", "older there"])
-def test_one_row_is_found_by_the_first_look_alone(kind: str) -> None:
-    """Nothing is asked: but for one updated row in two hundred, whose two items are never apart in it."""
+def test_one_row_is_usually_found_with_one_request(kind: str) -> None:
+    """An updated row is two items, and the first batch of symbols does not always separate them."""
     asked = 0
     for seed in range(60):
         rows = random_rows(500, seed)
@@ -534,4 +527,4 @@ def test_one_row_is_found_by_the_first_look_alone(kind: str) -> None:
         locator = search(Replica(own), Replica(remote))
         check(Replica(own), Replica(remote), locator)
         asked += locator.requests
-    assert asked <= 4 if kind.startswith("older") else asked == 0
+    assert asked <= 100 if kind.startswith("older") else asked == 60

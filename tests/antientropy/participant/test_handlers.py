@@ -46,7 +46,7 @@ async def located(client: PeerClient, here: Node, answer: Any) -> Difference:
     """The difference of the peer's rows to those of ``here``, by the locator."""
     snapshot = here.replica.snapshot(client._range)
     try:
-        locator = Locator(snapshot, remote_count=answer.root_count, first=answer.symbols)
+        locator = Locator(snapshot, remote_count=answer.root_count)
         while (request := locator.next_request()) is not None:
             locator.feed(await client.locate(request))
         return locator.difference
@@ -90,7 +90,7 @@ async def test_comparing_without_a_session_opens_none(world: World) -> None:
     here, there = world.node([row(1)]), world.node([row(2)])
     client = world.client(there)
     answer = await client.compare(here.root(), open_session=OpenSession.NEVER)
-    assert (answer.equal, answer.root_count, answer.symbols) == (False, 1, None)
+    assert (answer.equal, answer.root_count) == (False, 1)
     assert there.service.session_count == 0
     assert (await client.compare(there.root(), open_session=OpenSession.NEVER)).equal
     await client.compare(here.root())
@@ -156,7 +156,8 @@ async def test_a_silent_coordinator_loses_lease_and_snapshot(world: World) -> No
             await call
         assert not client.session_open
     assert there.rows() == [row(1)]
-    assert (await client.compare(EMPTY_ROOT)).symbols is not None
+    await client.compare(EMPTY_ROOT)
+    assert there.service.snapshot_count == 1
 
 
 async def test_a_restarted_coordinator_takes_over_and_its_earlier_messages_do_nothing(world: World) -> None:
@@ -186,7 +187,8 @@ async def test_no_more_snapshots_than_allowed(world: World) -> None:
     assert refusal.kind is RefusalKind.BUSY
     assert (await other.compare(there.root(other._range))).equal
     await first.close_session()
-    assert (await other.compare(EMPTY_ROOT)).symbols is not None
+    await other.compare(EMPTY_ROOT)
+    assert there.service.snapshot_count == 1
 
 
 async def test_a_node_that_stops_closes_its_sessions_and_answers_no_more(world: World) -> None:
@@ -208,9 +210,10 @@ async def test_whose_epoch_is_less_makes_its_hashes_anew(world: World) -> None:
     here.replica.rebuild(3).result()
     client = world.client(there)
     answer = await client.compare(here.root(), epoch=3)
-    assert (answer.equal, answer.epoch, answer.symbols, client.session_open) == (False, 0, None, False)
+    assert (answer.equal, answer.epoch, client.session_open) == (False, 0, False)
     await until(lambda: there.replica.epoch == 3)
-    assert (await client.compare(here.root(), epoch=3)).symbols is not None
+    await client.compare(here.root(), epoch=3)
+    assert there.service.snapshot_count == 1
     behind = world.client(there, owner="127.0.0.1:9002", token_range=HALF)
     await client.close_session()
     assert (await behind.compare(EMPTY_ROOT, epoch=1)).epoch == 3
@@ -324,16 +327,18 @@ async def test_a_replica_that_was_away_for_too_long_is_refused_with_the_way_out(
     assert "--force" in refusal.detail
     assert there.service.session_count == 0
     client = world.client(there)
-    assert (await client.compare(here.root(), floors, forced=True)).symbols is not None
+    await client.compare(here.root(), floors, forced=True)
+    assert there.service.snapshot_count == 1
     await client.close_session()
     empty = world.node()
-    assert (await world.client(empty).compare(here.root(), floors)).symbols is not None
+    await world.client(empty).compare(here.root(), floors)
+    assert empty.service.snapshot_count == 1
 
 
 async def test_damaged_marks_are_told(world: World) -> None:
     there = world.node([row(1)])
     there.store.write_mark(deletes.REPAIRED_MARK, b"\xff\xff")
-    with pytest.raises(PeerError, match="mark of the store is damaged"):
+    with pytest.raises(PeerError, match="watermark is corrupt"):
         await world.client(there).compare(EMPTY_ROOT)
 
 

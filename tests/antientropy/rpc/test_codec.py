@@ -152,7 +152,7 @@ def test_absurd_endpoints_are_refused(endpoint: str) -> None:
         wire.check_endpoint(endpoint)
 
 
-# --- tokens, symbols ---
+# --- tokens ---
 
 
 @pytest.mark.parametrize(
