@@ -25,15 +25,16 @@ from antientropy.core.tombstones import is_below
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX
 from antientropy.stores.base import ENFORCED_MARKS, Listener, check_mark, check_row, limits_of_marks
-from antientropy.stores.lmdb_check import REFILL, check_length
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     HEADER,
+    REFILL,
     TOKEN,
     TOMBSTONE,
     VERSION_KEY,
     Databases,
     LmdbReader,
+    check_length,
     is_sound,
     lock_directory,
     open_databases,
