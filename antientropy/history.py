@@ -1,10 +1,11 @@
-"""The record of a node's repairs: those that have ended, and when each range was last repaired.
+"""The repair history of a node: its finished repairs, and when each range was last repaired.
 
-It lives in memory, and in a file with a line of JSON for each entry, so that a restart forgets nothing. People read it,
-and the rules of deletes, for which a missing entry means "not repaired yet". So a full disk or a damaged file never
-keeps a repair from running.
+The history is kept in memory and in a JSON Lines file, so that it survives a restart. It is used for reports to
+operators and for tombstone purging, which treats a missing entry as "not repaired yet". Losing entries is therefore
+safe, and a full disk or a corrupt file never prevents a repair from running.
 
-Each node records the repairs that it coordinated. Together the records of all replicas tell when a range was repaired.
+Each node records only the repairs that it coordinated. To find out when a range was last repaired, the histories of all
+of its replicas must be combined.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import PeerMessageError
 from antientropy.limits import HISTORY_REPAIRS_MAX, RECORD_LINES_MAX, REPAIRED_RANGES_MAX
 from antientropy.membership import Membership, ReplicatedRange
 from antientropy.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
@@ -37,32 +38,35 @@ from peerkit.logs import get_logger
 logger = get_logger(__name__)
 
 FILE_NAME: Final = "repairs.jsonl"
-#: Somebody waits for the answer; a peer that is slower is left out.
+#: The timeout for fetching a peer's history. It is short because an operator is waiting. Slower peers are skipped.
 RECALL_SECONDS_MAX: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairedRange:
-    """A range and its last repair in which every replica took part."""
+    """The most recent repair of a range in which every replica participated."""
 
     token_range: TokenRange
     replicas: tuple[str, ...]
-    """The replicas that took part, in order. The record holds for this set of replicas only."""
+    """The sorted endpoints of the participants. The entry is valid only for this exact set of replicas."""
     session: int
-    """The name that the session had on the replicas: they are told that it was complete when they meet next."""
+    """The session ID. The next repair of the range sends it to the replicas to confirm that the session completed."""
     acknowledged_version: int
-    """Every replica has recorded durably that it is repaired up to here, so that older tombstones may go."""
+    """The repaired watermark that every replica has durably recorded. Older tombstones may be purged."""
     repaired_at: float
-    """Start of that repair, in seconds since the epoch."""
+    """The start time of the repair, in seconds since the epoch."""
     differences: int
-    """Rows that it found different."""
+    """The number of differing rows that the repair found."""
 
 
 class RepairHistory:
-    """See the module. One event loop; writes of about 1 kB go to the file at once, without a sync.
+    """The finished repairs and repaired ranges of one node.
+
+    Use it from a single event loop. Each entry (about 1 kB) is appended to the file immediately, without an fsync.
 
     Args:
-        data_dir: Made when missing; None: only in memory.
+        data_dir: The directory of the history file, which is created if it is missing. If None, the history is kept in
+            memory only.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -73,7 +77,7 @@ class RepairHistory:
         self._is_failing = False
 
     def load(self) -> None:
-        """Read the file. Blocks."""
+        """Load the history file, skipping corrupt lines, and compact it. This method blocks."""
         if self._path is None:
             return
         try:
@@ -89,25 +93,25 @@ class RepairHistory:
             except (ValueError, TypeError, KeyError):
                 damaged += 1
         if damaged:
-            logger.warning("%s: %d lines cannot be read, and are left out", self._path, damaged)
+            logger.warning("skipped %d corrupt lines in the repair history %s", damaged, self._path)
         self._rewrite()
 
     @property
     def repairs(self) -> list[RepairInfo]:
-        """Repairs that have ended, the last one first."""
+        """The finished repairs, most recent first."""
         return list(reversed(self._repairs))
 
     def ranges(self, keyspace: str) -> Sequence[RepairedRange]:
-        """The last complete repair of each range: ascending, disjoint."""
+        """Return the last complete repair of each range. The ranges are disjoint and in ascending order."""
         return self._ranges.get(keyspace, [])
 
     def add_repair(self, repair: RepairInfo) -> None:
-        """A repair has ended."""
+        """Record a finished repair."""
         self._repairs.append(repair)
         self._append(_repair_line(repair))
 
     def add_range(self, keyspace: str, repaired: RepairedRange) -> None:
-        """A range was repaired with all its replicas; what was known of these tokens is forgotten."""
+        """Record that a range was repaired with all of its replicas, replacing older entries for the same tokens."""
         self._put_range(keyspace, repaired)
         self._append(_range_line(keyspace, repaired))
 
@@ -119,7 +123,7 @@ class RepairHistory:
         ]
         self._ranges[keyspace] = sorted([*others, repaired], key=lambda part: part.token_range)
 
-    # --- the file ---
+    # --- persistence ---
 
     def _take(self, entry: dict[str, Any]) -> None:
         if "repair" in entry:
@@ -145,7 +149,7 @@ class RepairHistory:
             self._is_failing = False
 
     def _rewrite(self) -> None:
-        """Write the file anew, with what is still of use."""
+        """Compact the file by rewriting it with only the current entries."""
         if self._path is None:
             return
         lines = [*self._all_lines()]
@@ -164,7 +168,9 @@ class RepairHistory:
 
     def _failed(self, error: OSError) -> None:
         if not self._is_failing:
-            logger.warning("repairs go on, but are not recorded in %s: %s", self._path, error.strerror)
+            logger.warning(
+                "cannot access the repair history %s: %s; repairs continue but are not saved", self._path, error.strerror
+            )
         self._is_failing = True
 
 
@@ -196,7 +202,7 @@ def _repair_of(fields: dict[str, Any]) -> RepairInfo:
     )
 
 
-# --- the records of all replicas together ---
+# --- combining the histories of all replicas ---
 
 
 def summaries(
@@ -206,9 +212,14 @@ def summaries(
     floors: NDArray[np.uint64],
     silent: frozenset[str] = frozenset(),
 ) -> list[RangeSummary]:
-    """Summarize when each range was repaired with the replicas that it has now, by records that may overlap.
+    """Return when each local range was last repaired with its current set of replicas.
 
-    ``silent``: replicas whose records are not among them.
+    Args:
+        keyspace: The keyspace of the ranges.
+        local_ranges: The ranges that this node holds.
+        repaired_ranges: The history entries of all replicas, which may overlap.
+        purge_watermarks: The local purge watermark of each bucket, with shape (256,).
+        unreachable: The replicas whose history could not be fetched.
     """
     latest_first = sorted(repaired, key=lambda part: -part.repaired_at)
     return [_summary(keyspace, part, latest_first, floors, silent) for part in held]
@@ -233,33 +244,36 @@ def _summary(
         keyspace=keyspace,
         token_range=held.token_range,
         repaired_at=None if left or last is None else last.repaired_at,
-        purged_version=int(floors[deletes.buckets_touched(held.token_range)].min()),
+        purged_version=int(floors[tombstones.buckets_touched(held.token_range)].min()),
         differences_last=0 if left or last is None else last.differences,
         not_asked=tuple(sorted(silent.intersection(held.replicas))),
     )
 
 
 def recall_response(repaired: Iterable[RepairedRange]) -> pb.RecallResponse:
-    """Answer a peer that asks for this node's record."""
+    """Build the response to a peer's request for this node's history."""
     answer = pb.RecallResponse()
     for part in list(repaired)[:REPAIRED_RANGES_MAX]:
         told = answer.ranges.add(
-            replicas=wire.hash_of_replicas(part.replicas), repaired_at=part.repaired_at, differences=part.differences
+            replicas=codec.hash_of_replicas(part.replicas), repaired_at=part.repaired_at, differences=part.differences
         )
-        wire.put_range(told, part.token_range)
+        codec.put_range(told, part.token_range)
     return answer
 
 
 async def records_of_peers(
     transport: PeerTransport, membership: Membership, keyspace: str
 ) -> tuple[list[RepairedRange], frozenset[str]]:
-    """The records of all other replicas, and who is down or does not answer.
+    """Fetch the histories of all other replicas.
 
-    What was repaired with other replicas than those of now is left out. ``session`` and version are 0: these records
-    are for people, not for the rules of deletes.
+    Repairs that involved a different set of replicas than the current one are ignored. The entries are used only for
+    reporting and never for tombstone purging, so their ``session`` and ``acknowledged_version`` are 0.
+
+    Returns:
+        The history entries, and the endpoints of the replicas that are down or did not respond.
     """
     ring = membership.ranges(keyspace)
-    replicas = {wire.hash_of_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ring}
+    replicas = {codec.hash_of_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ring}
     others = {endpoint for part in ring for endpoint in part.replicas} - {membership.local_endpoint}
     alive = sorted(endpoint for endpoint in others if membership.is_alive(endpoint))
     answers = await asyncio.gather(*[_ask(transport, endpoint, keyspace, replicas) for endpoint in alive])
@@ -276,18 +290,20 @@ async def _ask(
         )
         return None if not isinstance(answer, pb.RecallResponse) else _checked(answer, replicas)
     except (CallError, PeerMessageError) as error:
-        logger.debug("%s does not say when %s was repaired: %s", endpoint, keyspace, error)
+        logger.debug("failed to fetch the repair history from %s for keyspace %s: %s", endpoint, keyspace, error)
         return None
 
 
 def _checked(answer: pb.RecallResponse, replicas: dict[int, tuple[str, ...]]) -> list[RepairedRange]:
     if len(answer.ranges) > REPAIRED_RANGES_MAX:
-        raise PeerMessageError(f"{len(answer.ranges)} repaired ranges; at most {REPAIRED_RANGES_MAX} are taken")
+        raise PeerMessageError(
+            f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(answer.ranges)}"
+        )
     if not all(math.isfinite(told.repaired_at) and told.repaired_at >= 0 for told in answer.ranges):
-        raise PeerMessageError("the time of a repair is no time")
+        raise PeerMessageError("invalid repair time: expected a finite, non-negative number of seconds")
     return [
         RepairedRange(
-            token_range=wire.range_of(told),
+            token_range=codec.range_of(told),
             replicas=replicas[told.replicas],
             session=0,
             acknowledged_version=0,

@@ -17,9 +17,11 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.coordinator.context import TELL_SECONDS, RepairContext
+from antientropy.coordinator.context import RepairContext
+from antientropy.coordinator.index_build import rebuild_index
+from antientropy.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
 from antientropy.coordinator.streaming import SyncTask, together
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
@@ -43,7 +45,7 @@ from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.models import RepairState
 from antientropy.participant.sessions import new_session
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
-from antientropy.replica.watermarks import check_clean
+from antientropy.replica.watermarks import check_not_stale
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import OpenSession, RefusalKind, RootsAnswer
 
@@ -105,35 +107,37 @@ class RepairSession:
         token_range: The range.
         peers: Endpoints.
         told: For the peers.
-        progress: Of the repair, when the range begins and when it has ended.
+        fraction_span: Of the repair, when the range begins and when it has ended.
     """
 
     def __init__(
         self,
-        repair: RepairContext,
+        context: RepairContext,
+        progress: RepairProgress,
         token_range: TokenRange,
         peers: Iterable[str],
         *,
         told: DeletesTold,
-        progress: tuple[float, float],
+        fraction_span: tuple[float, float],
     ) -> None:
-        config = repair.config
-        self._repair = repair
+        config = context.config
+        self._context = context
+        self._progress = progress
         self._range = token_range
         self._told = told
-        self._progress = progress
-        self._session = new_session(repair.clock(), repair.random)
-        self._clients = {endpoint: repair.client(endpoint, token_range, self._session) for endpoint in peers}
+        self._fraction_span = fraction_span
+        self._session = new_session(context.clock(), context.random)
+        self._clients = {endpoint: self._create_client(endpoint) for endpoint in peers}
         self._decider = SessionStateMachine(
             token_range,
             tuple(self._clients),
-            repair.options.mode,
+            context.options.mode,
             PassLimits(
                 passes_max=config.passes_max,
                 in_flight_seconds=config.in_flight_seconds,
                 version_at=config.version_at,
             ),
-            repair.broken_links,
+            progress.broken_links,
         )
         self._floors: NDArray[np.uint64] | None = None
         self._fenced = False
@@ -146,6 +150,24 @@ class RepairSession:
         """The snapshot is used by one thread at a time."""
         self._patience = _Patience()
 
+    def _create_client(self, endpoint: str) -> PeerClient:
+        context = self._context
+        return PeerClient(
+            endpoint,
+            context.transport.calls(endpoint),
+            keyspace=context.keyspace,
+            token_range=self._range,
+            session=self._session,
+            owner=context.local_endpoint,
+            config=context.config,
+            statistics=self._progress.traffic,
+            random=context.random,
+            alive=lambda: context.membership.is_alive(endpoint),
+            spend=context.spend,
+            trace=self._progress.report_call,
+            executor=context.executor,
+        )
+
     async def run(self) -> RangeResult:
         """Repair the range.
 
@@ -154,7 +176,7 @@ class RepairSession:
             TooLongAwayError: this replica must not take part.
             StoreError: the own store failed; rows that were applied before stay.
         """
-        in_the_way = self._repair.leases.hold(self._repair.keyspace, self._range, self._session)
+        in_the_way = self._context.leases.hold(self._context.keyspace, self._range, self._session)
         if in_the_way is not None:
             raise RangeHeldError(
                 f"this node takes part in a repair of {in_the_way.owner} that holds an overlapping range"
@@ -173,19 +195,21 @@ class RepairSession:
         try:
             await self._close_snapshot()
         finally:
-            self._repair.leases.release(self._session)
+            self._context.leases.release(self._session)
             await self._close_sessions()
 
     async def _steps(self) -> RangeResult:
-        statistics = self._repair.statistics
-        differing, conflicting = statistics.rows_differing, statistics.rows_conflicting
+        counted_differing = counted_conflicting = 0
         while True:
-            step = self._decider.next(self._repair.clock())
-            statistics.rows_differing = differing + self._decider.rows_differing
-            statistics.rows_conflicting = conflicting + self._decider.rows_conflicting
+            step = self._decider.next(self._context.clock())
+            differing, conflicting = self._decider.rows_differing, self._decider.rows_conflicting
+            self._progress.add_differences(
+                rows_differing=differing - counted_differing, rows_conflicting=conflicting - counted_conflicting
+            )
+            counted_differing, counted_conflicting = differing, conflicting
             if not isinstance(step, End):
                 await self._do(step)
-            elif self._repair.options.mode is not RepairMode.PREVIEW or await self._measure(step.left):
+            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure(step.left):
                 return await self._result(step)
 
     async def _do(self, step: Step) -> None:
@@ -201,15 +225,17 @@ class RepairSession:
             case Wait(seconds):
                 await asyncio.sleep(seconds)
             case Rebuild(reason):
-                self._repair.say(f"{reason}: building the index anew, with other hashes")
-                await self._repair.rebuild(self._repair.replica.epoch + 1)
+                self._progress.report(f"{reason}: building the index anew, with other hashes")
+                await rebuild_index(self._context.replica, self._context.replica.epoch + 1, self._progress)
 
     async def _result(self, end: End) -> RangeResult:
-        decider, statistics = self._decider, self._repair.statistics
-        statistics.pairs_compared += len(decider.live)
-        statistics.pairs_equal += decider.pairs_equal
-        # Pairs do not wait for each other.
-        statistics.round_trips += max((client.requests for client in self._clients.values()), default=0)
+        decider = self._decider
+        self._progress.add_session_totals(
+            pairs_compared=len(decider.live),
+            pairs_equal=decider.pairs_equal,
+            # Requests to different peers run concurrently, so only the longest chain counts.
+            round_trips=max((client.requests for client in self._clients.values()), default=0),
+        )
         return RangeResult(
             end=end,
             peers=tuple(decider.live),
@@ -224,32 +250,34 @@ class RepairSession:
         """The version that all replicas have recorded, this one included; 0: one of them has not answered."""
         if not self._told.as_of or set(self._acknowledged) < set(self._clients):
             return 0
-        own = await self._repair.in_thread(self._repair.marks.repaired_version, self._range)
+        own = await self._context.run_in_thread(self._context.marks.read_repaired_version, self._range)
         return min([own, *self._acknowledged.values()])
 
     # --- comparing ---
 
     async def _compare(self, peers: tuple[str, ...]) -> None:
-        repair = self._repair
-        repair.entered(RepairState.COMPARING)
+        context = self._context
+        self._progress.set_state(RepairState.COMPARING)
         if not self._fenced:
-            await repair.in_thread(self._fence)
+            await context.run_in_thread(self._fence)
             self._fenced = True
-        self._root = await repair.in_thread(repair.replica.root, self._range, self._floors)
-        self._epoch = repair.replica.epoch
+        self._root = await context.run_in_thread(context.replica.root, self._range, self._floors)
+        self._epoch = context.replica.epoch
         self._answers.clear()
         await self._each(peers, self._compare_with)
         ahead = {endpoint: answer.epoch for endpoint, answer in self._answers.items() if answer.epoch > self._epoch}
         if ahead:
             for endpoint in ahead:
                 self._decider.compare_anew(endpoint, "wants other hashes again and again")
-            repair.say(f"building the index anew for hashes of epoch {max(ahead.values())}")
-            await repair.rebuild(max(ahead.values()))
+            self._progress.report(f"building the index anew for hashes of epoch {max(ahead.values())}")
+            await rebuild_index(context.replica, max(ahead.values()), self._progress)
         elif not (await self._wait_for_the_unready() or await self._raised_floors()):
             for endpoint, answer in self._answers.items():
                 self._decider.compared(endpoint, equal=answer.equal)
                 if answer.equal:
-                    repair.say_detail(f"Endpoints {repair.local} and {endpoint} are consistent for {repair.keyspace}")
+                    self._progress.report_detail(
+                        f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
+                    )
 
     async def _compare_with(self, client: PeerClient) -> None:
         answer = await client.compare(
@@ -261,7 +289,7 @@ class RepairSession:
             confirmed_session=self._told.confirmed_session,
             purge_version=self._told.purge_version,
             replicas=self._told.replicas,
-            forced=self._repair.options.force,
+            forced=self._context.options.force,
         )
         refusal = answer.refusal
         if refusal is not None and refusal.kind is RefusalKind.LEASED:
@@ -278,11 +306,11 @@ class RepairSession:
 
     def _fence(self) -> None:
         """Close the own past before the own rows are looked at, then take the own floors, in this order."""
-        marks = self._repair.marks
+        marks = self._context.marks
         if self._told.as_of:
-            marks.fence(self._session, self._range, self._told.as_of)
-        if not self._repair.options.force:
-            self._floors = np.where(deletes.buckets_touched(self._range), marks.read().floors, np.uint64(0))
+            marks.raise_fence(self._session, self._range, self._told.as_of)
+        if not self._context.options.force:
+            self._floors = np.where(tombstones.buckets_touched(self._range), marks.read().floors, np.uint64(0))
 
     async def _wait_for_the_unready(self) -> bool:
         """Wait a moment if some peers cannot be compared yet. Those that do not get on for too long have failed."""
@@ -296,10 +324,10 @@ class RepairSession:
         patience = self._patience
         if waiting != patience.waiting:
             patience.waiting, patience.since = waiting, now
-            if now - patience.told_at >= TELL_SECONDS:
+            if now - patience.told_at >= REPORT_INTERVAL_SECONDS:
                 patience.told_at = now
-                self._repair.say(f"Waiting: {'; '.join(waiting.values())}")
-        if now - patience.since > self._repair.config.not_ready_wait_seconds:
+                self._progress.report(f"Waiting: {'; '.join(waiting.values())}")
+        if now - patience.since > self._context.config.not_ready_wait_seconds:
             for endpoint, why in waiting.items():
                 self._decider.failed(endpoint, f"takes no part: {why}")
         await asyncio.sleep(_NOT_READY_PAUSE_SECONDS)
@@ -322,7 +350,7 @@ class RepairSession:
         raised = {endpoint: answer.floors for endpoint, answer in answers if bool((answer.floors > own).any())}
         if not raised:
             return False
-        repaired = (await self._repair.in_thread(self._repair.marks.read)).repaired
+        repaired = (await self._context.run_in_thread(self._context.marks.read)).repaired
         strange = [endpoint for endpoint, floors in raised.items() if bool((floors > repaired).any())]
         if 2 * len(strange) <= len(self._decider.live):
             for endpoint in strange:
@@ -330,23 +358,23 @@ class RepairSession:
                 self._decider.failed(endpoint, "says that it has purged deletes that the others have not repaired yet")
         for endpoint in raised:
             self._decider.compare_anew(endpoint, "purges again and again")
-        self._floors = deletes.merged(own, *raised.values())
+        self._floors = tombstones.merged(own, *raised.values())
         return bool(raised)
 
     # --- locating ---
 
     async def _locate(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
-        repair = self._repair
+        context = self._context
         if self._snapshot is None:
-            opening = partial(repair.replica.snapshot, self._range, self._floors)
-            self._snapshot = await open_in_thread(repair.executor, opening)
+            opening = partial(context.replica.snapshot, self._range, self._floors)
+            self._snapshot = await open_in_thread(context.executor, opening)
             if self._snapshot.epoch != self._epoch:
                 # The hashes were made anew meanwhile: those of the peers' snapshots cannot be compared with them.
                 self._decider.restart()
                 return
             if self._floors is not None:
-                await repair.in_thread(
-                    check_clean, repair.marks, self._snapshot, self._floors, repair.local, repair.config
+                await context.run_in_thread(
+                    check_not_stale, context.marks, self._snapshot, self._floors, context.local_endpoint, context.config
                 )
         snapshot = self._snapshot
 
@@ -356,43 +384,41 @@ class RepairSession:
             except PeerMessageError as error:
                 raise PeerError(client.endpoint, f"broke the protocol: {error}") from error
             self._decider.located(client.endpoint, located)
-            repair.say_detail(
-                f"Endpoints {repair.local} and {client.endpoint} have {len(located.difference)} rows out of sync "
-                f"for {repair.keyspace}"
+            self._progress.report_detail(
+                f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(located.difference)} rows out of sync "
+                f"for {context.keyspace}"
             )
 
         await self._each(peers, locate)
 
     async def _locate_with(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> Located:
-        repair, answer = self._repair, self._answers[client.endpoint]
-        salt = repair.random.getrandbits(_SALT_BITS)
+        context, answer = self._context, self._answers[client.endpoint]
+        salt = context.random.getrandbits(_SALT_BITS)
 
         def begin() -> Locator:
             return Locator(
                 snapshot,
                 remote_count=answer.root_count,
-                strategy=repair.options.strategy,
+                strategy=context.options.strategy,
                 with_digests=with_digests,
                 salt=salt,
                 rows_max=self._rows_max,
             )
 
         async with self._reading:
-            locator = await repair.in_thread(begin)
+            locator = await context.run_in_thread(begin)
         while True:
             async with self._reading:
-                request = await repair.in_thread(locator.next_request)
+                request = await context.run_in_thread(locator.next_request)
             if request is None:
                 break
             with_digests |= any(part is not None and part.with_digests for part in (request.hashes, request.rows))
             located = await client.locate(request)
             async with self._reading:
-                await repair.in_thread(locator.feed, located)
+                await context.run_in_thread(locator.feed, located)
         async with self._reading:
-            difference = await repair.in_thread(lambda: locator.difference)
-        for strategy in locator.found_by:
-            strategies = repair.statistics.strategies
-            strategies[strategy.value] = strategies.get(strategy.value, 0) + 1
+            difference = await context.run_in_thread(lambda: locator.difference)
+        self._progress.add_strategies(locator.found_by)
         is_whole = locator.complete_to == TOKEN_MAX
         # A write that came between both looks may have made them equal.
         same_rows = snapshot.root == self._root
@@ -406,14 +432,14 @@ class RepairSession:
     @property
     def _rows_max(self) -> int:
         """Differing rows of one pass, bounded in bytes too. What is not moved is found by no later pass."""
-        config = self._repair.config
-        if self._repair.options.mode is not RepairMode.REPAIR:
+        config = self._context.config
+        if self._context.options.mode is not RepairMode.REPAIR:
             return DIFFERENCE_ROWS_MAX
-        return max(1, min(config.pass_rows_max, config.pass_bytes_max // self._repair.row_bytes))
+        return max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
 
     async def _measure(self, plan: RepairPlan | None) -> bool:
         """Count what would move. False: a peer has failed, and the others are to be looked at once more."""
-        repair = self._repair
+        context = self._context
         if plan is None or self._snapshot is None:
             return True
         snapshot = self._snapshot
@@ -427,27 +453,26 @@ class RepairSession:
                     if transfer.source:
                         sums = sums.plus(await self._clients[live[transfer.source - 1]].measure(page))
                     else:
-                        sums = sums.plus(await repair.in_thread(_own_sums, snapshot, page))
-                names = [repair.local, *live]
+                        sums = sums.plus(await context.run_in_thread(_own_sums, snapshot, page))
+                names = [context.local_endpoint, *live]
                 flows[names[transfer.source], names[transfer.target]] = sums
         except PeerError as error:
             self._decider.failed(error.endpoint, error.detail)
             self._decider.restart()
             return False
-        for direction, sums in flows.items():
-            repair.previews[direction] = repair.previews.get(direction, RowSums()).plus(sums)
+        for (source, target), sums in flows.items():
+            self._progress.add_preview(source, target, sums)
         return True
 
     # --- moving ---
 
     async def _move(self, plan: RepairPlan, complete_to: int) -> None:
-        repair = self._repair
-        repair.entered(RepairState.STREAMING)
-        begins, ends = self._progress
+        self._progress.set_state(RepairState.STREAMING)
+        begins, ends = self._fraction_span
         share = (min(complete_to, self._range.last) - self._range.first) / (self._range.last - self._range.first + 1)
-        repair.moving(plan.copies, begins + (ends - begins) * _MOVED_SHARE * share)
+        self._progress.start_streaming_pass(plan.copies, begins + (ends - begins) * _MOVED_SHARE * share)
         clients = [self._clients[endpoint] for endpoint in self._decider.live]
-        mover = SyncTask(repair, self._decider, clients, self._open_session)
+        mover = SyncTask(self._context, self._progress, self._decider, clients, self._open_session)
         self._decider.moved(all_arrived=await mover.move(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
@@ -455,9 +480,9 @@ class RepairSession:
         answer = await client.compare(
             self._root,
             self._floors,
-            epoch=self._repair.replica.epoch,
+            epoch=self._context.replica.epoch,
             open_session=OpenSession.ALWAYS,
-            forced=self._repair.options.force,
+            forced=self._context.options.force,
         )
         if answer.refusal is not None:
             raise PeerError(client.endpoint, f"takes no part: {answer.refusal.detail}")
@@ -483,22 +508,22 @@ class RepairSession:
 
     async def _keep_session(self, client: PeerClient) -> None:
         while True:
-            await asyncio.sleep(self._repair.config.heartbeat_seconds)
+            await asyncio.sleep(self._context.config.heartbeat_seconds)
             # That it is lost shows at the next call.
             with suppress(PeerError):
                 await client.heartbeat()
 
     async def _keep_own_lease(self) -> None:
         while True:
-            await asyncio.sleep(self._repair.config.heartbeat_seconds)
-            if not self._repair.leases.keep(self._session):
+            await asyncio.sleep(self._context.config.heartbeat_seconds)
+            if not self._context.leases.keep(self._session):
                 # This process stood still for too long. If somebody else has taken it, the peers will tell.
-                self._repair.leases.hold(self._repair.keyspace, self._range, self._session)
+                self._context.leases.hold(self._context.keyspace, self._range, self._session)
 
     async def _close_snapshot(self) -> None:
         snapshot, self._snapshot = self._snapshot, None
         if snapshot is not None:
-            await close_in_thread(self._repair.executor, snapshot.close)
+            await close_in_thread(self._context.executor, snapshot.close)
 
     async def _close_sessions(self) -> None:
         """Give the peers' sessions back. Those that do not answer close them when their leases expire."""

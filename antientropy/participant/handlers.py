@@ -28,7 +28,7 @@ import grpc
 from google.protobuf.message import Message
 
 from antientropy.config import RepairConfig
-from antientropy.core.diff import locator as locate
+from antientropy.core.diff import locator
 from antientropy.core.diff.messages import LocateRequest
 from antientropy.core.rows import RowSums
 from antientropy.core.tokens import TokenRange
@@ -46,8 +46,8 @@ from antientropy.participant.sessions import (
 )
 from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
-from antientropy.replica.watermarks import ReplicaMarks
-from antientropy.rpc import codec as wire
+from antientropy.replica.watermarks import WatermarkStore
+from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient, Spend, unthrottled
 from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
@@ -74,8 +74,8 @@ class RowCalls:
     async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
         """Give the rows at some tokens, from the snapshot of the session."""
         session = self._node.session(request.session)
-        tokens = wire.decode_tokens(request.tokens, session.token_range)
-        chunks = wire.encode_rows(session.rows().rows_at(tokens.tolist()))
+        tokens = codec.decode_tokens(request.tokens, session.token_range)
+        chunks = codec.encode_rows(session.rows().rows_at(tokens.tolist()))
         while (chunk := await self._node.in_thread(next, chunks, None)) is not None:
             await self._spend(session, chunk.message.ByteSize())
             yield chunk.message
@@ -83,8 +83,8 @@ class RowCalls:
     async def measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
         """Say how many the rows at some tokens are, and how large."""
         session = self._node.session(request.session)
-        tokens = wire.decode_tokens(request.tokens, session.token_range)
-        return wire.encode_sums(await self._node.in_thread(RowSums.of, session.rows().rows_at(tokens.tolist())))
+        tokens = codec.decode_tokens(request.tokens, session.token_range)
+        return codec.encode_sums(await self._node.in_thread(RowSums.of, session.rows().rows_at(tokens.tolist())))
 
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
         """Take rows: each chunk is checked whole, then applied where its rows win, durable before the next is read.
@@ -99,7 +99,7 @@ class RowCalls:
             if request.session and session is not None and request.session != session.name:
                 raise PeerMessageError("a stream of rows belongs to two sessions")
             session = self._node.session(request.session if session is None else session.name)
-            rows = await self._node.in_thread(wire.decode_rows, request.rows, session.token_range)
+            rows = await self._node.in_thread(codec.decode_rows, request.rows, session.token_range)
             await self._spend(session, request.ByteSize())
             apply = partial(self._node.replicas[session.keyspace].store.apply, rows, from_repair=True)
             answer.rows_applied += await self._node.in_thread(apply)
@@ -120,8 +120,8 @@ class RowCalls:
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
         """Give rows of the snapshot to another replica, and tell how far it is; the last answer is the result."""
         session = self._node.session(request.session)
-        tokens = wire.decode_tokens(request.tokens, session.token_range).tolist()
-        target = wire.check_endpoint(request.target)
+        tokens = codec.decode_tokens(request.tokens, session.token_range).tolist()
+        target = codec.check_endpoint(request.target)
         here = self._node.membership.local_endpoint
         if target == here or not self._node.holds(session.keyspace, session.token_range, target):
             raise PeerMessageError(f"{target} is no other replica of {session.token_range} of {session.keyspace}")
@@ -164,7 +164,7 @@ class RowCalls:
 def _located(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
     """Answer a step of the locator. Runs in a worker thread."""
     request = LocateRequest.decode(body)
-    return locate.answer(request, snapshot).encode(request)
+    return locator.answer(request, snapshot).encode(request)
 
 
 logger = get_logger(__name__)
@@ -201,7 +201,7 @@ class PeerService:
         repaired: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
     ) -> None:
         self._repaired = repaired
-        self.marks: Final = {name: ReplicaMarks(replica.store) for name, replica in replicas.items()}
+        self.marks: Final = {name: WatermarkStore(replica.store) for name, replica in replicas.items()}
         """What each replica has promised about deletes, by keyspace; the coordinator of this node works with it too."""
         self._node = SessionRegistry(
             replicas=replicas,
@@ -327,7 +327,7 @@ class PeerService:
 
     def _log(self, caller: str, error: CallError) -> CallError:
         # A peer that is wrong repeats itself; texts of one reason differ in names and numbers, so the status counts.
-        held_back = self._refusals.permit((caller.rpartition(":")[0] or caller, error.code))
+        held_back = self._refusals.acquire((caller.rpartition(":")[0] or caller, error.code))
         if held_back is not None:
             logger.warning(
                 "repair call of %s refused: %s: %s (held_back=%d)", caller, error.code.name, error.detail, held_back

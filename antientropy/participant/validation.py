@@ -16,15 +16,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerMessageError, TooLongAwayError
 from antientropy.limits import SERVED_SESSIONS_MAX
 from antientropy.participant.sessions import Lease, ServedSession, SessionRegistry, late_message, lost_session
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
-from antientropy.replica.watermarks import check_clean
-from antientropy.rpc import codec as wire
+from antientropy.replica.watermarks import check_not_stale
+from antientropy.rpc import codec
 from antientropy.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
@@ -79,7 +79,7 @@ class Validator:
         raise _Refused(
             pb.Refusal.KIND_NOT_READY,
             f"{self._node.membership.local_endpoint} is making its index of {keyspace}, "
-            f"{int(replica.scanned_share * 100)}% done; repair again when it is ready",
+            f"{int(replica.build_progress * 100)}% done; repair again when it is ready",
         )
 
     async def _compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
@@ -96,7 +96,7 @@ class Validator:
             if request.turn <= before.turn:
                 return _repeated(request, before)
         session = await self._open(request) if known is None else known
-        if request.keyspace and (request.keyspace, wire.range_of(request)) != (session.keyspace, session.token_range):
+        if request.keyspace and (request.keyspace, codec.range_of(request)) != (session.keyspace, session.token_range):
             raise PeerMessageError(f"session {session.name:016x} is of another keyspace or range")
         async with session.comparing:
             if request.turn <= session.turn:
@@ -139,7 +139,7 @@ class Validator:
     def _owner(self, request: pb.CompareRequest, keyspace: str, token_range: TokenRange) -> str:
         """The coordinator: by name, or by its place among the replicas that both sides see alike."""
         if not request.owner_place:
-            return wire.check_endpoint(request.owner)
+            return codec.check_endpoint(request.owner)
         if not request.replicas:
             raise PeerMessageError("an owner by its place among replicas that are not told")
         self._check_ring(keyspace, token_range, request.replicas)
@@ -154,7 +154,7 @@ class Validator:
 
     def _place(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
         """Keyspace and range of a request: served here, and held by this node as a whole."""
-        keyspace, token_range = wire.check_keyspace(request.keyspace), wire.range_of(request)
+        keyspace, token_range = codec.check_keyspace(request.keyspace), codec.range_of(request)
         if keyspace not in self._node.replicas:
             raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served here")
         self._check_ring(keyspace, token_range)
@@ -166,7 +166,7 @@ class Validator:
         if not node.holds(keyspace, token_range):
             detail = f"{node.membership.local_endpoint} does not hold all of {token_range} of {keyspace}"
         elif replicas and any(
-            wire.hash_of_replicas(held.replicas) != replicas
+            codec.hash_of_replicas(held.replicas) != replicas
             for held in node.membership.ranges(keyspace)
             if held.token_range.intersection(token_range) is not None
         ):
@@ -193,13 +193,13 @@ class Validator:
         snapshot = await self._open_snapshot(session, replica, floors)
         # What was purged before the snapshot was opened is gone from it: floors must be no less.
         has_purged = not np.array_equal(await node.in_thread(self._floors, keyspace, token_range, request), floors)
-        if has_purged or snapshot.root == theirs or snapshot.epoch != wire.decode_hashes(session.hashes)[1]:
+        if has_purged or snapshot.root == theirs or snapshot.epoch != codec.decode_hashes(session.hashes)[1]:
             # Something has changed since the roots were compared.
             return await self._compare_in(session, request)
         if not request.forced:
             try:
                 local = node.membership.local_endpoint
-                await node.in_thread(check_clean, node.marks[keyspace], snapshot, floors, local, node.config)
+                await node.in_thread(check_not_stale, node.marks[keyspace], snapshot, floors, local, node.config)
             except TooLongAwayError as error:
                 raise _Refused(pb.Refusal.KIND_TOO_LONG_AWAY, str(error)) from None
         answer.rows_more = snapshot.root.count - request.row_count
@@ -207,15 +207,15 @@ class Validator:
 
     def _checked(self, session: ServedSession, request: pb.CompareRequest) -> Root:
         """All that can be wrong with a request, before any of it is recorded. Returns the coordinator's root."""
-        floors = wire.decode_floors(request.floors, session.token_range)
+        floors = codec.decode_floors(request.floors, session.token_range)
         if request.repaired_version:
             self._check_past(int(floors.max()))
-        _, epoch = wire.decode_hashes(request.hashes or session.hashes)
-        wire.check_epoch(epoch, self._node.replicas[session.keyspace].epoch)
+        _, epoch = codec.decode_hashes(request.hashes or session.hashes)
+        codec.check_epoch(epoch, self._node.replicas[session.keyspace].epoch)
         for version in (request.repaired_version, request.purge_version):
             if version:
                 self._past_version(version)
-        return wire.root_of(request.root_digest, request.row_count)
+        return codec.root_of(request.root_digest, request.row_count)
 
     async def _record(self, session: ServedSession, request: pb.CompareRequest) -> bytes:
         """Fence, confirmation and permission of a request. Returns what answers the confirmation."""
@@ -225,18 +225,18 @@ class Validator:
             permitted[session.token_range] = self._past_version(request.purge_version)
         if request.repaired_version:
             as_of = self._past_version(request.repaired_version)
-            told = wire.decode_floors(request.floors, session.token_range)
-            await self._node.in_thread(marks.fence, session.name, session.token_range, as_of, told)
+            told = codec.decode_floors(request.floors, session.token_range)
+            await self._node.in_thread(marks.raise_fence, session.name, session.token_range, as_of, told)
         if not request.confirmed_session:
             return b""
         held = [part.token_range for part in self._node.membership.ranges(session.keyspace)]
-        floors = wire.decode_floors(request.floors, session.token_range)
+        floors = codec.decode_floors(request.floors, session.token_range)
         await self._node.in_thread(marks.confirm, request.confirmed_session, held, floors)
-        return wire.encode_version(await self._node.in_thread(marks.repaired_version, session.token_range))
+        return codec.encode_version(await self._node.in_thread(marks.read_repaired_version, session.token_range))
 
     def _past_version(self, data: bytes) -> int:
         """A version of the past: a fence in the future would keep the application's own writes out."""
-        version = wire.decode_version(data)
+        version = codec.decode_version(data)
         self._check_past(version)
         return version
 
@@ -250,10 +250,10 @@ class Validator:
     def _floors(self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest) -> NDArray[np.uint64]:
         """The greatest floors of both sides."""
         if request.forced:
-            return wire.NO_FLOORS
-        theirs = wire.decode_floors(request.floors, token_range)
+            return codec.NO_FLOORS
+        theirs = codec.decode_floors(request.floors, token_range)
         own = self._node.marks[keyspace].read().floors
-        return deletes.merged(theirs, np.where(deletes.buckets_touched(token_range), own, np.uint64(0)))
+        return tombstones.merged(theirs, np.where(tombstones.buckets_touched(token_range), own, np.uint64(0)))
 
     async def _compare_roots(
         self,
@@ -263,8 +263,8 @@ class Validator:
         floors: NDArray[np.uint64],
         hashes: int,
     ) -> pb.CompareResponse:
-        theirs = wire.root_of(request.root_digest, request.row_count)
-        hash_version, epoch = wire.decode_hashes(hashes)
+        theirs = codec.root_of(request.root_digest, request.row_count)
+        hash_version, epoch = codec.decode_hashes(hashes)
         if hash_version != hashing.HASH_VERSION:
             raise _Refused(
                 pb.Refusal.KIND_HASH_VERSION,
@@ -276,18 +276,18 @@ class Validator:
         if epoch != own:
             self._follow_epoch(replica, epoch, own)
             # That of before, although the hashes of few rows may be ready by now: nothing was compared.
-            return pb.CompareResponse(hashes=wire.encode_hashes(hashing.HASH_VERSION, own))
+            return pb.CompareResponse(hashes=codec.encode_hashes(hashing.HASH_VERSION, own))
         equal = ours == theirs
         answer = pb.CompareResponse(equal=equal, rows_more=0 if equal else ours.count - theirs.count)
         # Those of an equal replica count as well: a third one may hold what was deleted there and purged.
-        encoded = wire.encode_floors(floors, token_range)
+        encoded = codec.encode_floors(floors, token_range)
         if encoded != request.floors:
             answer.floors = encoded
         return answer
 
     def _follow_epoch(self, replica: Replica, epoch: int, own: int) -> None:
         """Make the hashes anew in the epoch of a peer that is ahead; it asks again."""
-        wire.check_epoch(epoch, own)
+        codec.check_epoch(epoch, own)
         before = self._rebuilding.get(replica)
         if epoch > own and (before is None or before.done()):
             logger.info("hashes are made anew in epoch %d, which a peer uses; that of before was %d", epoch, own)

@@ -1,4 +1,4 @@
-"""What a replica has promised about deletes, kept with its rows: the shell around the rules of ``core/deletes.py``."""
+"""Persists a replica's tombstone watermarks in its store, following the rules in :mod:`antientropy.core.tombstones`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig, version_text
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.tokens import BUCKET_BITS, BUCKET_LEVEL, BUCKETS, TokenRange, bucket_of, ranges_below, subtract
 from antientropy.errors import StoreCorruptError, TooLongAwayError
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
@@ -17,106 +17,118 @@ from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.stores.base import RowStore
 
 
-class ReplicaMarks:
-    """Fence, repaired versions and floors of one store. Thread-safe; methods may block.
+class WatermarkStore:
+    """The write fence, the repaired watermark and the purge watermark of one row store.
 
-    All methods raise StoreError when the store cannot read or write its marks; nothing is promised then.
+    This class is thread-safe, and its methods may block. They raise :class:`~antientropy.StoreError` if the store
+    cannot read or write its metadata, in which case the caller must not rely on the update.
     """
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self._lock = threading.Lock()
-        self._ledger = deletes.Ledger()
+        self._ledger = tombstones.Ledger()
 
-    def read(self) -> deletes.Marks:
-        """As the store has them now."""
+    def read(self) -> tombstones.Marks:
+        """Return the watermarks that are currently stored.
+
+        Raises:
+            StoreCorruptError: A stored watermark cannot be decoded.
+        """
         try:
-            return deletes.Marks.of(*map(self._store.read_mark, deletes.MARKS))
+            return tombstones.Marks.of(*map(self._store.read_mark, tombstones.MARKS))
         except ValueError as error:
             raise StoreCorruptError(
-                f"a mark of the store is damaged: {error}; move its files aside, and repair fills a new one"
+                f"a stored watermark is corrupt: {error}; move the store's files aside and run a repair to refill it"
             ) from error
 
-    def born(self, version: int, version_max: int) -> None:
-        """Record the birth of a store that has neither rows nor marks; for every other one, do nothing.
+    def initialize(self, version: int, version_max: int) -> None:
+        """Set the initial watermarks of a store that has neither rows nor watermarks. Other stores are left unchanged.
 
         Args:
-            version: That of the time when writes that are still under way began, see ``deletes.session_version``.
-            version_max: The greatest that a right clock may have given by now: a birth beyond it is recorded anew.
+            version: The initial write fence and repaired watermark. Writes still in flight must not be older than this.
+            version_max: The highest version that a correct clock could have produced by now. If the store is still
+                empty and its repaired watermarks are all above this, it is initialized again.
         """
         with self._lock:
             if not version or self._store.row_count:
                 return
-            before, after = self.read(), deletes.Marks.born(version)
+            before, after = self.read(), tombstones.Marks.born(version)
             if before.fence.any() and not (before.repaired > version_max).all():
                 return
-            self._write(deletes.FENCE_MARK, before.fence, after.fence)
-            self._write(deletes.REPAIRED_MARK, before.repaired, after.repaired)
+            self._write(tombstones.FENCE_MARK, before.fence, after.fence)
+            self._write(tombstones.REPAIRED_MARK, before.repaired, after.repaired)
 
-    def date(self, version_max: int) -> bool:
-        """Take back what a clock that ran ahead has promised; returns whether there was anything.
+    def lower_future_fences(self, version_max: int) -> bool:
+        """Lower the write fences that were set by a clock that ran ahead.
 
         Args:
-            version_max: The greatest that a right clock may have given by now.
+            version_max: The highest version that a correct clock could have produced by now.
+
+        Returns:
+            True if any fence was lowered.
         """
         with self._lock:
             before = self.read()
             after = before.dated(version_max)
             if np.array_equal(before.fence, after.fence):
                 return False
-            # Sessions under way relied on it.
-            self._ledger = deletes.Ledger()
-            self._write(deletes.FENCE_MARK, before.fence, after.fence)
+            # Sessions in progress relied on the old fence, so they must not be confirmed.
+            self._ledger = tombstones.Ledger()
+            self._write(tombstones.FENCE_MARK, before.fence, after.fence)
             return True
 
-    def fence(
+    def raise_fence(
         self, session: int, token_range: TokenRange, as_of: int, floors: NDArray[np.uint64] | None = None
     ) -> None:
-        """Close the past of a range, before its rows are looked at, and take part in the session.
+        """Raise the write fence of a range and join a session. This must happen before the range's rows are read.
 
         Args:
-            session: Its name.
-            token_range: Its range.
-            as_of: What it counts for; the past ends there.
-            floors: Of the other side; the past does not end before them.
+            session: The session ID.
+            token_range: The token range of the session.
+            as_of: The version up to which the session repairs the range. The fence is raised to this version.
+            floors: The peer's purge watermarks. The fence is also raised to these.
         """
         with self._lock:
             before = self.read()
-            fence = before.fenced(as_of, deletes.buckets_touched(token_range)).fence
-            self._write(deletes.FENCE_MARK, before.fence, fence if floors is None else deletes.merged(fence, floors))
+            fence = before.fenced(as_of, tombstones.buckets_touched(token_range)).fence
+            self._write(tombstones.FENCE_MARK, before.fence, fence if floors is None else tombstones.merged(fence, floors))
             self._ledger.took_part(session, token_range, as_of)
 
-    def failed(self, session: int) -> None:
-        """The replica lost rows of the session that it was given."""
+    def record_failure(self, session: int) -> None:
+        """Record that this replica lost rows that it received in ``session``, so that it is never confirmed."""
         with self._lock:
             self._ledger.failed(session)
 
     def confirm(self, session: int, held: Sequence[TokenRange], floors: NDArray[np.uint64] | None = None) -> None:
-        """The session was complete: record it, if this replica took part since its last start.
+        """Record a completed session as repaired, provided that this replica joined it since its last restart.
 
         Args:
-            session: Its name.
-            held: The ranges that this node holds now.
-            floors: The greatest of all participants; None: the own ones.
+            session: The session ID.
+            held: The token ranges that this node currently holds.
+            floors: The highest purge watermarks of all participants, or None to keep the local ones.
         """
         with self._lock:
-            whole = self._ledger.whole_buckets(session, held)
+            fully_repaired_buckets = self._ledger.whole_buckets(session, held)
             versions = self._ledger.confirm(session, held)
             if versions is None:
                 return
-            versions[self._buckets_of_strangers(versions, held)] = 0
+            versions[self._find_buckets_with_unowned_rows(versions, held)] = 0
             before = self.read()
-            # Whoever holds other tokens of a bucket may not have been repaired, and must not be refused for that.
-            adopted = before.floors if floors is None else np.where(whole, floors, np.uint64(0))
-            after = before.confirmed(versions, adopted)
-            self._write(deletes.REPAIRED_MARK, before.repaired, after.repaired)
+            # Adopt purge watermarks only for fully repaired buckets. Replicas of a bucket's other tokens may not have
+            # been repaired, and must not be rejected as stale because of this session.
+            adopted_floors = before.floors if floors is None else np.where(fully_repaired_buckets, floors, np.uint64(0))
+            after = before.confirmed(versions, adopted_floors)
+            self._write(tombstones.REPAIRED_MARK, before.repaired, after.repaired)
             if not np.array_equal(before.floors, after.floors):
                 self._store.purge(after.floors, 0)
 
-    def _buckets_of_strangers(self, versions: NDArray[np.uint64], held: Sequence[TokenRange]) -> NDArray[np.int64]:
-        """Buckets that would count as repaired, but where the store has rows of ranges that this node no longer holds.
+    def _find_buckets_with_unowned_rows(
+        self, versions: NDArray[np.uint64], held: Sequence[TokenRange]
+    ) -> NDArray[np.int64]:
+        """Return the buckets set in ``versions`` that contain rows from ranges that this node no longer holds.
 
-        Those are not repaired. If it holds their range again one day, they could bring back what was deleted meanwhile.
+        Those rows are not repaired, so they could resurrect deleted data if the node held their range again.
         """
         buckets = np.flatnonzero(versions)
         gaps = [
@@ -132,56 +144,58 @@ class ReplicaMarks:
         finally:
             reader.close()
 
-    def repaired_version(self, token_range: TokenRange) -> int:
-        """Up to which version all buckets of a range are recorded as repaired."""
-        return int(self.read().repaired[deletes.buckets_touched(token_range)].min())
+    def read_repaired_version(self, token_range: TokenRange) -> int:
+        """Return the lowest repaired watermark of the buckets that overlap ``token_range``."""
+        return int(self.read().repaired[tombstones.buckets_touched(token_range)].min())
 
     def _write(self, name: str, before: NDArray[np.uint64], after: NDArray[np.uint64]) -> None:
         if not np.array_equal(before, after):
-            self._store.write_mark(name, deletes.encode_versions(after))
+            self._store.write_mark(name, tombstones.encode_versions(after))
 
 
-def check_clean(
-    marks: ReplicaMarks, snapshot: ReplicaSnapshot, floors: NDArray[np.uint64], local: str, config: RepairConfig
+def check_not_stale(
+    marks: WatermarkStore, snapshot: ReplicaSnapshot, floors: NDArray[np.uint64], local: str, config: RepairConfig
 ) -> None:
-    """Refuse to bring rows back whose tombstones were purged elsewhere.
+    """Check that this replica cannot resurrect rows whose tombstones were purged on other replicas.
 
     Args:
-        marks: Of this replica.
-        snapshot: Its rows of a range.
-        floors: The greatest of all participants.
-        local: The endpoint of this node.
-        config: Shows versions as times.
+        marks: The watermarks of this replica.
+        snapshot: This replica's snapshot of the range that is being repaired.
+        floors: The highest purge watermarks of all participants.
+        local: This node's endpoint, for the error message.
+        config: The repair configuration, which is used to format versions as times.
 
     Raises:
-        TooLongAwayError: this replica may have such rows.
+        TooLongAwayError: This replica is stale and may hold such rows.
     """
     repaired = marks.read().repaired
     level = snapshot.tree.levels[min(BUCKET_LEVEL, snapshot.tree.depth)]
-    empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
-    unclean = deletes.unclean(repaired, empty, floors) & deletes.buckets_touched(snapshot.token_range)
+    is_empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
+    unclean = tombstones.unclean(repaired, is_empty, floors) & tombstones.buckets_touched(snapshot.token_range)
     if unclean.any():
-        raise TooLongAwayError(deletes.refusal(local, unclean, repaired, floors, version_text(config.version_time)))
+        raise TooLongAwayError(tombstones.refusal(local, unclean, repaired, floors, version_text(config.version_time)))
 
 
-def record_birth(marks: ReplicaMarks, config: RepairConfig, now: float) -> None:
-    """See :meth:`ReplicaMarks.born`; before the first row is written, else the store counts as one that was adopted.
+def initialize_watermarks(marks: WatermarkStore, config: RepairConfig, now: float) -> None:
+    """Set the initial watermarks of a new store, if versions are timestamps.
+
+    Call this before the first row is written. A store that has rows but no watermarks counts as never repaired.
 
     Args:
-        marks: Of the store.
-        config: Of the repair service that it is for.
-        now: Seconds since the epoch.
+        marks: The watermarks of the store.
+        config: The configuration of the repair service that uses the store.
+        now: The current time in seconds since the epoch.
     """
     if config.version_at is None:
         return
-    marks.born(version_vouched(config, now), config.version_at(now + CLOCK_AHEAD_SECONDS_MAX))
+    marks.initialize(compute_repair_version(config, now), config.version_at(now + CLOCK_AHEAD_SECONDS_MAX))
 
 
-def version_vouched(config: RepairConfig, started_at: float) -> int:
-    """Up to where a repair that starts then counts; 0 where versions have no time."""
+def compute_repair_version(config: RepairConfig, started_at: float) -> int:
+    """Return the version up to which a repair that starts at ``started_at`` counts, or 0 if versions are not times."""
     if config.version_at is None:
         return 0
-    return deletes.session_version(
+    return tombstones.session_version(
         started_at,
         config.version_at,
         propagation_delay_seconds=config.propagation_delay_seconds,

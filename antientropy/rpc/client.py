@@ -30,7 +30,7 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.models import RepairStatistics
 from antientropy.replica.indexed import in_thread
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.rpc.codec import CallTrace, Moved, OpenSession, Refusal, RootsAnswer
 from antientropy.rpc.transport import CallError, PeerCalls
 from antientropy.v1 import repair_pb2 as pb
@@ -173,24 +173,24 @@ class PeerClient:
         Raises:
             PeerError: the peer failed or broke the protocol. A refusal is no error, but in the answer.
         """
-        bounds = wire.NO_FLOORS if floors is None else floors
+        bounds = codec.NO_FLOORS if floors is None else floors
         request = pb.CompareRequest(
             open=open_session.value,
             root_digest=root.digest if root.count else b"",
             row_count=root.count,
-            floors=wire.encode_floors(bounds, self._range),
+            floors=codec.encode_floors(bounds, self._range),
             forced=forced,
         )
         if not self._open or epoch != self._epoch:
-            request.hashes, self._epoch = wire.encode_hashes(HASH_VERSION, epoch), epoch
+            request.hashes, self._epoch = codec.encode_hashes(HASH_VERSION, epoch), epoch
         if not self._open:
             request.keyspace, request.owner = self._keyspace, self._owner
-            wire.put_range(request, self._range)
-            request.repaired_version = wire.encode_version(repaired_version)
+            codec.put_range(request, self._range)
+            request.repaired_version = codec.encode_version(repaired_version)
             request.confirmed_session = confirmed_session
-            request.purge_version = wire.encode_version(purge_version)
+            request.purge_version = codec.encode_version(purge_version)
             if repaired_version and replicas:
-                request.replicas = wire.hash_of_replicas(replicas)
+                request.replicas = codec.hash_of_replicas(replicas)
                 if self._owner in replicas:
                     request.owner, request.owner_place = "", 1 + sorted(replicas).index(self._owner)
         if self._open or open_session is not OpenSession.NEVER:
@@ -210,13 +210,13 @@ class PeerClient:
     ) -> RootsAnswer:
         if answer.HasField("refusal"):
             return RootsAnswer(False, 0, floors, epoch, refusal=Refusal.of(answer.refusal))
-        recorded = wire.decode_version(answer.repaired_version)
-        theirs = np.maximum(floors, wire.decode_floors(answer.floors, self._range))
+        recorded = codec.decode_version(answer.repaired_version)
+        theirs = np.maximum(floors, codec.decode_floors(answer.floors, self._range))
         if answer.equal:
             return RootsAnswer(True, root.count, theirs, epoch, recorded)
         if answer.hashes:
-            told = wire.decode_hashes(answer.hashes)[1]
-            wire.check_epoch(told, epoch)
+            told = codec.decode_hashes(answer.hashes)[1]
+            codec.check_epoch(told, epoch)
             if told == epoch:
                 # The session has ended there, so it must not pass for one that is open.
                 raise PeerMessageError(f"hashes of another epoch than {epoch}, which is also {told}")
@@ -252,7 +252,7 @@ class PeerClient:
         attempt = 0
         while True:
             left = np.array([token for token in tokens.tolist() if token not in whole], np.uint64)
-            request = pb.FetchRequest(session=self.session, tokens=wire.encode_tokens(left))
+            request = pb.FetchRequest(session=self.session, tokens=codec.encode_tokens(left))
             try:
                 async with aclosing(self._chunks("Fetch", request, attempt)) as messages:
                     async for message in messages:
@@ -274,7 +274,7 @@ class PeerClient:
     def _rows_of(self, message: pb.RowColumns, wanted: frozenset[int]) -> list[Row]:
         """Decode and check a chunk of rows. Runs in a worker thread."""
         with self._peer_errors():
-            rows = wire.decode_rows(message, self._range)
+            rows = codec.decode_rows(message, self._range)
             if any(row.token not in wanted for row in rows):
                 raise PeerMessageError("rows that were not asked for")
             return rows
@@ -285,10 +285,10 @@ class PeerClient:
         Raises:
             PeerError: the peer failed or broke the protocol.
         """
-        request = pb.MeasureRequest(session=self.session, tokens=wire.encode_tokens(tokens))
+        request = pb.MeasureRequest(session=self.session, tokens=codec.encode_tokens(tokens))
         answer = await self._paid("Measure", request, pb.MeasureResponse)
         with self._peer_errors():
-            return wire.decode_sums(answer)
+            return codec.decode_sums(answer)
 
     async def push(self, rows: Callable[[], Iterator[Row]], told: Progress = _nobody) -> Moved:
         """Give rows of the range, in the order of tokens; durable there when this returns.
@@ -314,7 +314,7 @@ class PeerClient:
                 attempt = await self._pause(error, attempt)
 
     async def _push_once(self, rows: Callable[[], Iterator[Row]], attempt: int, told: Progress) -> Moved:
-        chunks = wire.encode_rows(rows())
+        chunks = codec.encode_rows(rows())
         begun = asyncio.get_running_loop().time()
         sent = row_bytes = find_bytes = 0
         chunk = await in_thread(self._executor, next, chunks, None)
@@ -357,7 +357,7 @@ class PeerClient:
         Raises:
             PeerError: its ``endpoint`` tells who failed: this peer, or the target.
         """
-        request = pb.SendRequest(session=self.session, target=target, tokens=wire.encode_tokens(tokens))
+        request = pb.SendRequest(session=self.session, target=target, tokens=codec.encode_tokens(tokens))
         answer = pb.SendResponse()
         furthest = attempt = 0
         while True:

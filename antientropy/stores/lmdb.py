@@ -17,8 +17,7 @@ import lmdb
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import hashing
-from antientropy.core import tombstones as deletes
+from antientropy.core import hashing, tombstones
 from antientropy.core.rows import Changes, Row
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import is_below
@@ -318,7 +317,7 @@ class LmdbRowStore:
             self._check_open()
             raised = np.maximum(floors, self._floors)
             if bool((raised != self._floors).any()):
-                self._write_mark(deletes.FLOORS_MARK, deletes.encode_versions(raised))
+                self._write_mark(tombstones.FLOORS_MARK, tombstones.encode_versions(raised))
         removed = 0
         start: bytes | None = b"\0"
         while start is not None and removed < rows_max:
@@ -342,7 +341,7 @@ class LmdbRowStore:
             more = cursor.set_range(start)
             while more and looked < 16 * rows_max and len(found) < rows_max and (listed := bytes(cursor.key())) < end:
                 version, token = TOKEN.unpack_from(listed)[0], TOKEN.unpack_from(listed, 8)[0]
-                if deletes.is_below(token, version, by_bucket):
+                if tombstones.is_below(token, version, by_bucket):
                     found.append(listed)
                 looked += 1
                 more = cursor.next()
@@ -437,7 +436,7 @@ class LmdbRowStore:
                 token = hashing.token_of(key)
                 stored = transaction.get(TOKEN.pack(token) + key)
                 version = 0 if stored is None or len(stored) < HEADER.size else HEADER.unpack_from(stored)[0]
-                versions.append(max(version, deletes.limit_at(token, past)))
+                versions.append(max(version, tombstones.limit_at(token, past)))
         return versions
 
     def scan(

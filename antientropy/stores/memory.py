@@ -10,8 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import hashing
-from antientropy.core import tombstones as deletes
+from antientropy.core import hashing, tombstones
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreCorruptError
@@ -76,7 +75,7 @@ class MemoryRowStore:
         self._rows: dict[bytes, _Stored] = {}
         self._view: _View | None = None
         self._marks: dict[str, bytes] = {}
-        self._floors = deletes.no_versions()
+        self._floors = tombstones.no_versions()
         self._past = self._floors.tolist()
         self._listener: Listener | None = None
         self._tombstones = 0
@@ -106,7 +105,7 @@ class MemoryRowStore:
         old = self._rows.get(stored.row.key)
         if old is not None and (stored.row.version, stored.digest) <= (old.row.version, old.digest):
             return False
-        if checked and deletes.is_below(stored.token, stored.row.version, self._past):
+        if checked and tombstones.is_below(stored.token, stored.row.version, self._past):
             self._refused += 1
             return False
         if old is not None:
@@ -142,10 +141,10 @@ class MemoryRowStore:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             raised = np.maximum(floors, self._floors)
-            self._set_mark(deletes.FLOORS_MARK, deletes.encode_versions(raised))
+            self._set_mark(tombstones.FLOORS_MARK, tombstones.encode_versions(raised))
             by_bucket = raised.tolist()
             old = _View(self._rows).tombstones(max(by_bucket))
-            gone = [one for one in old if deletes.row_expired(one.row, by_bucket)][: max(0, rows_max)]
+            gone = [one for one in old if tombstones.row_expired(one.row, by_bucket)][: max(0, rows_max)]
             log: list[tuple[_Stored, int]] = []
             for stored in gone:
                 self._remove(stored, log)
@@ -209,7 +208,7 @@ class MemoryRowStore:
         """For each key the version that a new row must exceed: that of the stored row, or of what repair has closed."""
         with self._lock:
             rows = [self._rows.get(key) for key in keys]
-            closed = [deletes.limit_at(hashing.token_of(key), self._past) for key in keys]
+            closed = [tombstones.limit_at(hashing.token_of(key), self._past) for key in keys]
         return [max(limit, 0 if row is None else row.row.version) for row, limit in zip(rows, closed, strict=True)]
 
     def scan(

@@ -23,8 +23,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from antientropy.core import hashing
-from antientropy.core import tombstones as deletes
+from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
@@ -270,7 +269,7 @@ class StoreContract:
         for name, value in (("", b""), ("n" * (MARK_NAME_BYTES_MAX + 1), b""), ("mine", b"\0" * (MARK_BYTES_MAX + 1))):
             with pytest.raises(StoreError):
                 store.write_mark(name, value)
-        for name in (deletes.FENCE_MARK, deletes.FLOORS_MARK):
+        for name in (tombstones.FENCE_MARK, tombstones.FLOORS_MARK):
             with pytest.raises(StoreError):
                 store.write_mark(name, b"\x80")
             assert store.read_mark(name) is None
@@ -306,18 +305,18 @@ class StoreContract:
         floors = uniform(3)
         floors[9] = 11
         store.purge(floors, 10)
-        mark = store.read_mark(deletes.FLOORS_MARK)
+        mark = store.read_mark(tombstones.FLOORS_MARK)
         assert mark is not None
         assert np.frombuffer(mark, ">u8").tolist() == [11 if bucket == 9 else 7 for bucket in range(BUCKETS)]
         assert store.apply([Row(b"k", 6, b"v")]) == 0
         assert store.rows_refused == 1
-        store.write_mark(deletes.FLOORS_MARK, bytes(BUCKETS * 8))
+        store.write_mark(tombstones.FLOORS_MARK, bytes(BUCKETS * 8))
         assert store.apply([Row(b"k", 6, b"v")]) == 1, "a written mark holds, also with lesser floors"
 
     def test_the_past_is_closed_below_the_fence(self, store: RowStore) -> None:
         """What would win is refused and counted, whether its key is known or not; repair may bring it."""
         store.apply([Row(b"known", 3, b"x")])
-        store.write_mark(deletes.FENCE_MARK, deletes.encode_versions(deletes.uniform(10)))
+        store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(tombstones.uniform(10)))
         late = [Row(b"known", 5, b"", deleted=True), Row(b"known", 7, b"y"), Row(b"new", 9, b"z")]
         assert store.apply([*late, Row(b"known", 2, b"older"), Row(b"known", 3, b"x")]) == 0
         assert store.rows_refused == 3, "what loses anyway is not refused"
@@ -326,9 +325,9 @@ class StoreContract:
         assert store.apply(late, from_repair=True) == 2
         assert rows_of(store) == in_order([late[1], Row(b"new", 10, b"z")])
         assert store.rows_refused == 3
-        fence = deletes.no_versions()
+        fence = tombstones.no_versions()
         fence[hashing.token_of(b"known") >> 56] = 20
-        store.write_mark(deletes.FENCE_MARK, deletes.encode_versions(fence))
+        store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(fence))
         assert store.apply([Row(b"known", 19, b"late"), Row(b"new", 11, b"z")]) == 1
 
     # --- changes ---
@@ -424,7 +423,7 @@ class StoreContract:
         with self.opened(tmp_path) as store:
             store.apply(rows)
             store.write_mark("mine", b"1")
-            store.write_mark(deletes.FENCE_MARK, deletes.encode_versions(deletes.uniform(9)))
+            store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(tombstones.uniform(9)))
             store.purge(uniform(4), 10)
         with self.opened(tmp_path) as store:
             assert rows_of(store) == in_order(rows)
