@@ -1,4 +1,4 @@
-"""The ``antientropy`` command: equal tables in two databases."""
+"""Defines the ``antientropy`` command group and its ``compare`` subcommand."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from typing import Final
 import click
 
 from antientropy.cli.options import selection_options, throttle_option
-from antientropy.cli.output import DIFFERENT, FORMATS, show_text, working
+from antientropy.cli.output import EXIT_DIFFERENT, WRITER_FACTORIES, show_progress, write_text
 from antientropy.cli.repair import repair_tables
 from antientropy.cli.watch import watch_tables
-from antientropy.tables.api import compare_pair, open_pair, pair_of
+from antientropy.tables.api import compare_pair, create_table_pair, open_databases
 from antientropy.tables.dialects.base import Database
-from antientropy.tables.errors import TableRefusedError, TablesError
-from peerkit.cli import FAILED, CommandGroup, examples, run_command
+from antientropy.tables.errors import TableRejectedError, TablesError
+from peerkit.cli import EXIT_FAILURE, CommandGroup, format_examples, run_command
 
-#: The exit status when some tables were not compared.
-PARTLY: Final = 4
-#: Differing rows that people are shown of each table.
-ROWS_SHOWN: Final = 10
+#: The exit status when some, but not all, of the tables could not be compared.
+EXIT_PARTIAL: Final = 4
+#: The number of differing rows per table that the text output shows by default.
+DEFAULT_ROWS_SHOWN: Final = 10
 
 _EPILOG: Final = """\b
-Databases:
+Database URLs:
   postgresql://user:password@host:5432/database
   mysql://user:password@host:3306/database    also for MariaDB
   sqlite:///relative.db   sqlite:////absolute.db
-  A password can come from PGPASSWORD or ~/.pgpass.
+  PostgreSQL passwords can also come from PGPASSWORD or ~/.pgpass.
 
 \b
 Exit status:
   0    all rows are equal
-  1    failed: a database cannot be reached, a table cannot be compared, ...
-  2    wrong usage
+  1    an error occurred, such as an unreachable database or an unsupported table
+  2    invalid usage
   3    rows differ
-  4    some tables could not be compared; in the others, rows may differ
+  4    some tables could not be compared, and rows may differ in the others
 
 \b
 Examples:
@@ -49,10 +49,10 @@ Examples:
 
 @click.group(
     cls=CommandGroup,
-    epilog=examples(
+    epilog=format_examples(
         "antientropy compare sqlite:///a.db sqlite:///b.db --table orders",
         "antientropy repair sqlite:///a.db sqlite:///b.db --table orders --source A",
-        "antientropy compare --help     # how to name a database",
+        "antientropy compare --help     # shows the database URL formats",
     ),
 )
 @click.version_option(package_name="gossiper")
@@ -61,8 +61,14 @@ def antientropy() -> None:
 
 
 @antientropy.command("compare", epilog=_EPILOG, short_help="Find the rows that differ.")
-@click.option("--table", "tables", multiple=True, metavar="NAME", help="May be repeated.  [default: all of the schema]")
-@click.option("--schema", metavar="NAME", help="Compare all tables of this schema.")
+@click.option(
+    "--table",
+    "tables",
+    multiple=True,
+    metavar="NAME",
+    help="Table to compare. Can be repeated.  [default: all tables in the schema]",
+)
+@click.option("--schema", metavar="NAME", help="Compare all tables in this schema.")
 @selection_options
 @throttle_option
 @click.option(
@@ -70,9 +76,11 @@ def antientropy() -> None:
     "rows_max",
     type=click.IntRange(0),
     metavar="N",
-    help=f"Show N rows.  [default: {ROWS_SHOWN}; json, csv: all]",
+    help=f"Show at most N differing rows per table.  [default: {DEFAULT_ROWS_SHOWN} for text, all for json and csv]",
 )
-@click.option("--output", type=click.Choice(["text", *FORMATS]), default="text", show_default=True)
+@click.option(
+    "--output", type=click.Choice(["text", *WRITER_FACTORIES]), default="text", show_default=True, help="Output format."
+)
 def compare_tables(
     url_a: str,
     url_b: str,
@@ -86,46 +94,48 @@ def compare_tables(
     rows_max: int | None,
     output: str,
 ) -> int:
-    """Find the rows in which tables differ between two databases, A and B. Both are only read.
+    """Find the rows that differ between two databases, A and B, without modifying either.
 
-    Reading rights are enough, and a hot standby will do. Each table is read once, and the parts of it that differ once
-    more; about 70 bytes travel for each row that differs.
-    """
+    Only read privileges are required, and a hot standby works too. Each table is scanned once, and the segments that
+    differ are read a second time. About 70 bytes are transferred per differing row.
+    """  # noqa: DOC201, DOC501 - This docstring is the --help text.
     if tables and schema:
-        raise click.UsageError(f"--schema compares all its tables; for one of them say --table {schema}.{tables[0]}")
+        raise click.UsageError(
+            f"--schema cannot be combined with --table; to compare one table, use --table {schema}.{tables[0]}"
+        )
     if rows_max is None and output == "text":
-        rows_max = ROWS_SHOWN
-    write = show_text if output == "text" else FORMATS[output]()
-    refused, different = 0, False
-    with open_pair((url_a, url_b)) as databases:
-        chosen = list(tables) or _tables_of_both(databases, schema)
-        for place, table in enumerate(chosen):
-            for database in databases if place else ():
-                database.refresh()  # or the tables before would stay locked
+        rows_max = DEFAULT_ROWS_SHOWN
+    write = write_text if output == "text" else WRITER_FACTORIES[output]()
+    rejected_count, has_differences = 0, False
+    with open_databases((url_a, url_b)) as databases:
+        table_names = list(tables) or _list_all_tables(databases, schema)
+        for index, table in enumerate(table_names):
+            for database in databases if index else ():
+                database.refresh()  # Release the locks on the previous table.
             try:
-                with working(f"comparing {table}"):
-                    pair = pair_of(databases, table, columns=columns, where=where)
+                with show_progress(f"comparing {table}"):
+                    pair = create_table_pair(databases, table, columns=columns, where=where)
                     result, rows = compare_pair(
                         pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
                     )
-            except TableRefusedError as error:
-                if len(chosen) == 1:
+            except TableRejectedError as error:
+                if len(table_names) == 1:
                     raise
                 click.echo(f"antientropy: {error}", err=True)
-                refused += 1
+                rejected_count += 1
                 continue
             write(result, rows)
-            different = different or not result.equal
-    if refused:
-        return FAILED if refused == len(chosen) else PARTLY
-    return DIFFERENT if different else 0
+            has_differences = has_differences or not result.equal
+    if rejected_count:
+        return EXIT_FAILURE if rejected_count == len(table_names) else EXIT_PARTIAL
+    return EXIT_DIFFERENT if has_differences else 0
 
 
-def _tables_of_both(databases: tuple[Database, Database], schema: str | None) -> list[str]:
-    first, second = (database.tables(schema) for database in databases)
+def _list_all_tables(databases: tuple[Database, Database], schema: str | None) -> list[str]:
+    first, second = (database.list_tables(schema) for database in databases)
     names = sorted({*first, *second})
     if not names:
-        raise TablesError(f"there are no tables in {f'the schema {schema} of ' if schema else ''}{databases[0].title}")
+        raise TablesError(f"no tables found in {f'schema {schema} of ' if schema else ''}{databases[0].display_name}")
     return names
 
 

@@ -1,4 +1,4 @@
-"""What all commands for tables are told: the databases, and what of the tables counts."""
+"""Defines the command-line arguments and options that the table commands share."""
 
 from __future__ import annotations
 
@@ -7,29 +7,35 @@ from typing import Any, TypeVar
 
 import click
 
-from antientropy.tables.api import LAG_SECONDS
+from antientropy.tables.api import DEFAULT_LAG_SECONDS
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _names(text: str) -> list[str]:
+def _parse_column_names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",") if name.strip()]
 
 
 def selection_options(command: F) -> F:
-    """``url_a``, ``url_b``, ``columns``, ``where`` and ``lag_seconds``, as the functions of this package take them."""
+    """Add the parameters ``url_a``, ``url_b``, ``columns``, ``where`` and ``lag_seconds`` to a command."""
     for option in (
         click.option(
             "--lag",
             "lag_seconds",
             type=click.FloatRange(0, 3600),
             metavar="SECONDS",
-            default=LAG_SECONDS,
+            default=DEFAULT_LAG_SECONDS,
             show_default=True,
-            help="Look again at rows that differ after so long: more than a replica lags.",
+            help="Recheck differing rows after this delay. It should exceed the replication lag.",
         ),
-        click.option("--where", metavar="SQL", help="Only the rows that meet this condition."),
-        click.option("--columns", type=_names, metavar="A,B", default="", help="Only these columns and the key."),
+        click.option("--where", metavar="SQL", help="Include only the rows that match this condition."),
+        click.option(
+            "--columns",
+            type=_parse_column_names,
+            metavar="A,B",
+            default="",
+            help="Include only these columns and the key.",
+        ),
         click.argument("url_b"),
         click.argument("url_a"),
     ):
@@ -40,7 +46,7 @@ def selection_options(command: F) -> F:
 throttle_option = click.option(
     "--throttle",
     type=click.FloatRange(0.01, 1.0),
-    metavar="SHARE",
+    metavar="FRACTION",
     default=1.0,
-    help="Let the databases work only so much of the time, such as 0.2. Needs keys that are integers.",
+    help="Scan for only this fraction of the time, such as 0.2. Requires an integer key.",
 )

@@ -1,4 +1,4 @@
-"""How a comparison is shown: for people, as JSON, as CSV."""
+"""Formats the result of a comparison as human-readable text, JSON or CSV."""
 
 from __future__ import annotations
 
@@ -15,91 +15,100 @@ from typing import Any, Final
 import click
 
 from antientropy.tables.api import Comparison, RowDifference
-from peerkit.cli import json_line
+from peerkit.cli import format_json_line
 
 #: The exit status when rows differ.
-DIFFERENT: Final = 3
-#: Characters of a key or the name of a column that people are shown; programs get all.
+EXIT_DIFFERENT: Final = 3
+#: The maximum width of a key or column name in the text output. JSON and CSV output is never truncated.
 _NAME_LENGTH_MAX: Final = 30
-#: Of a value, however narrow the terminal is.
+#: The minimum width of a value in the text output, however narrow the terminal is.
 _VALUE_LENGTH_MIN: Final = 12
-#: Of what two long values have in common, before they differ.
-_SAME_LENGTH: Final = 8
+#: The number of characters shown before the first mismatch when two long values are truncated.
+_COMMON_PREFIX_LENGTH: Final = 8
 
-Writer = Callable[[Comparison, Iterable[RowDifference]], None]
+ResultWriter = Callable[[Comparison, Iterable[RowDifference]], None]
 
 
-def summary(result: Comparison) -> str:
-    """A line."""
+def format_summary(result: Comparison) -> str:
+    """Return a one-line summary of a comparison."""
     if result.equal:
-        return f"{result.table}: {_rows(result.first_count)}, equal"
-    parts = (
+        return f"{result.table}: {_format_row_count(result.first_count)}, equal"
+    counts = (
         (result.changed, "changed"),
         (result.only_first, "only in A"),
         (result.only_second, "only in B"),
-        (result.unsettled, "being written all the time"),
+        (result.unsettled, "still changing"),
     )
-    differences = ", ".join(f"{count:,} {what}" for count, what in parts if count)
-    return f"{result.table}: {_rows(result.first_count)} in A, {result.second_count:,} in B; {differences}"
+    differences = ", ".join(f"{count:,} {label}" for count, label in counts if count)
+    return f"{result.table}: {_format_row_count(result.first_count)} in A, {result.second_count:,} in B; {differences}"
 
 
-def _rows(count: int) -> str:
+def _format_row_count(count: int) -> str:
     return "1 row" if count == 1 else f"{count:,} rows"
 
 
-def show_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
-    """A line, and below it the first differing rows, both values side by side."""
-    click.echo(summary(result))
+def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
+    """Print the summary line, followed by a table that shows both values of each differing row side by side."""
+    click.echo(format_summary(result))
     result = replace(result, rows=tuple(rows))
     if result.rows:
         click.echo()
-        for line in _table(result):
+        for line in _format_table(result):
             click.echo(line.rstrip())
-    if hidden := result.changed + result.only_first + result.only_second - len(result.rows):
-        click.echo(f"  and {hidden:,} more; --rows {hidden + len(result.rows)} shows all")
+    if hidden_count := result.changed + result.only_first + result.only_second - len(result.rows):
+        click.echo(f"  and {hidden_count:,} more; --rows {hidden_count + len(result.rows)} shows all")
 
 
-def _table(result: Comparison) -> Iterator[str]:
-    """As wide as the terminal; what differs is in colour."""
-    lines = [(", ".join(result.key), "column", "A", "B"), *(line for row in result.rows for line in _lines(row))]
-    keys, names = (min(_NAME_LENGTH_MAX, max(len(line[part]) for line in lines)) for part in (0, 1))
-    width = max(_VALUE_LENGTH_MIN, (shutil.get_terminal_size().columns - keys - names - 8) // 2)
-    values = [_beside(first, second, width) for *_, first, second in lines]
+def _format_table(result: Comparison) -> Iterator[str]:
+    """Yield the lines of the table of differences, fitted to the terminal width and with the values in color."""
+    lines = [(", ".join(result.key), "column", "A", "B"), *(line for row in result.rows for line in _format_row(row))]
+    key_width, name_width = (min(_NAME_LENGTH_MAX, max(len(line[column]) for line in lines)) for column in (0, 1))
+    width = max(_VALUE_LENGTH_MIN, (shutil.get_terminal_size().columns - key_width - name_width - 8) // 2)
+    values = [_fit_values(first, second, width) for *_, first, second in lines]
     width = max(len(first) for first, _ in values)
-    for number, ((key, name, *_), (first, second)) in enumerate(zip(lines, values, strict=True)):
-        beside = f"{first:{width}}  {second}"
-        if number and first:
-            beside = f"{click.style(first, fg='red')}{beside[len(first) : width + 2]}{click.style(second, fg='green')}"
-        yield f"  {_cut(key, 0, keys):{keys}}  {_cut(name, 0, names):{names}}  {beside}"
+    for line_number, ((key, name, *_), (first, second)) in enumerate(zip(lines, values, strict=True)):
+        value_columns = f"{first:{width}}  {second}"
+        if line_number and first:
+            padding = value_columns[len(first) : width + 2]
+            value_columns = f"{click.style(first, fg='red')}{padding}{click.style(second, fg='green')}"
+        key_text, name_text = _truncate(key, 0, key_width), _truncate(name, 0, name_width)
+        yield f"  {key_text:{key_width}}  {name_text:{name_width}}  {value_columns}"
 
 
-def _lines(row: RowDifference) -> Iterator[tuple[str, str, str, str]]:
-    """Key, column and both values; the key once."""
-    key = ", ".join(map(_shown, row.key))
+def _format_row(row: RowDifference) -> Iterator[tuple[str, str, str, str]]:
+    """Yield the key, the column name and both values for each differing column. Only the first line has the key."""
+    key = ", ".join(map(_format_value, row.key))
     if row.first is None or row.second is None:
         yield key, "only in B" if row.first is None else "only in A", "", ""
         return
     for name in row.columns:
-        yield key, _shown(name), _shown(row.first[name]), _shown(row.second[name])
+        yield key, _format_value(name), _format_value(row.first[name]), _format_value(row.second[name])
         key = ""
 
 
-def _beside(first: str, second: str, width: int) -> tuple[str, str]:
-    """Two values in their columns; of long ones the part where they begin to differ."""
-    begin = 0
+def _fit_values(first: str, second: str, width: int) -> tuple[str, str]:
+    """Truncate two values to ``width`` characters, keeping the part where they start to differ."""
+    start = 0
     if max(len(first), len(second)) > width:
-        same = next((place for place, (one, other) in enumerate(zip(first, second, strict=False)) if one != other), 0)
-        begin = max(0, same - _SAME_LENGTH)
-    return _cut(first, begin, width), _cut(second, begin, width)
+        mismatch_index = next(
+            (
+                index
+                for index, (first_char, second_char) in enumerate(zip(first, second, strict=False))
+                if first_char != second_char
+            ),
+            0,
+        )
+        start = max(0, mismatch_index - _COMMON_PREFIX_LENGTH)
+    return _truncate(first, start, width), _truncate(second, start, width)
 
 
-def _cut(text: str, begin: int, width: int) -> str:
-    text = f"...{text[begin:]}" if begin else text
+def _truncate(text: str, start: int, width: int) -> str:
+    text = f"...{text[start:]}" if start else text
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
-def _shown(value: str | None) -> str:
-    """Nothing in it moves a terminal's cursor; NULL is told from a text of that name."""
+def _format_value(value: str | None) -> str:
+    """Escape control characters, and quote the empty string and the string "NULL" to distinguish them from NULL."""
     if value is None:
         return "NULL"
     text = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in value)
@@ -107,22 +116,22 @@ def _shown(value: str | None) -> str:
 
 
 @contextmanager
-def working(what: str) -> Iterator[None]:
-    """A bar that moves while the databases work; on a terminal only."""
+def show_progress(description: str) -> Iterator[None]:
+    """Show an indeterminate progress bar while the block runs, if standard error is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield
         return
-    from rich.console import Console  # noqa: PLC0415 - only here, and slow to import
+    from rich.console import Console  # noqa: PLC0415 - rich is slow to import and only needed here.
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415
 
-    parts = (TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn())
-    with Progress(*parts, console=Console(stderr=True), transient=True) as progress:
-        progress.add_task(what, total=None)
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        progress.add_task(description, total=None)
         yield
 
 
-def numbers(result: Comparison) -> dict[str, Any]:
-    """What programs are told of a comparison, without the rows."""
+def summarize_as_dict(result: Comparison) -> dict[str, Any]:
+    """Return the counts of a comparison, without its rows, as a JSON-serializable dict."""
     return {
         "table": result.table,
         "equal": result.equal,
@@ -135,33 +144,37 @@ def numbers(result: Comparison) -> dict[str, Any]:
     }
 
 
-def json_writer() -> Writer:
-    """One object on one line for each table. It is written row by row, since there may be millions."""
+def make_json_writer() -> ResultWriter:
+    """Return a writer that prints one JSON line per table. It streams the rows, because there may be millions."""
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
-        sys.stdout.write(json_line(numbers(result) | {"differences": []}).removesuffix("]}"))
-        for place, row in enumerate(rows):
+        sys.stdout.write(format_json_line(summarize_as_dict(result) | {"differences": []}).removesuffix("]}"))
+        for index, row in enumerate(rows):
             content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
-            sys.stdout.write(f"{', ' if place else ''}{json.dumps(content)}")
+            sys.stdout.write(f"{', ' if index else ''}{json.dumps(content)}")
         click.echo("]}")
 
     return write
 
 
-def csv_writer() -> Writer:
-    """One line for each value that differs, and for each value of a row that only one side has."""
-    lines = csv.writer(sys.stdout)
-    lines.writerow(("table", "key", "difference", "column", "a", "b"))
+def make_csv_writer() -> ResultWriter:
+    """Print the CSV header and return a writer that prints one line per differing value.
+
+    Returns:
+        The writer. For a row that exists in only one table, it prints a line for every column.
+    """
+    writer = csv.writer(sys.stdout)
+    writer.writerow(("table", "key", "difference", "column", "a", "b"))
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
         for row in rows:
             key = json.dumps(row.key[0] if len(row.key) == 1 else row.key, ensure_ascii=False).strip('"')
             first, second = row.first or {}, row.second or {}
-            what = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
+            difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
             for column in row.columns or (first or second):
-                lines.writerow((result.table, key, what, column, first.get(column), second.get(column)))
+                writer.writerow((result.table, key, difference_type, column, first.get(column), second.get(column)))
 
     return write
 
 
-FORMATS: Final[dict[str, Callable[[], Writer]]] = {"json": json_writer, "csv": csv_writer}
+WRITER_FACTORIES: Final[dict[str, Callable[[], ResultWriter]]] = {"json": make_json_writer, "csv": make_csv_writer}

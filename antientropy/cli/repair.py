@@ -1,4 +1,4 @@
-"""``antientropy repair``."""
+"""Implements the ``antientropy repair`` command."""
 
 from __future__ import annotations
 
@@ -12,41 +12,45 @@ from typing import Any, Final, Literal, TextIO, cast
 import click
 
 from antientropy.cli.options import selection_options
-from antientropy.cli.output import DIFFERENT, working
+from antientropy.cli.output import EXIT_DIFFERENT, show_progress
 from antientropy.tables.sync import TableRepair, repair
-from peerkit.cli import json_line, output_option
+from peerkit.cli import format_json_line, output_option
 
-#: Of SQL: what comes first, and the statements for ten rows.
-_LINES_SHOWN: Final = 15
+#: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
+_SQL_LINES_SHOWN: Final = 15
+#: The JSON keys that differ from the corresponding attribute names of :class:`TableRepair`.
+_JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"}
 _EPILOG: Final = """\b
 Exit status:
-  0    all rows are equal now
-  1    failed: a database cannot be reached, no safe way to write into it, ...
-  2    wrong usage
-  3    rows differ: nothing was to be written, or some could not be
+  0    all rows are now equal
+  1    an error occurred, such as an unreachable database or an unsupported table
+  2    invalid usage
+  3    rows differ, because this was a dry run or some could not be repaired
 
 \b
 Examples:
   antientropy repair $A $B --table orders --source A           # shows the SQL
-  antientropy repair $A $B --table orders --source A --apply   # writes it
+  antientropy repair $A $B --table orders --source A --apply   # applies it
   antientropy repair $A $B --table orders --newest updated_at --apply
 """
 
 
 @click.command("repair", epilog=_EPILOG)
-@click.option("--table", required=True, metavar="NAME", help="The table.")
+@click.option("--table", required=True, metavar="NAME", help="Table to repair.")
 @click.option(
     "--source",
     type=click.Choice(("A", "B"), case_sensitive=False),
     metavar="A|B",
-    help="This database is right. Rows that only the other one has are deleted there.",
+    help="Treat this database as authoritative. Rows that exist only in the other one are deleted.",
 )
-@click.option("--newest", metavar="COLUMN", help="The row with the later time in this column is right.")
-@click.option("--deleted", metavar="COLUMN", help="With --newest: the column that marks deleted rows.")
+@click.option("--newest", metavar="COLUMN", help="Keep the row with the later timestamp in this column.")
+@click.option("--deleted", metavar="COLUMN", help="Column that marks deleted rows. Requires --newest.")
 @selection_options
-@click.option("--apply", is_flag=True, help="Write. Without it nothing is changed, and the first SQL is shown.")
+@click.option("--apply", is_flag=True, help="Write the changes. The default is a dry run that previews the SQL.")
 @click.option(
-    "--sql", type=click.Path(dir_okay=False, path_type=Path), help="Write all SQL into this file; - is standard output."
+    "--sql",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the SQL of a dry run to this file, or to standard output if it is -.",
 )
 @output_option
 def repair_tables(
@@ -62,17 +66,19 @@ def repair_tables(
 ) -> int:
     """Make a table equal in two databases.
 
-    Say who is right: --source or --newest. Each row is written only if it still is what was compared.
-    """
+    Use --source or --newest to choose how conflicts are resolved. A row is written only if it has not changed since it
+    was compared.
+    """  # noqa: DOC201, DOC501 - This docstring is the --help text.
     if (source is None) == (newest is None):
-        raise click.UsageError("Say who is right: either --source A, --source B or --newest COLUMN.")
+        raise click.UsageError("Specify exactly one of --source A, --source B and --newest COLUMN.")
     if options["deleted"] is not None and newest is None:
-        raise click.UsageError("--deleted goes with --newest; --source deletes the rows that only the other side has.")
+        raise click.UsageError("--deleted requires --newest; --source deletes every row that the source does not have.")
     if apply and sql is not None:
-        raise click.UsageError("--sql shows what --apply does; give one of them.")
-    # First into a temporary file: nobody takes half of the SQL for all of it, and the bar has the terminal for itself.
+        raise click.UsageError("--sql cannot be combined with --apply, because it is only for dry runs.")
+    # Buffer the SQL in a temporary file, so that a failure cannot leave a partial script that looks complete, and so
+    # that the SQL does not interleave with the progress bar.
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as statements:
-        with working(f"{'repairing' if apply else 'comparing'} {options['table']}"):
+        with show_progress(f"{'repairing' if apply else 'comparing'} {options['table']}"):
             result = repair(
                 url_a,
                 url_b,
@@ -84,33 +90,36 @@ def repair_tables(
             )
         statements.seek(0)
         if sql is not None:
-            with click.open_file(str(sql), "w") as shown:
-                shutil.copyfileobj(statements, shown)
+            with click.open_file(str(sql), "w") as sql_file:
+                shutil.copyfileobj(statements, sql_file)
         elif output == "text":
-            click.echo("".join(islice(statements, _LINES_SHOWN)), nl=False)
-            if hidden := sum(1 for _ in statements):
-                click.echo(f"... and {hidden:,} more lines; --sql FILE writes all", err=True)
+            click.echo("".join(islice(statements, _SQL_LINES_SHOWN)), nl=False)
+            if hidden_count := sum(1 for _ in statements):
+                click.echo(f"... and {hidden_count:,} more lines; use --sql FILE to write all of them", err=True)
     if output == "json":
-        click.echo(json_line(asdict(result)))
+        content = {_JSON_KEY_BY_FIELD.get(name, name): value for name, value in asdict(result).items()}
+        click.echo(format_json_line(content))
     else:
-        click.echo(summary(result, applied=apply), err=not apply)  # the SQL may go into a pipe
-    return DIFFERENT if result.left else 0
+        click.echo(format_summary(result, applied=apply), err=not apply)  # In a dry run, stdout carries the SQL.
+    return EXIT_DIFFERENT if result.remaining else 0
 
 
-def summary(result: TableRepair, *, applied: bool) -> str:
-    """What was done, and each row that could not be repaired."""
+def format_summary(result: TableRepair, *, applied: bool) -> str:
+    """Return a summary of the changes, followed by the unrepaired rows grouped by reason."""
     changes = f"{result.inserted:,} inserted, {result.updated:,} updated, {result.deleted:,} deleted"
-    left = result.left - (0 if applied else result.inserted + result.updated + result.deleted)
-    if left:
-        changes += f", {left:,} {'row still differs' if left == 1 else 'rows still differ'}"
-    if result.left:
-        first = f"{'not completed' if applied else 'nothing was changed; with --apply'}: {changes}"
+    remaining = result.remaining - (0 if applied else result.inserted + result.updated + result.deleted)
+    if remaining:
+        changes += f", {remaining:,} {'row still differs' if remaining == 1 else 'rows still differ'}"
+    if result.remaining:
+        outcome = f"{'not completed' if applied else 'nothing was changed; with --apply'}: {changes}"
     else:
         is_changed = applied and (result.inserted or result.updated or result.deleted)
-        first = f"equal now: {changes}" if is_changed else "equal"
-    lines = [f"{result.table}: {first}"]
-    keys: dict[str, list[str]] = {}
-    for row in result.rows_left:
-        keys.setdefault(row.reason, []).append(", ".join(f"{name} {value}" for name, value in row.key.items()))
-    lines.extend(f"  {'; '.join(rows)}: {reason}" for reason, rows in keys.items())
+        outcome = f"equal now: {changes}" if is_changed else "equal"
+    lines = [f"{result.table}: {outcome}"]
+    keys_by_reason: dict[str, list[str]] = {}
+    for row in result.unrepaired_rows:
+        keys_by_reason.setdefault(row.reason, []).append(
+            ", ".join(f"{name} {value}" for name, value in row.key.items())
+        )
+    lines.extend(f"  {'; '.join(rows)}: {reason}" for reason, rows in keys_by_reason.items())
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""``antientropy watch``."""
+"""Implements the ``antientropy watch`` command."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from urllib.request import Request, urlopen
 import click
 
 from antientropy.cli.options import selection_options, throttle_option
-from antientropy.cli.output import DIFFERENT, numbers, summary
+from antientropy.cli.output import EXIT_DIFFERENT, format_summary, summarize_as_dict
 from antientropy.tables.api import Comparison, compare_async
 from antientropy.tables.errors import DatabaseError
-from peerkit.cli import FAILED, json_line, output_option, show
-from peerkit.logs import rfc3339
+from peerkit.cli import EXIT_FAILURE, format_json_line, output_option, print_result
+from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
 
-_UNITS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-#: A webhook that does not answer must not keep the next comparison waiting.
-_WEBHOOK_SECONDS: Final = 10.0
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+#: The timeout for a webhook request, so that an unresponsive webhook cannot hold up the next comparison.
+_WEBHOOK_TIMEOUT_SECONDS: Final = 10.0
 
 _EPILOG: Final = """\b
 Exit status:
-  0    ended by Ctrl-C or SIGTERM
-  1    failed: a database cannot be reached, a table cannot be compared, ...
-  2    wrong usage
+  0    stopped by Ctrl-C or SIGTERM
+  1    an error occurred, such as an unreachable database or an unsupported table
+  2    invalid usage
   3    rows differ
-  With --webhook or --metrics it goes on, whatever the databases answer.
+  With --webhook or --metrics, differences and database errors do not stop it.
 
 \b
-The webhook gets a POST for each table that differs or cannot be compared,
-with the line as "text" and the numbers.
+The webhook receives a JSON POST for each table that differs or cannot be
+compared. It contains the summary line as "text", and the row counts.
 
 \b
-Metrics for Prometheus, at http://HOST:PORT/metrics:
+Prometheus metrics, served at http://HOST:PORT/metrics:
   antientropy_table_rows_differing{table}
   antientropy_table_compared_timestamp_seconds{table}
-  If the time is older than the period, the comparison fails.
+  A timestamp older than the period means that comparisons are failing.
 
 \b
 Examples:
@@ -49,113 +49,142 @@ Examples:
 """
 
 
-def period(text: str) -> float:
-    """The seconds of ``30s``, ``5m``, ``1h`` or ``1d``."""
+def parse_period(text: str) -> float:
+    """Return the number of seconds in a period such as ``30s``, ``5m``, ``1h`` or ``1d``.
+
+    Raises:
+        click.BadParameter: ``text`` is not a valid period.
+    """
     number, unit = text[:-1], text[-1:]
-    if unit not in _UNITS or not number.isdecimal() or not int(number):
-        raise click.BadParameter(f"{text!r} is no period such as 30s, 5m, 1h or 1d")
-    return float(int(number) * _UNITS[unit])
+    if unit not in _SECONDS_PER_UNIT or not number.isdecimal() or not int(number):
+        raise click.BadParameter(f"invalid period {text!r}: expected a value such as 30s, 5m, 1h or 1d")
+    return float(int(number) * _SECONDS_PER_UNIT[unit])
 
 
-def address(text: str) -> tuple[str, int]:
-    """The host and port of ``HOST:PORT``; without a host that of this machine alone."""
+def parse_address(text: str) -> tuple[str, int]:
+    """Return the host and port of a ``HOST:PORT`` string. The host defaults to 127.0.0.1.
+
+    Raises:
+        click.BadParameter: The port is missing or invalid.
+    """
     host, _, port = text.rpartition(":")
     if not port.isdecimal() or not 0 <= int(port) < 2**16:
-        raise click.BadParameter(f"{text!r} is no address such as 127.0.0.1:9200")
+        raise click.BadParameter(f"invalid address {text!r}: expected HOST:PORT, such as 127.0.0.1:9200")
     return host or "127.0.0.1", int(port)
 
 
 @click.command("watch", epilog=_EPILOG)
-@click.option("--table", "tables", multiple=True, required=True, metavar="NAME", help="May be repeated.")
-@click.option("--every", type=period, default="5m", metavar="PERIOD", show_default=True, help="30s, 5m, 1h, 1d.")
+@click.option(
+    "--table", "tables", multiple=True, required=True, metavar="NAME", help="Table to watch. Can be repeated."
+)
+@click.option(
+    "--every",
+    "period_seconds",
+    type=parse_period,
+    default="5m",
+    metavar="PERIOD",
+    show_default=True,
+    help="Interval between comparisons, such as 30s, 5m, 1h or 1d.",
+)
 @selection_options
 @throttle_option
-@click.option("--webhook", metavar="URL", help="Tell this URL when rows differ, and go on.")
-@click.option("--metrics", type=address, metavar="HOST:PORT", help="Serve metrics for Prometheus, and go on.")
+@click.option("--webhook", metavar="URL", help="Notify this URL when rows differ, and keep running.")
+@click.option("--metrics", type=parse_address, metavar="HOST:PORT", help="Serve Prometheus metrics, and keep running.")
 @output_option
 def watch_tables(
     url_a: str,
     url_b: str,
     *,
     tables: tuple[str, ...],
-    every: float,
+    period_seconds: float,
     webhook: str | None,
     metrics: tuple[str, int] | None,
     output: str,
     **options: Any,
 ) -> int:
-    """Compare tables again and again, with a line each time. Ends when rows differ."""
+    """Compare tables periodically until rows differ."""
     if webhook is not None and not webhook.startswith(("http://", "https://")):
-        raise click.UsageError(f"--webhook needs an http:// or https:// URL, not {webhook!r}")
+        raise click.UsageError(f"--webhook must be an http:// or https:// URL, got {webhook!r}")
     samples: dict[str, Sequence[Sample]] = {}
     if metrics is not None:
         _serve_metrics(*metrics, samples)
 
-    async def look_at(table: str) -> int:
+    async def check_table(table: str) -> int:
         try:
             result = await compare_async(url_a, url_b, table=table, rows_max=0, **options)
         except DatabaseError as error:
-            status, line = FAILED, f"{table}: {error}"
+            status, line = EXIT_FAILURE, f"{table}: {error}"
             content = {"table": table, "error": str(error)}
         else:
-            status, line, content = 0 if result.equal else DIFFERENT, summary(result), numbers(result)
-            samples[table] = tuple(_samples(result))
-        show(
-            output, {"time": rfc3339(time.time()), **content}, f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {line}"
+            status, line, content = (
+                0 if result.equal else EXIT_DIFFERENT,
+                format_summary(result),
+                summarize_as_dict(result),
+            )
+            samples[table] = tuple(_build_samples(result))
+        print_result(
+            output,
+            {"time": format_rfc3339(time.time()), **content},
+            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {line}",
         )
         if status and webhook is not None:
-            await asyncio.to_thread(_post, webhook, {"text": line, **content})
+            await asyncio.to_thread(_post_webhook, webhook, {"text": line, **content})
         return status
 
     async def watch() -> int:
         while True:
-            begun = time.monotonic()
-            statuses = [await look_at(table) for table in tables]
+            started_at = time.monotonic()
+            statuses = [await check_table(table) for table in tables]
             if any(statuses) and webhook is None and metrics is None:
                 return max(statuses)
-            await asyncio.sleep(begun + every - time.monotonic())
+            await asyncio.sleep(started_at + period_seconds - time.monotonic())
 
-    return asyncio.run(_until_signal(watch()))
+    return asyncio.run(_run_until_signal(watch()))
 
 
-async def _until_signal(work: Coroutine[Any, Any, int]) -> int:
-    """What the work returns; 0 if Ctrl-C or SIGTERM ends it."""
-    task = asyncio.ensure_future(work)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+async def _run_until_signal(coroutine: Coroutine[Any, Any, int]) -> int:
+    """Return the exit status from ``coroutine``, or 0 if SIGINT or SIGTERM stops it."""
+    task = asyncio.ensure_future(coroutine)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, task.cancel)
     try:
         return await task
     except asyncio.CancelledError:
         return 0
 
 
-def _samples(result: Comparison) -> Iterator[Sample]:
+def _build_samples(result: Comparison) -> Iterator[Sample]:
     labels = (("table", result.table),)
-    differing = result.changed + result.only_first + result.only_second + result.unsettled
-    yield Sample("antientropy_table_rows_differing", differing, labels)
+    differing_count = result.changed + result.only_first + result.only_second + result.unsettled
+    yield Sample("antientropy_table_rows_differing", differing_count, labels)
     yield Sample("antientropy_table_compared_timestamp_seconds", time.time(), labels)
 
 
 def _serve_metrics(host: str, port: int, samples: dict[str, Sequence[Sample]]) -> None:
-    """In a thread."""
+    """Start a background thread that serves ``samples`` as Prometheus metrics.
+
+    Raises:
+        click.ClickException: prometheus-client is not installed, or the address cannot be bound.
+    """
     try:
-        from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - only with --metrics
+        from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - Optional dependency.
     except ImportError:
-        raise click.ClickException("--metrics needs another package: pip install prometheus-client") from None
+        raise click.ClickException("--metrics requires prometheus-client: pip install prometheus-client") from None
     metrics = Metrics()
-    metrics.add_source(lambda: [sample for some in list(samples.values()) for sample in some])
+    metrics.add_source(lambda: [sample for table_samples in list(samples.values()) for sample in table_samples])
     registry = CollectorRegistry()
     registry.register(metrics)
     try:
         start_http_server(port, host, registry)
     except OSError as error:
-        raise click.ClickException(f"metrics cannot be served at {host}:{port}: {error.strerror or error}") from error
+        raise click.ClickException(f"cannot serve metrics on {host}:{port}: {error.strerror or error}") from error
 
 
-def _post(url: str, content: dict[str, Any]) -> None:
-    request = Request(url, json_line(content).encode(), {"Content-Type": "application/json"})  # noqa: S310 - it is http
+def _post_webhook(url: str, content: dict[str, Any]) -> None:
+    # watch_tables has checked that the URL scheme is http or https.
+    request = Request(url, format_json_line(content).encode(), {"Content-Type": "application/json"})  # noqa: S310
     try:
-        with urlopen(request, timeout=_WEBHOOK_SECONDS):  # noqa: S310 - the same
+        with urlopen(request, timeout=_WEBHOOK_TIMEOUT_SECONDS):  # noqa: S310
             pass
     except OSError as error:
-        click.echo(f"antientropy: {url} could not be told: {error}", err=True)
+        click.echo(f"antientropy: webhook request to {url} failed: {error}", err=True)

@@ -1,16 +1,16 @@
-"""A store with its index: hash tree and sketches, kept up to date on write, so that comparing scans nothing.
+"""Maintains an index (a hash tree and sketches) over a row store, so that comparing replicas requires no scan.
 
-The store reports each change under its write lock (:meth:`~antientropy.stores.base.RowStore.subscribe`). There it is appended
-to a log, which is taken into the index when the index is needed next, or when the log has grown: a thousand changes
-cost the writer who comes then a millisecond or two.
+The store reports each change under its write lock (see :meth:`~antientropy.stores.base.RowStore.subscribe`), and the
+listener appends it to a log. The log is applied to the index when the index is next used, or when the log is full.
+Applying a thousand changes delays the writer that filled the log by one or two milliseconds.
 
-Locks, in the order in which they are taken: ``_index_lock`` (the index, while it is changed, copied or replaced), the
-store's own, ``_log_lock`` (the logs). The listener runs under the store's lock, so it only ever tries for
+Locks are acquired in this order: ``_index_lock`` (held while the index is changed, copied or replaced), the store's own
+lock, and ``_log_lock`` (which protects the logs). The listener runs under the store's lock, so it never blocks on
 ``_index_lock``.
 
-An open view keeps old pages of its store: LMDB takes new ones for whatever is written meanwhile, 11 KiB for a single
-row. So a :class:`ReplicaSnapshot` is closed soon, and never lost when a caller is cancelled; and an index is made with
-many short views, each for the next piece of the token line (:func:`take_rows`).
+An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
+single row. A :class:`ReplicaSnapshot` must therefore be closed promptly, even if its caller is cancelled. For the same
+reason, :func:`index_all_rows` uses many short-lived readers, each for the next part of the token range.
 """
 
 from __future__ import annotations
@@ -46,17 +46,21 @@ Result = TypeVar("Result")
 
 
 class ReplicaSnapshot:
-    """Not changed by later writes. Thread-safe.
+    """A point-in-time view of the rows and the index of one token range, returned by :meth:`Replica.snapshot`.
+
+    Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it pins pages of the store.
 
     Args:
-        store: Where damaged rows are moved aside.
-        reader: Its rows.
-        index: That of the rows, cut around the range; it is this object's own.
-        token_range: Which rows.
-        floors: Tombstones below the floor of their bucket are left out, as if they were purged. Shape (256,).
+        store: The store in which damaged rows are quarantined.
+        reader: An open reader of the store. The snapshot takes ownership of it.
+        index: A copy of the index that matches ``reader`` and covers at least ``token_range``. The snapshot takes
+            ownership of it.
+        token_range: The token range that the snapshot covers.
+        floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are hidden, as
+            if they had been purged.
 
     Raises:
-        StoreError: the rows cannot be read; the reader is closed.
+        StoreError: The rows cannot be read. The reader is closed in that case.
     """
 
     def __init__(
@@ -75,11 +79,11 @@ class ReplicaSnapshot:
         self._lock = threading.Lock()
         self._closed = False
         try:
-            edges = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
-            index.trim(token_range, edges)
+            edge_rows = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
+            index.trim(token_range, edge_rows)
             for part in reader.tombstones(int(self.floors.max())):
-                gone = part.take(expired(part, self.floors) & token_range.holds(part.tokens))
-                index.fold(Changes.went(gone))
+                expired_rows = part.take(expired(part, self.floors) & token_range.holds(part.tokens))
+                index.fold(Changes.went(expired_rows))
         except BaseException:
             reader.close()
             raise
@@ -88,47 +92,73 @@ class ReplicaSnapshot:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
     @property
     def tree(self) -> HashTree:
-        """The tree of exactly these rows."""
+        """The hash tree of the snapshot's rows."""
         return self.index.tree
 
     @property
     def sketch(self) -> SketchBank:
-        """The sketches of exactly these rows."""
+        """The sketches of the snapshot's rows."""
         return self.index.bank
 
     @property
     def root(self) -> Root:
-        """The root of the tree."""
+        """The root of the snapshot's hash tree."""
         return self.index.tree.root
 
     @property
     def epoch(self) -> int:
-        """The seed epoch of tree and sketches."""
+        """The hash epoch of the tree and the sketches."""
         return self.index.epoch
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Digests of all rows in some ranges (ascending, disjoint) and in this one; see ``RowReader.digests``."""
-        for part in self._in_turns(self._reader.digests(clipped(ranges, self.token_range))):
-            kept = part.take(~expired(part, self.floors))
-            if len(kept):
-                yield kept
+        """Read the digests of the snapshot's rows in the given ranges.
+
+        Args:
+            ranges: Disjoint token ranges in ascending order. They are clipped to the snapshot's range.
+
+        Yields:
+            Non-empty chunks of digests in token order, without expired tombstones.
+
+        Raises:
+            StoreClosedError: The snapshot or the store has been closed.
+            StoreCorruptError: The token, version or digest of a row is unreadable.
+        """
+        for part in self._iterate_locked(self._reader.digests(clipped(ranges, self.token_range))):
+            live_rows = part.take(~expired(part, self.floors))
+            if len(live_rows):
+                yield live_rows
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """The rows at some tokens (ascending) of this range; see :func:`sound_rows`."""
+        """Read the snapshot's rows at the given tokens. Damaged rows are quarantined and skipped.
+
+        Args:
+            tokens: The tokens in ascending order. Tokens outside the snapshot's range are ignored.
+
+        Yields:
+            The rows in token order, without expired tombstones.
+
+        Raises:
+            StoreClosedError: The snapshot or the store has been closed.
+            StoreCorruptError: A row is damaged and the store cannot quarantine it.
+        """
         floors = self.floors.tolist()
-        wanted = [token for token in tokens if self.token_range.contains(token)]
-        for row in self._in_turns(sound_rows(self._store, self._reader, wanted)):
+        tokens_in_range = [token for token in tokens if self.token_range.contains(token)]
+        for row in self._iterate_locked(read_intact_rows(self._store, self._reader, tokens_in_range)):
             if not row_expired(row, floors):
                 yield row
 
-    def _in_turns(self, items: Iterator[Item]) -> Iterator[Item]:
-        """One thread at a time reads, and none after the snapshot was closed."""
+    def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
+        """Yield ``items``, advancing the iterator under the lock so that only one thread reads at a time.
+
+        Raises:
+            StoreClosedError: The snapshot has been closed.
+        """
         while True:
             with self._lock:
                 if self._closed:
@@ -139,206 +169,239 @@ class ReplicaSnapshot:
             yield item
 
     def close(self) -> None:
-        """Give the store's pages back. Idempotent; waits for a read that is under way."""
+        """Release the store's pages, after waiting for any read in progress. This method is idempotent."""
         with self._lock:
             self._closed = True
             self._reader.close()
 
 
-def sound_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> Iterator[Row]:
-    """The rows at some tokens (ascending). Damaged ones are moved aside and left out, where the store can do so.
+def read_intact_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> Iterator[Row]:
+    """Yield the rows at ``tokens`` (ascending), quarantining and skipping damaged rows if the store supports that.
 
-    So one damaged row does not keep the others from being repaired. The next comparison sees that it is missing, and it
-    comes back from a replica that has it.
+    This keeps one damaged row from blocking the repair of the others. The next comparison finds that the row is
+    missing and restores it from another replica.
 
     Raises:
-        StoreCorruptError: a row is damaged, and stays where it is.
+        StoreCorruptError: A row is damaged and could not be quarantined.
     """
-    left = list(tokens)
-    while left:
-        given = -1
+    remaining_tokens = list(tokens)
+    while remaining_tokens:
+        last_token = -1
         try:
-            for row in reader.rows_at(left):
-                given = row.token
+            for row in reader.rows_at(remaining_tokens):
+                last_token = row.token
                 yield row
         except StoreCorruptError:
-            damaged = _move_aside(store, reader, [token for token in left if token >= given])
-            if not damaged:
+            damaged_tokens = _quarantine_damaged_rows(
+                store, reader, [token for token in remaining_tokens if token >= last_token]
+            )
+            if not damaged_tokens:
                 raise
-            left = [token for token in left if token > given and token not in damaged]
+            remaining_tokens = [
+                token for token in remaining_tokens if token > last_token and token not in damaged_tokens
+            ]
         else:
             return
 
 
-def _move_aside(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
-    """Move the damaged rows at some tokens aside; returns their tokens."""
-    able, again = quarantining(store), rereading(reader)
-    if able is None or again is None:
+def _quarantine_damaged_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
+    """Quarantine the damaged rows at ``tokens`` and return their tokens."""
+    quarantining_store, scrubbing_reader = quarantining(store), rereading(reader)
+    if quarantining_store is None or scrubbing_reader is None:
         return set()
-    found = {
-        token: [name for turn in again.reread(TokenRange(token, token)) for name in turn.damaged] for token in tokens
+    damaged_by_token = {
+        token: [name for batch in scrubbing_reader.reread(TokenRange(token, token)) for name in batch.damaged]
+        for token in tokens
     }
-    moved = able.quarantine([name for names in found.values() for name in names])
-    logger.warning("%d damaged rows were moved aside; the next repair brings them back if others have them", moved)
-    return {token for token, names in found.items() if names}
+    quarantined_count = quarantining_store.quarantine([name for names in damaged_by_token.values() for name in names])
+    logger.warning(
+        "quarantined %d damaged rows; the next repair restores them if another replica has them", quarantined_count
+    )
+    return {token for token, names in damaged_by_token.items() if names}
 
 
 async def in_thread(
     executor: Executor | None, function: Callable[[*Arguments], Result], *arguments: *Arguments
 ) -> Result:
-    """Run what blocks for a store or the processor."""
+    """Run a blocking or CPU-bound function in ``executor`` and return its result."""
     return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
 
-async def open_in_thread(executor: Executor, opening: Callable[[], ReplicaSnapshot]) -> ReplicaSnapshot:
-    """Open a snapshot in a worker thread; when the caller is cancelled, the snapshot is closed all the same."""
-    future = asyncio.get_running_loop().run_in_executor(executor, opening)
+async def open_in_thread(executor: Executor, open_snapshot: Callable[[], ReplicaSnapshot]) -> ReplicaSnapshot:
+    """Return a snapshot opened in a worker thread. If the caller is cancelled, close the snapshot once it opens.
+
+    Raises:
+        asyncio.CancelledError: The caller was cancelled.
+    """
+    future = asyncio.get_running_loop().run_in_executor(executor, open_snapshot)
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        future.add_done_callback(_close_late)
+        future.add_done_callback(_close_abandoned_snapshot)
         raise
 
 
-def _close_late(opening: asyncio.Future[ReplicaSnapshot]) -> None:
-    if not opening.cancelled() and opening.exception() is None:
-        opening.result().close()
+def _close_abandoned_snapshot(future: asyncio.Future[ReplicaSnapshot]) -> None:
+    if not future.cancelled() and future.exception() is None:
+        future.result().close()
 
 
 async def close_in_thread(executor: Executor, close: Callable[[], None]) -> None:
-    """Give pages of the store back in a worker thread, also when the caller is cancelled."""
+    """Call ``close`` in a worker thread. It runs to completion even if the caller is cancelled."""
     await asyncio.shield(asyncio.get_running_loop().run_in_executor(executor, close))
 
 
-#: Rows of one view, taken into the index at once: sorting and reducing many is cheaper a row, and 5 MB are little.
+#: The number of rows indexed per reader (about 5 MB). Sorting and reducing large batches is cheaper per row.
 _ROWS_PER_VIEW: Final = 131_072
-#: Where rows are read slowly, a view ends after so long all the same: 1,000 rows that are put meanwhile take 11 MB.
+#: The time limit for one reader if the store is slow. While it is open, every 1,000 written rows take 11 MB of pages.
 _VIEW_SECONDS_MAX: Final = 0.25
 
 
-def take_rows(
+def index_all_rows(
     store: RowStore,
     index: Index,
-    taken_log: Callable[[], Iterable[Changes]],
+    drain_log: Callable[[], Iterable[Changes]],
     progress: Callable[[float], None],
 ) -> None:
-    """Take all rows of a store into an empty index, in bounded memory, while writes go on.
+    """Add all rows of a store to an empty index, using bounded memory and without blocking writes.
 
-    Afterwards it is that of the rows as they were when ``taken_log`` was called last. Changes between two views are
-    told apart by their tokens: those of rows that have been read are taken in, all others the next view shows anyhow.
+    On return, the index matches the rows as of the last call to ``drain_log``. A change that happens between two
+    readers is applied only if its token has already been read, because a later reader sees all other changes.
 
     Args:
-        store: Its listener keeps a log of changes.
-        index: Nobody else changes it meanwhile.
-        taken_log: Gives what was logged since the last call. Called while a view opens, so it is short.
-        progress: Told the share of the token line that is done, 0 to 1; what it raises ends the scan.
+        store: The store to read. Its listener must append all changes to a log.
+        index: The empty index to fill. Nothing else may modify it during the call.
+        drain_log: Returns the changes logged since its previous call. It runs while a reader opens, so it must be fast.
+        progress: Receives the completed fraction of the token range, from 0 to 1. It can raise to abort the scan.
 
     Raises:
-        StoreError: the rows cannot be read; the index is of no use.
+        StoreError: The rows cannot be read. The index is unusable in that case.
     """
-    first = 0
-    while first <= TOKEN_MAX:
-        changes, rows, following = _view(store, taken_log, first)
-        index.fold(changes.take(changes.tokens < np.uint64(first)))
+    first_token = 0
+    while first_token <= TOKEN_MAX:
+        changes, rows, next_token = _read_chunk(store, drain_log, first_token)
+        index.fold(changes.take(changes.tokens < np.uint64(first_token)))
         index.fold_rows(rows)
-        first = following
-        progress(first / (TOKEN_MAX + 1))
+        first_token = next_token
+        progress(first_token / (TOKEN_MAX + 1))
 
 
-def _view(store: RowStore, taken_log: Callable[[], Iterable[Changes]], first: int) -> tuple[Changes, RowDigests, int]:
-    """What was logged until a view opened, rows of it from a token on, and the token where the next one goes on."""
+def _read_chunk(
+    store: RowStore, drain_log: Callable[[], Iterable[Changes]], first_token: int
+) -> tuple[Changes, RowDigests, int]:
+    """Return the changes logged before a new reader opened, its rows from ``first_token`` on, and the next token."""
     log: list[Changes] = []
     parts: list[RowDigests] = []
-    count, first_at, sorting = 0, 0.0, 0.0
-    reader = store.read(lambda: log.extend(taken_log()))
+    count, first_rows_at, sort_seconds = 0, 0.0, 0.0
+    reader = store.read(lambda: log.extend(drain_log()))
     opened_at = time.monotonic()
     try:
-        for part in reader.digests([TokenRange(first, TOKEN_MAX)]):
+        for part in reader.digests([TokenRange(first_token, TOKEN_MAX)]):
             now = time.monotonic()
-            # From the first rows on: a store may have to sort all of them before it gives any.
+            # Measure from the first chunk, because a store may have to sort all rows before it returns any.
             if not parts:
-                first_at, sorting = now, now - opened_at
+                first_rows_at, sort_seconds = now, now - opened_at
             parts.append(part)
             count += len(part)
-            is_long = count >= _ROWS_PER_VIEW or now >= first_at + _VIEW_SECONDS_MAX
-            # A store that sorts all rows for each view must not do that for a handful of them.
-            if is_long and (sorting < _VIEW_SECONDS_MAX or now - first_at >= sorting):
-                # Rows that share the last token may not all have come yet.
-                rows, last = RowDigests.concatenate(parts), part.tokens[-1]
-                before = rows.take(slice(0, int(np.searchsorted(rows.tokens, last))))
-                at_last = reader.digests([TokenRange(int(last), int(last))])
-                return Changes.concatenate(log), RowDigests.concatenate([before, *at_last]), int(last) + 1
+            is_view_exhausted = count >= _ROWS_PER_VIEW or now >= first_rows_at + _VIEW_SECONDS_MAX
+            # If the store sorts all rows for every reader, read for at least as long as the sort took.
+            if is_view_exhausted and (sort_seconds < _VIEW_SECONDS_MAX or now - first_rows_at >= sort_seconds):
+                # More rows with the last token may follow, so read that token again in full.
+                rows, last_token = RowDigests.concatenate(parts), part.tokens[-1]
+                earlier_rows = rows.take(slice(0, int(np.searchsorted(rows.tokens, last_token))))
+                rows_at_last_token = reader.digests([TokenRange(int(last_token), int(last_token))])
+                return (
+                    Changes.concatenate(log),
+                    RowDigests.concatenate([earlier_rows, *rows_at_last_token]),
+                    int(last_token) + 1,
+                )
         return Changes.concatenate(log), RowDigests.concatenate(parts), TOKEN_MAX + 1
     finally:
         reader.close()
 
 
-#: The mark under which a replica keeps its seed epoch.
+#: The metadata key under which a replica persists its hash epoch.
 EPOCH_MARK: Final = "epoch"
 
 
 class Replica:
-    """A store and its index. Thread-safe; methods may block and are called from worker threads.
+    """A row store together with an index that is kept up to date as the store changes.
+
+    The index consists of a hash tree and sketches. :class:`~antientropy.RepairService` creates a replica for each store
+    that it is given, so construct one only to choose the tree depth or the epoch, or to read roots directly. The class
+    is thread-safe. Its methods may block, so asyncio code should call them in a worker thread.
 
     Args:
-        store: The store to index.
-        tree_depth: Of the hash tree; None: by the number of rows, deeper while they become more.
-        epoch: Seed epoch of all hashes; None: the last one that was used, 0 at first. Replicas compare under one epoch.
+        store: The store to index. The caller remains responsible for closing it.
+        tree_depth: The number of hash tree levels below the root. By default, it grows with the number of rows.
+        epoch: The hash epoch, which seeds all hashes. It defaults to the last epoch used with the store, or 0. Replicas
+            can be compared only if they use the same epoch.
+
+    Attributes:
+        build_progress: The completed fraction of the current or most recent index build, from 0 to 1.
+
+    Example:
+        >>> from antientropy import MemoryRowStore, Replica, Row, TokenRange
+        >>> store = MemoryRowStore()
+        >>> with Replica(store) as replica:
+        ...     _ = store.apply([Row(b"order:1", 1, b"paid"), Row(b"order:2", 1, b"open")])
+        ...     replica.root(TokenRange.full()).count
+        2
     """
 
     def __init__(self, store: RowStore, *, tree_depth: int | None = None, epoch: int | None = None) -> None:
         self.store: Final = store
-        self._depth_wanted = tree_depth
-        self._epoch_wanted = epoch
+        self._configured_depth = tree_depth
+        self._configured_epoch = epoch
         self._index_lock = threading.Lock()
         self._index: Index | None = None
         self._log_lock = threading.Lock()
         self._log: list[Changes] = []
-        self._scan_log: list[Changes] | None = None
-        """What is written while an index is made from all rows."""
-        self._pending = 0
-        """Rows in the log."""
+        self._build_log: list[Changes] | None = None
+        """The changes made during an index build, or None if no build is running."""
+        self._pending_count = 0
+        """The number of row changes in ``_log``."""
         self._open_lock = threading.Lock()
-        # One thread makes indexes, one after the other.
+        # A single worker thread serializes index builds.
         self._worker = ThreadPoolExecutor(1, "antientropy index")
         self._open_future: Future[None] | None = None
-        self._growing = False
+        self._is_growing = False
         self._closed = False
-        self.scanned_share = 0.0
-        """How much of its rows the replica has looked at, 0 to 1, while it makes its index."""
+        self.build_progress = 0.0
 
     def __enter__(self) -> Replica:
         self.open()
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
     def open(self) -> None:
-        """Make the index from all rows. Idempotent; every other method does it when needed.
+        """Build the index from all rows, unless it is already built. Other methods call this when they need it.
 
         Raises:
-            StoreError: the store cannot be read.
+            StoreClosedError: The replica has been closed.
+            StoreError: The store cannot be read.
         """
         with self._open_lock:
             if self._closed:
                 raise StoreClosedError("the replica has been closed")
             if self._index is not None:
                 return
-            epoch = self._epoch_wanted
+            epoch = self._configured_epoch
             if epoch is None:
                 epoch = int.from_bytes(self.store.read_mark(EPOCH_MARK) or b"", "big")
-            self.store.subscribe(self._record)
+            self.store.subscribe(self._record_changes)
             try:
-                self._make_index(epoch, self._depth_wanted)
+                self._build_index(epoch, self._configured_depth)
             except BaseException:
                 self.store.subscribe(None)
                 raise
 
     def close(self) -> None:
-        """Follow the store no longer; it stays the caller's. Idempotent; waits for the replica's thread."""
+        """Stop the worker thread and unsubscribe from the store, which stays open. This method is idempotent."""
         self._closed = True
         self._worker.shutdown(cancel_futures=True)
         with self._open_lock:
@@ -346,55 +409,73 @@ class Replica:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the index is made."""
+        """Whether the index has been built."""
         return self._index is not None
 
     def open_in_background(self) -> Future[None]:
-        """Run :meth:`open` in the replica's worker thread. Calls made while it is running share one future."""
+        """Run :meth:`open` in the replica's worker thread.
+
+        Returns:
+            A future that completes when the index is built. Calls made during a build share the same future.
+        """
         with self._log_lock:
             if self._open_future is None or self._open_future.done():
                 self._open_future = self._worker.submit(self.open)
             return self._open_future
 
-    # --- what a repair needs ---
+    # --- Operations used by repair ---
 
     @property
     def epoch(self) -> int:
-        """The seed epoch of all hashes."""
-        return self._opened().epoch
+        """The hash epoch, which seeds all hashes in the index."""
+        return self._ensure_open().epoch
 
     @property
     def tree_depth(self) -> int:
-        """Levels of the tree below its root."""
-        return self._opened().depth
+        """The number of hash tree levels below the root."""
+        return self._ensure_open().depth
 
     def root(self, token_range: TokenRange, floors: NDArray[np.uint64] | None = None) -> Root:
-        """All rows of a range in 16 bytes and their number, without tombstones below the floor of their bucket.
+        """Compute the root hash of a token range.
+
+        Args:
+            token_range: The token range to summarize.
+            floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
+
+        Returns:
+            A 16-byte digest of the rows in the range, and their number.
 
         Raises:
-            StoreError: the store cannot be read.
+            StoreError: The store cannot be read, or the replica has been closed.
         """
-        self._opened()
+        self._ensure_open()
         if token_range.is_full and not (floors is not None and floors.any() and self.store.tombstone_count):
             with self._index_lock:
-                return self._folded().tree.root
+                return self._flush_log().tree.root
         with self.snapshot(token_range, floors) as snapshot:
             return snapshot.root
 
     def snapshot(self, token_range: TokenRange, floors: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
-        """Index and rows of a range at one point in time, without tombstones below the floor of their bucket.
+        """Take a consistent snapshot of the rows and the index of a token range.
+
+        Args:
+            token_range: The token range to include.
+            floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are hidden.
+
+        Returns:
+            The snapshot, which the caller must close.
 
         Raises:
-            StoreError: the store cannot be read.
+            StoreError: The store cannot be read, or the replica has been closed.
         """
-        self._opened()
+        self._ensure_open()
         with self._index_lock:
             log: list[Changes] = []
-            # The log ends where the view begins. It is taken in outside of the store's lock.
-            reader = self.store.read(lambda: log.extend(self._taken_log()))
+            # Drain the log exactly when the reader opens, but apply it outside the store's lock.
+            reader = self.store.read(lambda: log.extend(self._drain_log()))
             try:
-                index = self._current()
-                self._fold(index, log)
+                index = self._get_index()
+                self._apply_log(index, log)
                 index = index.cut(token_range)
             except BaseException:
                 reader.close()
@@ -402,115 +483,134 @@ class Replica:
         return ReplicaSnapshot(self.store, reader, index, token_range, floors)
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
-        """Make the index anew from all rows, in a thread, while the old one serves.
+        """Rebuild the index from all rows in the worker thread. The old index stays in use until then.
 
-        ``epoch``: from now on another seed epoch, also after a restart. Errors of the store end the future.
+        Args:
+            epoch: The new hash epoch, which is persisted in the store. It defaults to the current epoch.
+            tree_depth: The new number of hash tree levels below the root. It defaults to the current setting.
+
+        Returns:
+            A future that completes when the new index is in use, or fails with :class:`~antientropy.StoreError`.
+
+        Raises:
+            ValueError: ``epoch`` is out of range.
+            StoreError: The initial index cannot be built, or the replica has been closed.
         """
         if epoch is not None and not 0 <= epoch <= hashing.EPOCH_MAX:
-            raise ValueError(f"epoch {epoch}: allowed is 0 to {hashing.EPOCH_MAX}")
-        self._opened()
+            raise ValueError(f"epoch must be between 0 and {hashing.EPOCH_MAX}, got {epoch}")
+        self._ensure_open()
         return self._worker.submit(self._rebuild, epoch, tree_depth)
 
     def _rebuild(self, epoch: int | None, tree_depth: int | None) -> None:
         try:
-            self._depth_wanted = tree_depth or self._depth_wanted
-            before = self._opened().epoch
-            epoch = before if epoch is None else epoch
-            self._make_index(epoch, self._depth_wanted)
-            if epoch != before:
+            self._configured_depth = tree_depth or self._configured_depth
+            previous_epoch = self._ensure_open().epoch
+            epoch = previous_epoch if epoch is None else epoch
+            self._build_index(epoch, self._configured_depth)
+            if epoch != previous_epoch:
                 self.store.write_mark(EPOCH_MARK, epoch.to_bytes(4, "big"))
         except StoreError as error:
-            logger.warning("the index could not be made anew: %s", error)
+            logger.warning("failed to rebuild the index: %s", error)
             raise
         finally:
-            self._growing = False
+            self._is_growing = False
 
-    def is_sound(self, bucket: int) -> bool:
-        """Whether the index of a bucket is that of its rows, which are read again.
+    def verify_bucket(self, bucket: int) -> bool:
+        """Check the index of one bucket against the digests in the store.
+
+        Args:
+            bucket: The bucket number, from 0 to 255.
+
+        Returns:
+            True if the index matches the bucket's rows and the upper levels of the hash tree are consistent.
 
         Raises:
-            StoreError: the store cannot be read.
+            StoreError: The store cannot be read, or the replica has been closed.
         """
-        # A leaf of a small tree has several buckets.
+        # In a shallow tree, one leaf covers several buckets.
         level = min(BUCKET_LEVEL, self.tree_depth)
         with self.snapshot(node_range(level, bucket >> LEVEL_BITS * (BUCKET_LEVEL - level))) as snapshot:
-            made = Index.empty(snapshot.tree.depth, snapshot.epoch)
+            rebuilt_index = Index.empty(snapshot.tree.depth, snapshot.epoch)
             for rows in snapshot.digests([snapshot.token_range]):
-                made.fold_rows(rows)
-            same = made.same_as(snapshot.index)
+                rebuilt_index.fold_rows(rows)
+            is_equal = rebuilt_index.same_as(snapshot.index)
         with self._index_lock:
-            return same and self._current().tree.adds_up(BUCKET_LEVEL)
+            return is_equal and self._get_index().tree.adds_up(BUCKET_LEVEL)
 
-    # --- following the store ---
+    # --- Tracking changes to the store ---
 
-    def _record(self, changes: Changes) -> None:
-        """The listener: called under the store's write lock."""
+    def _record_changes(self, changes: Changes) -> None:
+        """Log ``changes`` and flush the log if it is full. The store calls this listener under its write lock."""
         with self._log_lock:
             self._log.append(changes)
-            self._pending += len(changes)
-            if self._scan_log is not None:
-                self._scan_log.append(changes)
-            is_full = self._pending >= PENDING_CHANGES_MAX
+            self._pending_count += len(changes)
+            if self._build_log is not None:
+                self._build_log.append(changes)
+            is_full = self._pending_count >= PENDING_CHANGES_MAX
         if is_full and self._index is not None and self._index_lock.acquire(blocking=False):
             try:
-                self._folded()
+                self._flush_log()
             finally:
                 self._index_lock.release()
 
-    def _taken_log(self) -> list[Changes]:
+    def _drain_log(self) -> list[Changes]:
         with self._log_lock:
-            log, self._log, self._pending = self._log, [], 0
+            log, self._log, self._pending_count = self._log, [], 0
         return log
 
-    def _folded(self) -> Index:
-        """The index with the log taken in; the caller holds ``_index_lock``."""
-        index = self._current()
-        self._fold(index, self._taken_log())
+    def _flush_log(self) -> Index:
+        """Apply the pending changes to the index and return it. The caller must hold ``_index_lock``."""
+        index = self._get_index()
+        self._apply_log(index, self._drain_log())
         return index
 
-    def _fold(self, index: Index, log: list[Changes]) -> None:
+    def _apply_log(self, index: Index, log: list[Changes]) -> None:
         if not log:
             return
         index.fold(Changes.concatenate(log))
-        if self._depth_wanted is None and not self._growing and outgrown(index.depth, index.tree.root.count):
-            self._growing = True
+        if self._configured_depth is None and not self._is_growing and outgrown(index.depth, index.tree.root.count):
+            self._is_growing = True
             self._worker.submit(self._rebuild, None, None)
 
-    def _current(self) -> Index:
+    def _get_index(self) -> Index:
         if self._index is None or self._closed:
             raise StoreClosedError("the replica is not open")
         return self._index
 
-    def _opened(self) -> Index:
+    def _ensure_open(self) -> Index:
         if self._index is None:
             self.open()
-        return self._current()
+        return self._get_index()
 
-    # --- making the index ---
+    # --- Building the index ---
 
-    def _make_index(self, epoch: int, depth: int | None) -> None:
-        """Make the index from all rows, while writes go on and an older index serves."""
+    def _build_index(self, epoch: int, depth: int | None) -> None:
+        """Build a new index from all rows and install it. Writes continue, and any old index stays in use meanwhile."""
         index = Index.empty(depth_for(self.store.row_count) if depth is None else depth, epoch)
-        self._swap_scan_log([])
+        self._swap_build_log([])
         try:
-            take_rows(self.store, index, lambda: self._swap_scan_log([]), self._tell)
+            index_all_rows(self.store, index, lambda: self._swap_build_log([]), self._report_progress)
             with self._index_lock:
-                # Most of what was written meanwhile is taken in here, the rest when the index is used.
-                index.fold(Changes.concatenate(self._swap_scan_log([])))
+                # Apply most concurrent changes now. The rest are applied when the index is next used.
+                index.fold(Changes.concatenate(self._swap_build_log([])))
                 with self._log_lock:
-                    self._log, self._scan_log = self._scan_log or [], None
-                    self._pending = sum(map(len, self._log))
+                    self._log, self._build_log = self._build_log or [], None
+                    self._pending_count = sum(map(len, self._log))
                     self._index = index
         finally:
-            self._swap_scan_log(None)
+            self._swap_build_log(None)
 
-    def _swap_scan_log(self, log: list[Changes] | None) -> list[Changes]:
+    def _swap_build_log(self, log: list[Changes] | None) -> list[Changes]:
         with self._log_lock:
-            before, self._scan_log = self._scan_log, log
-        return before or []
+            previous_log, self._build_log = self._build_log, log
+        return previous_log or []
 
-    def _tell(self, share: float) -> None:
-        """Called during a scan of all rows; ends it when the replica closes."""
-        self.scanned_share = share
+    def _report_progress(self, fraction: float) -> None:
+        """Record the progress of an index build.
+
+        Raises:
+            StoreClosedError: The replica has been closed. This aborts the build.
+        """
+        self.build_progress = fraction
         if self._closed:
             raise StoreClosedError("the replica has been closed")

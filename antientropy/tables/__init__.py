@@ -1,23 +1,23 @@
-"""Equal tables: finds the rows that differ between two databases, in a few kilobytes.
+"""Compares and repairs SQL tables across PostgreSQL, MySQL, MariaDB and SQLite databases.
 
->>> from antientropy.tables import compare
->>> compare("postgresql://reader@a/shop", "sqlite:///shop.db", table="orders").equal
+:func:`compare` finds the rows that differ while transferring only a few kilobytes, and :func:`repair` makes the tables
+equal. Use :func:`compare_async` and :func:`repair_async` with asyncio.
 """
 
 from __future__ import annotations
 
 from antientropy.tables.api import Comparison, RowDifference, compare, compare_async
-from antientropy.tables.errors import DatabaseError, TableRefusedError, TablesError
-from antientropy.tables.sync import RowLeft, TableRepair, repair, repair_async
+from antientropy.tables.errors import DatabaseError, TableRejectedError, TablesError
+from antientropy.tables.sync import TableRepair, UnrepairedRow, repair, repair_async
 
 __all__ = [
     "Comparison",
     "DatabaseError",
     "RowDifference",
-    "RowLeft",
-    "TableRefusedError",
+    "TableRejectedError",
     "TableRepair",
     "TablesError",
+    "UnrepairedRow",
     "compare",
     "compare_async",
     "repair",

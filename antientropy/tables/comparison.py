@@ -1,6 +1,6 @@
-"""Finds the rows in which two tables differ: totals first, then the parts that differ, then the rows in them.
+"""Finds the rows that differ between two tables by comparing totals, then segments, then the rows in those segments.
 
-Whoever repairs tables begins here as well: :class:`TablePair` knows which rows differ, and gives their values.
+Repair also builds on this module: :class:`TablePair` identifies the differing rows and fetches their values.
 """
 
 from __future__ import annotations
@@ -15,39 +15,50 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from antientropy.tables.dialects.base import Database, batches
-from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText, TableDifference, differing, is_exact
-from antientropy.tables.errors import DatabaseError, ReadEndedError, TableRefusedError
-from antientropy.tables.iblt import CELL, GROUPS, PLACE_BITS, U64, Cells, among, size_for
+from antientropy.tables.dialects.base import Database, batch_keys
+from antientropy.tables.difference import (
+    SEGMENT_DIGEST_BYTES,
+    SEGMENTS,
+    RowText,
+    SegmentLayout,
+    TableDifference,
+    find_differing_columns,
+    has_canonical_text,
+)
+from antientropy.tables.errors import DatabaseError, ReadInterruptedError, TableRejectedError
+from antientropy.tables.iblt import CELL_DTYPE, CELL_INDEX_BITS, SUBTABLES, U64, Iblt, choose_subtable_size, is_in
 from antientropy.tables.schema import Selection
 
 T = TypeVar("T")
 
-#: Bytes of a listed row.
+#: The size of one row in a listing: an 8-byte digest and an 8-byte key.
 ELEMENT_BYTES: Final = 16
-#: Cells take the database three times as long as a list; so the list must have so many times their bytes.
-LISTED_MIN: Final = 8
-#: A list needs four times its bytes while it arrives, so a long one comes in several. Not in many: without an integer
-#: key each is a scan.
-ROWS_PER_LIST: Final = 400_000
-LISTS_MAX: Final = 8
-#: If all parts differ, one of so many tells how much.
-SAMPLED: Final = 64
-#: Looks at rows that are written all the time, before they are reported as such.
-LOOKS_MAX: Final = 5
-#: How often a range of keys is halved whose rows a database does not let us read in one go: 1,024 parts.
+#: How many times larger than the IBLT a listing must be for the IBLT to be used. A database takes three times as long
+#: to build an IBLT as to list the rows.
+LISTING_SIZE_RATIO_MIN: Final = 8
+#: The target number of rows per listing. Long listings are split because receiving one needs four times its size in
+#: memory.
+ROWS_PER_LISTING: Final = 400_000
+#: The maximum number of queries that a listing is split into. Without an integer key, each one is a full table scan.
+LISTINGS_MAX: Final = 8
+#: The distance between the segments that are sampled to estimate the difference when every segment differs.
+SAMPLE_STRIDE: Final = 64
+#: The number of times that constantly changing rows are rechecked before they are reported as unsettled.
+RECHECKS_MAX: Final = 5
+#: The maximum number of times that the key range is halved after interrupted reads, which gives 1,024 ranges.
 HALVINGS_MAX: Final = 10
-#: Whoever wants to alter the table waits about so long for our reading; and behind him everybody else would wait.
-GUARD_SECONDS: Final = 1.0
-#: A scan with pauses works for about so long at a time.
-WORK_SECONDS: Final = 0.5
+#: The interval between checks for sessions that are waiting on our locks. It limits how long an ALTER TABLE waits for
+#: a scan, which matters because all other queries queue up behind the ALTER TABLE.
+LOCK_CHECK_SECONDS: Final = 1.0
+#: The target duration of each burst of a throttled scan.
+THROTTLED_SCAN_SECONDS: Final = 0.5
 
 
 class TablePair:
-    """A table in two databases. Both are asked at the same time, each by a thread.
+    """The same table in two databases. The databases are queried concurrently, each from its own thread.
 
     Attributes:
-        counts: rows that each side had when it was scanned.
+        counts: The number of rows scanned so far in each table.
     """
 
     def __init__(self, databases: tuple[Database, Database], selections: tuple[Selection, Selection]) -> None:
@@ -56,194 +67,226 @@ class TablePair:
         self.counts = (0, 0)
         self._cancelled = threading.Event()
 
-    def find(self, throttle: float = 1.0) -> TableDifference:
-        """Scan both tables for what differs at this moment.
+    def find_difference(self, throttle: float = 1.0) -> TableDifference:
+        """Return the current difference between the two tables by scanning both.
 
         Args:
-            throttle: the part of the time in which the databases work for this; less than 1 needs an integer key.
+            throttle: The fraction of the time that the databases spend scanning. A value below 1 needs an integer key.
 
         Raises:
-            TableRefusedError: a scan cannot pause, because the key is no integer.
+            TableRejectedError: ``throttle`` is below 1 and the key is not a single integer column.
+            ReadInterruptedError: A database interrupted the scan even at the smallest key range.
         """
         if throttle < 1.0 and not self.selections[0].has_integer_key:
-            raise TableRefusedError(
-                f"{self.selections[0].table.name} can only be read in one go, as its key is not one integer; compare"
-                " it without --throttle"
+            raise TableRejectedError(
+                f"cannot throttle the scan of {self.selections[0].table.name} because its key is not a single integer"
+                " column; compare it without --throttle"
             )
-        ends = self._key_ends()
-        first, last = ends or (0, 0)
-        least = max(1, (last - first) >> HALVINGS_MAX)
-        width = least if throttle < 1.0 else last - first + 1
-        found = []
+        bounds = self._fetch_key_bounds()
+        first, last = bounds or (0, 0)
+        width_min = max(1, (last - first) >> HALVINGS_MAX)
+        width = width_min if throttle < 1.0 else last - first + 1
+        differences = []
         while first <= last:
-            begun = time.monotonic()
-            span = (first, min(last, first + width - 1))
+            started_at = time.monotonic()
+            key_range = (first, min(last, first + width - 1))
             try:
-                found.append(self.scan(Parts(ends and span, is_whole=span == (ends or span))))
-            except ReadEndedError as error:
-                if width <= least:
-                    raise ReadEndedError(
-                        f"{error}; the table cannot be read in smaller parts, so try again when nobody alters it, or"
-                        " with a longer time limit"
+                differences.append(
+                    self.scan(SegmentLayout(bounds and key_range, covers_table=key_range == (bounds or key_range)))
+                )
+            except ReadInterruptedError as error:
+                if width <= width_min:
+                    raise ReadInterruptedError(
+                        f"{error}; the table cannot be read in smaller ranges, so retry when it is not being altered,"
+                        " or increase the statement timeout"
                     ) from error
                 width //= 2
                 self._refresh()
                 continue
             first += width
             if throttle < 1.0:
-                worked = time.monotonic() - begun
-                width = width * 2 if worked < WORK_SECONDS else max(1, width // 2)
+                scan_seconds = time.monotonic() - started_at
+                width = width * 2 if scan_seconds < THROTTLED_SCAN_SECONDS else max(1, width // 2)
                 self._refresh()
-                self._pause(worked * (1.0 / throttle - 1.0))
-        return TableDifference.union(found)
+                self._pause(scan_seconds * (1.0 / throttle - 1.0))
+        return TableDifference.union(differences)
 
-    def settle(self, found: TableDifference, lag_seconds: float) -> tuple[TableDifference, U64]:
-        """Look again at what differs, after a pause that is longer than a replica lags.
+    def settle(self, difference: TableDifference, lag_seconds: float) -> tuple[TableDifference, U64]:
+        """Recheck the differing rows after waiting ``lag_seconds`` for replication to catch up.
 
         Returns:
-            What certainly differs, and the keys of rows that differed at each look but were written in between.
+            The confirmed difference, and the keys of the rows that differed at every check but changed in between.
         """
-        certain: list[TableDifference] = []
-        for _ in range(LOOKS_MAX):
-            if not len(found.keys):
+        stable_differences: list[TableDifference] = []
+        for _ in range(RECHECKS_MAX):
+            if not len(difference.keys):
                 break
             self._refresh()
             self._pause(lag_seconds)
-            looks = [self._look_again(part) for part in found.cut(batches(self.selections[0], found.keys))]
-            certain.extend(same for same, _ in looks)
-            found = TableDifference.union(written for _, written in looks)
-        return self._without_equal(TableDifference.union(certain)), found.keys
+            rechecks = [
+                self._recheck(part)
+                for part in difference.split_by_keys(batch_keys(self.selections[0], difference.keys))
+            ]
+            stable_differences.extend(stable for stable, _ in rechecks)
+            difference = TableDifference.union(unstable for _, unstable in rechecks)
+        return self._drop_false_positives(TableDifference.union(stable_differences)), difference.keys
 
-    def rows(self, keys: U64) -> Iterator[tuple[int, RowText | None, RowText | None]]:
-        """Key and values in both tables of those rows that still differ; None where there is no such row."""
-        for batch in batches(self.selections[0], keys):
-            first, second = self._ask(partial(_rows_at, keys=batch))
+    def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, RowText | None, RowText | None]]:
+        """Yield the key and both tables' values for each of ``keys`` that still differs. A missing row is None."""
+        for batch in batch_keys(self.selections[0], keys):
+            first, second = self._run_on_both(partial(_fetch_rows_by_key, keys=batch))
             for key in batch.tolist():
-                mine, theirs = first.get(key), second.get(key)
-                if mine is None or theirs is None:
-                    if mine is not theirs:
-                        yield key, mine, theirs
-                elif differing(mine, theirs, self.selections[0].fields):
-                    yield key, mine, theirs
+                first_row, second_row = first.get(key), second.get(key)
+                if first_row is None or second_row is None:
+                    if first_row is not second_row:
+                        yield key, first_row, second_row
+                elif find_differing_columns(first_row, second_row, self.selections[0].fields):
+                    yield key, first_row, second_row
 
-    def selecting(self, change: Callable[[Selection], Selection]) -> TablePair:
-        """The same tables with another selection."""
-        first, second = map(change, self.selections)
+    def with_selection(self, transform: Callable[[Selection], Selection]) -> TablePair:
+        """Return a pair with ``transform`` applied to both selections. It shares the connections and cancellation."""
+        first, second = map(transform, self.selections)
         pair = TablePair(self.databases, (first, second))
         pair._cancelled = self._cancelled
         return pair
 
     def cancel(self) -> None:
-        """Called by another thread: the databases stop working for this comparison, which fails."""
+        """Cancel the comparison from another thread. The running queries are aborted and the comparison raises."""
         self._cancelled.set()
-        self._end_queries()
+        self._cancel_queries()
 
-    def go_on(self) -> None:
-        """Raise DatabaseError if somebody cancelled."""
+    def raise_if_cancelled(self) -> None:
+        """Raise :class:`DatabaseError` if :meth:`cancel` has been called."""
         if self._cancelled.is_set():
-            raise DatabaseError("it was cancelled")
+            raise DatabaseError("the operation was cancelled")
 
-    def scan(self, parts: Parts) -> TableDifference:
-        """All these rows, at once. If they are equal no more is asked; else only parts that differ are read again."""
-        totals = self._ask(lambda database, selection: database.scan(selection, parts))
+    def scan(self, layout: SegmentLayout) -> TableDifference:
+        """Return the difference within ``layout``. After one scan, only the segments that differ are read again."""
+        totals = self._run_on_both(lambda database, selection: database.scan(selection, layout))
         self.counts = (self.counts[0] + totals[0][0], self.counts[1] + totals[1][0])
         if totals[0] == totals[1]:
             return TableDifference.union([])
-        first, second = self._ask(lambda database, _: np.frombuffer(database.part_digests(), (np.uint8, PART_BYTES)))
-        found = self._find_in_parts(parts, np.flatnonzero((first != second).any(axis=1)).tolist())
-        if not found.explains(*totals):  # two parts with the same digest, once in a million comparisons
-            found = self._find_in_parts(parts, range(PARTS))
-        return found
+        first, second = self._run_on_both(
+            lambda database, _: np.frombuffer(database.fetch_segment_digests(), (np.uint8, SEGMENT_DIGEST_BYTES))
+        )
+        difference = self._diff_segments(layout, np.flatnonzero((first != second).any(axis=1)).tolist())
+        # A segment digest collision hides a difference in about one in a million comparisons.
+        if not difference.accounts_for(*totals):
+            difference = self._diff_segments(layout, range(SEGMENTS))
+        return difference
 
-    def _key_ends(self) -> tuple[int, int] | None:
-        """The least and the greatest integer key of both tables."""
+    def _fetch_key_bounds(self) -> tuple[int, int] | None:
+        """Return the lowest and the highest integer key of both tables, or None if there are no integer keys."""
         if not self.selections[0].has_integer_key:
             return None
-        ends = [end for end in self._ask(lambda database, selection: database.key_ends(selection)) if end is not None]
-        return (min(first for first, _ in ends), max(last for _, last in ends)) if ends else None
+        bounds = [
+            bound
+            for bound in self._run_on_both(lambda database, selection: database.fetch_key_bounds(selection))
+            if bound is not None
+        ]
+        return (min(first for first, _ in bounds), max(last for _, last in bounds)) if bounds else None
 
-    def _look_again(self, found: TableDifference) -> tuple[TableDifference, TableDifference]:
-        keys = found.keys
-        totals = self._ask(lambda database, selection: database.total_at(selection, keys))
-        if totals == (found.first.total, found.second.total):
-            return found, TableDifference.union([])
-        return found.seen_again(
-            TableDifference.between(*self._ask(lambda database, selection: database.elements_at(selection, keys)))
+    def _recheck(self, difference: TableDifference) -> tuple[TableDifference, TableDifference]:
+        keys = difference.keys
+        totals = self._run_on_both(lambda database, selection: database.fetch_totals(selection, keys))
+        if totals == (difference.first.totals, difference.second.totals):
+            return difference, TableDifference.union([])
+        return difference.split_by_stability(
+            TableDifference.from_elements(
+                *self._run_on_both(lambda database, selection: database.fetch_elements_by_key(selection, keys))
+            )
         )
 
-    def _without_equal(self, found: TableDifference) -> TableDifference:
-        """Without rows that are only written differently."""
-        if all(is_exact(selection) for selection in self.selections):
-            return found
-        changed = found.changed
-        differing = np.fromiter((key for key, _, _ in self.rows(changed)), np.uint64)
-        return found.without(changed[~among(changed, differing)])
+    def _drop_false_positives(self, difference: TableDifference) -> TableDifference:
+        """Remove the rows whose values are equal and only formatted differently."""
+        if all(has_canonical_text(selection) for selection in self.selections):
+            return difference
+        changed_keys = difference.changed
+        differing_keys = np.fromiter((key for key, _, _ in self.fetch_differing_rows(changed_keys)), np.uint64)
+        return difference.exclude_keys(changed_keys[~is_in(changed_keys, differing_keys)])
 
-    def _find_in_parts(self, parts: Parts, chosen: Sequence[int]) -> TableDifference:
-        """By as many cells as decode, or by a list of all rows where that is less."""
-        rows, size = max(self.counts), size_for(self._elements_in(parts, chosen))
-        while LISTED_MIN * CELL.itemsize * GROUPS * size < ELEMENT_BYTES * rows and size < 1 << PLACE_BITS:
-            rows, difference = self._cells(parts, chosen, size)
+    def _diff_segments(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
+        """Diff ``segments`` with an IBLT that grows until it decodes, or with a row listing if that is cheaper."""
+        rows, size = max(self.counts), choose_subtable_size(self._estimate_elements(layout, segments))
+        while (
+            LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * rows
+            and size < 1 << CELL_INDEX_BITS
+        ):
+            rows, difference = self._fetch_iblt_difference(layout, segments, size)
             if (decoded := difference.decode()) is not None:
                 return TableDifference(*decoded)
-            size = max(2 * size, size_for(1.2 * difference.estimate()))
-        lists = min(LISTS_MAX, 1 + max(self.counts) * len(chosen) // (PARTS * ROWS_PER_LIST))
+            size = max(2 * size, choose_subtable_size(1.2 * difference.estimate_difference()))
+        listing_count = min(LISTINGS_MAX, 1 + max(self.counts) * len(segments) // (SEGMENTS * ROWS_PER_LISTING))
         return TableDifference.union(
-            self._listed(parts, some.tolist()) for some in np.array_split(chosen, lists) if len(some)
+            self._diff_by_listing(layout, chunk.tolist())
+            for chunk in np.array_split(segments, listing_count)
+            if len(chunk)
         )
 
-    def _listed(self, parts: Parts, chosen: Sequence[int]) -> TableDifference:
-        return TableDifference.between(
-            *self._ask(lambda one, selection: one.packed(selection, one.in_parts(selection, parts, chosen)))
+    def _diff_by_listing(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
+        return TableDifference.from_elements(
+            *self._run_on_both(
+                lambda database, selection: database.fetch_elements(
+                    selection, database.render_segment_filter(selection, layout, segments)
+                )
+            )
         )
 
-    def _elements_in(self, parts: Parts, chosen: Sequence[int]) -> float:
-        """About how many elements, two for each changed row, lie in parts that differ."""
-        if len(chosen) < PARTS:  # as many as leave so many parts alone, if they are scattered
-            return -2.0 * PARTS * log1p(-len(chosen) / PARTS)
-        some = range(0, PARTS, SAMPLED)
-        return SAMPLED * self._cells(parts, some, size_for(0))[1].estimate()
-
-    def _cells(self, parts: Parts, chosen: Sequence[int], size: int) -> tuple[int, Cells]:
-        """Rows of the larger table in these parts, and the cells of the difference."""
-        (rows, first), (other_rows, second) = self._ask(
-            lambda one, selection: one.cells(selection, one.in_parts(selection, parts, chosen), size)
+    def _estimate_elements(self, layout: SegmentLayout, segments: Sequence[int]) -> float:
+        """Estimate the number of differing elements in ``segments``. A changed row counts as two elements."""
+        if len(segments) < SEGMENTS:
+            # Assume that the rows are scattered uniformly, and infer their number from the share of segments they hit.
+            return -2.0 * SEGMENTS * log1p(-len(segments) / SEGMENTS)
+        sample = range(0, SEGMENTS, SAMPLE_STRIDE)
+        return (
+            SAMPLE_STRIDE
+            * self._fetch_iblt_difference(layout, sample, choose_subtable_size(0))[1].estimate_difference()
         )
-        return max(rows, other_rows), first.minus(second)
 
-    def _ask(self, question: Callable[[Database, Selection], T]) -> tuple[T, T]:
-        """Two answers, got at the same time. When one fails, or Ctrl-C comes, the other database works no longer."""
-        self.go_on()
-        with ThreadPoolExecutor(2, "tables") as threads:
-            futures = [threads.submit(question, *one) for one in zip(self.databases, self.selections, strict=True)]
+    def _fetch_iblt_difference(self, layout: SegmentLayout, segments: Sequence[int], size: int) -> tuple[int, Iblt]:
+        """Return the larger of the two row counts in ``segments``, and the difference of the two IBLTs."""
+        (first_rows, first), (second_rows, second) = self._run_on_both(
+            lambda database, selection: database.build_iblt(
+                selection, database.render_segment_filter(selection, layout, segments), size
+            )
+        )
+        return max(first_rows, second_rows), first.subtract(second)
+
+    def _run_on_both(self, operation: Callable[[Database, Selection], T]) -> tuple[T, T]:
+        """Run ``operation`` on both databases concurrently. A failure or Ctrl-C cancels the remaining queries."""
+        self.raise_if_cancelled()
+        with ThreadPoolExecutor(2, "tables") as pool:
+            futures = [
+                pool.submit(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)
+            ]
             try:
-                done, unfinished = wait(futures, GUARD_SECONDS, return_when=FIRST_EXCEPTION)
+                done, unfinished = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
                 while unfinished and not any(future.exception() for future in done):
-                    if any(database.blocks_others() for database in self.databases):
-                        break  # it is read on in halves, and between them everybody has a turn
-                    done, unfinished = wait(futures, GUARD_SECONDS, return_when=FIRST_EXCEPTION)
+                    if any(database.is_blocking_others() for database in self.databases):
+                        break  # The scan resumes with half the range, and the waiting sessions run in between.
+                    done, unfinished = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
             except BaseException:
-                self._end_queries()
+                self._cancel_queries()
                 raise
             if unfinished:
-                self._end_queries()
-        for future in (*done, *unfinished):  # the failure that came first
+                self._cancel_queries()
+        for future in (*done, *unfinished):  # Raise the original failure, not the cancellation that it caused.
             future.result()
         first, second = (future.result() for future in futures)
         return first, second
 
-    def _end_queries(self) -> None:
+    def _cancel_queries(self) -> None:
         for database in self.databases:
             database.cancel()
 
     def _refresh(self) -> None:
-        self._ask(lambda database, _: database.refresh())
+        self._run_on_both(lambda database, _: database.refresh())
 
     def _pause(self, seconds: float) -> None:
         self._cancelled.wait(seconds)
 
 
-def _rows_at(database: Database, selection: Selection, keys: U64) -> dict[int, RowText]:
-    rows = dict(database.rows(selection, keys))
-    database.refresh()  # who reads them may take his time
+def _fetch_rows_by_key(database: Database, selection: Selection, keys: U64) -> dict[int, RowText]:
+    rows = dict(database.fetch_rows(selection, keys))
+    database.refresh()  # Release the snapshot, because the caller may consume the rows slowly.
     return rows

@@ -1,4 +1,4 @@
-"""Which of two tables is right about a row that differs. No I/O."""
+"""Decides which table wins for each row that differs. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,94 +11,101 @@ from typing import Final
 import numpy as np
 
 from antientropy.tables.difference import TableDifference
-from antientropy.tables.errors import TableRefusedError
+from antientropy.tables.errors import TableRejectedError
 from antientropy.tables.iblt import U64
-from antientropy.tables.values import timestamp
+from antientropy.tables.values import normalize_timestamp
 
-#: 2001 in seconds since 1970. A smaller number counts changes, and begins again when a row is deleted and comes back.
-_TIME_MIN: Final = 10**9
+#: The lowest number that is accepted as a timestamp (September 2001 in Unix seconds). A smaller number is probably a
+#: version counter, which is unsafe because it restarts when a row is deleted and inserted again.
+_TIMESTAMP_MIN: Final = 10**9
 
-#: A number since 1970 is one of seconds below the first, of milliseconds below the second, and so on.
-_UNITS: Final = ((10**11, 10**6), (10**14, 10**3), (10**17, 1))
+#: Pairs of (exclusive upper limit, microseconds per unit) for Unix times in seconds, milliseconds and microseconds.
+#: Larger numbers are treated as nanoseconds.
+_UNIT_THRESHOLDS: Final = ((10**11, 10**6), (10**14, 10**3), (10**17, 1))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Task:
-    """What is to change in one table so that it has what the other one has."""
+class ChangeSet:
+    """The changes that make one table match the other."""
 
-    written: U64
-    """Keys of rows to insert or update."""
-    deleted: U64
+    upsert_keys: U64
+    """The keys of the rows to insert or update."""
+    delete_keys: U64
+    """The keys of the rows to delete."""
 
     @property
     def keys(self) -> U64:
-        """All of them."""
-        return np.concatenate((self.written, self.deleted))
+        """The keys of all rows to insert, update or delete."""
+        return np.concatenate((self.upsert_keys, self.delete_keys))
 
 
-#: For the first and the second table.
-Tasks = tuple[Task, Task]
+#: The changes for the first and for the second table.
+ChangeSets = tuple[ChangeSet, ChangeSet]
 
 
-def by_source(difference: TableDifference, source: int) -> Tasks:
-    """One table, 0 or 1, is right about everything."""
-    nothing = Task(np.empty(0, np.uint64), np.empty(0, np.uint64))
+def plan_by_source(difference: TableDifference, source: int) -> ChangeSets:
+    """Return the changes that make the other table match table ``source`` (0 or 1)."""
+    no_changes = ChangeSet(np.empty(0, np.uint64), np.empty(0, np.uint64))
     if source == 0:
-        return nothing, Task(difference.first.keys, difference.only_second)
-    return Task(difference.second.keys, difference.only_first), nothing
+        return no_changes, ChangeSet(difference.first.keys, difference.only_second)
+    return ChangeSet(difference.second.keys, difference.only_first), no_changes
 
 
-def by_time(difference: TableDifference, changed: Iterable[tuple[int, str | None, str | None]]) -> Tasks:
-    """The row that was changed last is right. A row that only one table has is new, since deleted rows stay marked.
+def plan_by_timestamp(
+    difference: TableDifference, timestamps: Iterable[tuple[int, str | None, str | None]]
+) -> ChangeSets:
+    """Return the changes that give both tables the most recently modified version of each row.
 
-    Rows about which the times do not decide are in neither task.
+    A row that exists in only one table is treated as new, because the application marks deleted rows instead of
+    removing them. Rows with equal timestamps are in neither change set.
 
     Args:
-        difference: of the tables.
-        changed: key of a row that both have, and when it was changed in both.
+        difference: The rows that differ between the tables.
+        timestamps: For each row that exists in both tables, its key and its modification time in each table.
 
     Raises:
-        TableRefusedError: a value is no time.
+        TableRejectedError: A value is not a valid timestamp.
     """
-    right: tuple[list[int], list[int]] = ([], [])
-    for key, *texts in changed:
-        first, second = map(version_of, texts)
+    winning_keys: tuple[list[int], list[int]] = ([], [])
+    for key, *texts in timestamps:
+        first, second = map(parse_timestamp_micros, texts)
         if first != second:
-            right[first < second].append(key)
-    first_right, second_right = (np.array(keys, np.uint64) for keys in right)
-    nothing = np.empty(0, np.uint64)
+            winning_keys[first < second].append(key)
+    first_wins, second_wins = (np.array(keys, np.uint64) for keys in winning_keys)
+    no_keys = np.empty(0, np.uint64)
     return (
-        Task(np.union1d(difference.only_second, second_right), nothing),
-        Task(np.union1d(difference.only_first, first_right), nothing),
+        ChangeSet(np.union1d(difference.only_second, second_wins), no_keys),
+        ChangeSet(np.union1d(difference.only_first, first_wins), no_keys),
     )
 
 
-def numbered_twice(difference: TableDifference, last: U64) -> U64:
-    """Keys that may mean different rows in both tables, where the databases number their rows.
+def find_possible_key_collisions(difference: TableDifference, highest_keys: U64) -> U64:
+    """Return the auto-increment keys that may identify unrelated rows in the two tables.
 
-    While they were apart, both may have given the same number to another new row. Two rows are surely versions of one
-    if a later row is equal. Behind the last equal row nothing is sure, as soon as any row there has two versions.
+    While the databases were out of sync, each may have assigned the same key to a different new row. Two rows with the
+    same key are certainly versions of one row if a row with a higher key is equal in both tables. Above the highest
+    equal row, all keys are suspect as soon as one of them has different values in the two tables.
 
     Args:
-        difference: of tables whose keys are integers.
-        last: the greatest keys of the first table, one more than differ in it.
+        difference: The rows that differ between two tables with an integer key.
+        highest_keys: The ``len(difference.first) + 1`` highest keys of the first table.
     """
-    equal = np.setdiff1d(last, difference.first.keys).view(np.int64)
-    behind = difference.keys
-    if len(equal):
-        behind = behind[behind.view(np.int64) > equal.max()]
-    return behind if np.isin(difference.changed, behind).any() else behind[:0]
+    equal_keys = np.setdiff1d(highest_keys, difference.first.keys).view(np.int64)
+    trailing_keys = difference.keys
+    if len(equal_keys):
+        trailing_keys = trailing_keys[trailing_keys.view(np.int64) > equal_keys.max()]
+    return trailing_keys if np.isin(difference.changed, trailing_keys).any() else trailing_keys[:0]
 
 
-def version_of(text: str | None) -> int:
-    """The microseconds since 1970 of the time when a row was changed; 0 of NULL.
+def parse_timestamp_micros(text: str | None) -> int:
+    """Return a row's modification time in microseconds since the Unix epoch, or 0 for NULL.
 
     Args:
-        text: a date, or a number since 1970 in any unit.
+        text: An ISO 8601 timestamp, or a Unix time in seconds, milliseconds, microseconds or nanoseconds.
 
     Raises:
-        TableRefusedError: it is neither.
+        TableRejectedError: ``text`` is not a valid timestamp.
     """
     if text is None:
         return 0
@@ -106,15 +113,15 @@ def version_of(text: str | None) -> int:
         number = Decimal(text)
     except InvalidOperation:
         try:
-            since = datetime.fromisoformat(timestamp(text)).replace(tzinfo=UTC) - _EPOCH
+            elapsed = datetime.fromisoformat(normalize_timestamp(text)).replace(tzinfo=UTC) - _EPOCH
         except ValueError:
-            raise TableRefusedError(
-                f"--newest needs a column that says when a row was changed, and {text!r} is no time"
+            raise TableRejectedError(
+                f"invalid timestamp {text!r}: --newest requires a column that holds each row's modification time"
             ) from None
-        return max(0, (since.days * 86_400 + since.seconds) * 10**6 + since.microseconds)
-    if not number >= _TIME_MIN:
-        raise TableRefusedError(
-            f"--newest needs a column that says when a row was changed, and {text} is no time; a counter begins again"
-            " when a row is deleted and inserted again"
+        return max(0, (elapsed.days * 86_400 + elapsed.seconds) * 10**6 + elapsed.microseconds)
+    if not number >= _TIMESTAMP_MIN:
+        raise TableRejectedError(
+            f"invalid timestamp {text}: --newest requires a column that holds each row's modification time;"
+            " a version counter is unsafe because it restarts when a row is deleted and inserted again"
         )
-    return int(next((number * factor for below, factor in _UNITS if number < below), number / 1000))
+    return int(next((number * factor for limit, factor in _UNIT_THRESHOLDS if number < limit), number / 1000))

@@ -1,4 +1,4 @@
-"""What two tables differ in, and what to ask next to find it. No I/O."""
+"""Represents the difference between two tables and the segments used to locate it. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -10,140 +10,151 @@ from typing import Final, Self
 
 import numpy as np
 
-from antientropy.tables.iblt import U64, Elements, among
+from antientropy.tables.iblt import U64, Elements, is_in
 from antientropy.tables.schema import Field, Kind, Selection
 
-#: A table is cut into so many parts, each with a digest: 12 kB from each database.
-PARTS: Final = 4_096
-#: Bytes of a part's digest.
-PART_BYTES: Final = 3
+#: The number of segments that a table is divided into. Their digests amount to 12 kB from each database.
+SEGMENTS: Final = 4_096
+#: The size of one segment digest in bytes.
+SEGMENT_DIGEST_BYTES: Final = 3
 
-#: Values of one row as text of their kinds, in the order of the selection; None is NULL.
+#: The values of one row as text, in the order of the selection's fields. None represents NULL.
 RowText = tuple[str | None, ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TableDifference:
-    """The rows that only one of two tables has as they are; a changed row is among both."""
+    """The elements that are in only one of two tables. A changed row appears on both sides with different digests."""
 
     first: Elements
     second: Elements
 
     @classmethod
-    def between(cls, first: Elements, second: Elements) -> Self:
-        """Of all rows of both."""
-        return cls(first.without(second), second.without(first))
+    def from_elements(cls, first: Elements, second: Elements) -> Self:
+        """Compute the difference between two complete sets of elements."""
+        return cls(first.exclude(second), second.exclude(first))
 
     @classmethod
-    def union(cls, some: Iterable[TableDifference]) -> Self:
-        """Of several parts of the tables."""
-        parts = list(some)
+    def union(cls, differences: Iterable[TableDifference]) -> Self:
+        """Combine the differences of disjoint sets of rows."""
+        parts = list(differences)
         return cls(
-            Elements.concatenated(part.first for part in parts), Elements.concatenated(part.second for part in parts)
+            Elements.concatenate(part.first for part in parts), Elements.concatenate(part.second for part in parts)
         )
 
     @property
     def changed(self) -> U64:
-        """Keys of rows that both have, with other values."""
-        return np.sort(self.first.keys[among(self.first.keys, self.second.keys)])
+        """The sorted keys of the rows that exist in both tables with different values."""
+        return np.sort(self.first.keys[is_in(self.first.keys, self.second.keys)])
 
     @property
     def only_first(self) -> U64:
-        """Keys that only the first table has."""
-        return np.sort(self.first.keys[~among(self.first.keys, self.second.keys)])
+        """The sorted keys of the rows that exist only in the first table."""
+        return np.sort(self.first.keys[~is_in(self.first.keys, self.second.keys)])
 
     @property
     def only_second(self) -> U64:
-        """Keys that only the second table has."""
-        return np.sort(self.second.keys[~among(self.second.keys, self.first.keys)])
+        """The sorted keys of the rows that exist only in the second table."""
+        return np.sort(self.second.keys[~is_in(self.second.keys, self.first.keys)])
 
     @property
     def keys(self) -> U64:
-        """All of them, ascending."""
+        """The sorted keys of all rows that differ."""
         return np.sort(np.concatenate((self.first.keys, self.only_second)))
 
-    def explains(self, first: tuple[int, int], second: tuple[int, int]) -> bool:
-        """Whether two tables with these totals, rows and XOR of digests, differ in nothing else."""
-        (rows, digests), (other_rows, other_digests) = self.first.total, self.second.total
-        return first[0] - rows == second[0] - other_rows and first[1] ^ digests == second[1] ^ other_digests
+    def accounts_for(self, first_totals: tuple[int, int], second_totals: tuple[int, int]) -> bool:
+        """Return True if this difference fully explains the two tables' totals (row count and digest XOR)."""
+        (first_rows, first_xor), (second_rows, second_xor) = self.first.totals, self.second.totals
+        return (
+            first_totals[0] - first_rows == second_totals[0] - second_rows
+            and first_totals[1] ^ first_xor == second_totals[1] ^ second_xor
+        )
 
-    def cut(self, batches: Iterable[U64]) -> Iterator[TableDifference]:
-        """What lies at each batch of its own keys, which are ascending."""
-        first, second = self.first.ordered(), self.second.ordered()
+    def split_by_keys(self, batches: Iterable[U64]) -> Iterator[TableDifference]:
+        """Yield the part of this difference for each batch. The batches must be consecutive slices of :attr:`keys`."""
+        first, second = self.first.sort_by_key(), self.second.sort_by_key()
         for keys in batches:
-            yield TableDifference(first.between(keys[0], keys[-1]), second.between(keys[0], keys[-1]))
+            yield TableDifference(first.slice_by_key(keys[0], keys[-1]), second.slice_by_key(keys[0], keys[-1]))
 
-    def at(self, keys: U64) -> TableDifference:
-        """What lies at these keys."""
-        return TableDifference(*(side.take(among(side.keys, keys)) for side in (self.first, self.second)))
+    def select_keys(self, keys: U64) -> TableDifference:
+        """Return the part of this difference whose keys are in ``keys``."""
+        return TableDifference(*(side.take(is_in(side.keys, keys)) for side in (self.first, self.second)))
 
-    def without(self, keys: U64) -> TableDifference:
-        """What lies elsewhere."""
-        return TableDifference(*(side.take(~among(side.keys, keys)) for side in (self.first, self.second)))
+    def exclude_keys(self, keys: U64) -> TableDifference:
+        """Return the part of this difference whose keys are not in ``keys``."""
+        return TableDifference(*(side.take(~is_in(side.keys, keys)) for side in (self.first, self.second)))
 
-    def seen_again(self, now: TableDifference) -> tuple[TableDifference, TableDifference]:
-        """Tell rows that differ as they did before from those that were written meanwhile and differ still.
+    def split_by_stability(self, current: TableDifference) -> tuple[TableDifference, TableDifference]:
+        """Return the rows of ``current`` that are unchanged since this difference was found, and those that changed.
 
-        A row that one side wrote and the other has not got yet is no difference. It is none either if both looks see
-        it so; therefore the pause between them must be longer than a replica needs.
+        A write that has not been replicated yet is not a real difference, but it looks like one if both checks see it
+        in the same state. The pause between the two checks must therefore be longer than the replication lag.
         """
-        moved = [
-            one.without(other).keys
-            for before, after in ((self.first, now.first), (self.second, now.second))
-            for one, other in ((before, after), (after, before))
+        changed_key_arrays = [
+            left.exclude(right).keys
+            for before, after in ((self.first, current.first), (self.second, current.second))
+            for left, right in ((before, after), (after, before))
         ]
-        written = np.concatenate(moved)
-        return now.without(written), now.at(written)
+        changed_keys = np.concatenate(changed_key_arrays)
+        return current.exclude_keys(changed_keys), current.select_keys(changed_keys)
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
-    """How a table is cut: by ranges of its integer key, so that neighbours lie together; else by bits of the key."""
+class SegmentLayout:
+    """The assignment of rows to segments.
 
-    span: tuple[int, int] | None = None
-    """The least and the greatest key, if keys are integers."""
-    is_whole: bool = True
-    """Nothing lies outside."""
+    Integer keys are split into ranges, which keeps adjacent rows together. Other keys are split by their low bits.
+    """
+
+    key_range: tuple[int, int] | None = None
+    """The lowest and the highest key to scan, or None if the keys are not integers."""
+    covers_table: bool = True
+    """Whether ``key_range`` includes every row of the table."""
 
     @property
-    def first(self) -> int:
-        """The least key of the first part."""
-        return self.span[0] if self.span else 0
+    def first_key(self) -> int:
+        """The lowest key of the first segment."""
+        return self.key_range[0] if self.key_range else 0
 
     @property
     def width(self) -> int:
-        """Keys of a range; 0 if bits decide, also where keys are too far apart for the arithmetic of databases."""
-        if self.span is None or self.span[1] - self.span[0] >= 2**62:
+        """The number of keys per segment, or 0 if rows are assigned by the low bits of their keys.
+
+        The low bits are also used if the key range is so wide that it would overflow the databases' arithmetic.
+        """
+        if self.key_range is None or self.key_range[1] - self.key_range[0] >= 2**62:
             return 0
-        return (self.span[1] - self.span[0]) // PARTS + 1
+        return (self.key_range[1] - self.key_range[0]) // SEGMENTS + 1
 
 
-def is_exact(selection: Selection) -> bool:
-    """Whether rows with other digests always have other values.
+def has_canonical_text(selection: Selection) -> bool:
+    """Return True if rows with different digests are guaranteed to have different values.
 
-    Not so with JSON, where databases keep the order of names and the form of numbers, or do not; nor with floats, of
-    which two kinds of databases may find different shortest texts.
+    This is not the case for JSON, because only some databases preserve key order and number formatting. It is also not
+    the case for floats in different kinds of databases, which may choose different shortest representations.
     """
     kinds = {field.kind for field in selection.fields}
-    return Kind.JSON not in kinds and (selection.own_hash or Kind.FLOAT not in kinds)
+    return Kind.JSON not in kinds and (selection.use_native_hash or Kind.FLOAT not in kinds)
 
 
-def differing(first: RowText, second: RowText, fields: Sequence[Field]) -> tuple[str, ...]:
-    """The names of the columns whose values differ."""
+def find_differing_columns(first: RowText, second: RowText, fields: Sequence[Field]) -> tuple[str, ...]:
+    """Return the names of the columns whose values differ between two rows."""
     return tuple(
         field.name
-        for field, mine, theirs in zip(fields, first, second, strict=True)
-        if mine != theirs and not _same_value(mine, theirs, field)
+        for field, first_value, second_value in zip(fields, first, second, strict=True)
+        if first_value != second_value and not _is_same_value(first_value, second_value, field)
     )
 
 
-def _same_value(first: str | None, second: str | None, field: Field) -> bool:
+def _is_same_value(first: str | None, second: str | None, field: Field) -> bool:
     if first is None or second is None:
         return False
     try:
         if field.kind is Kind.JSON:
-            one, other = (json.loads(text, parse_float=Decimal, parse_int=Decimal) for text in (first, second))
-            return bool(one == other)
+            first_json, second_json = (
+                json.loads(text, parse_float=Decimal, parse_int=Decimal) for text in (first, second)
+            )
+            return bool(first_json == second_json)
         return field.kind is Kind.FLOAT and float(first) == float(second)
     except ValueError:
         return False

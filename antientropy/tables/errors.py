@@ -1,4 +1,4 @@
-"""Why tables could not be compared. Nothing was changed."""
+"""Defines the exceptions raised while comparing or repairing SQL tables."""
 
 from __future__ import annotations
 
@@ -6,20 +6,23 @@ from antientropy.errors import AntiEntropyError
 
 
 class TablesError(AntiEntropyError):
-    """The root of what goes wrong with tables."""
+    """The base class of all errors raised while comparing or repairing tables."""
 
 
 class DatabaseError(TablesError):
-    """A database cannot be reached, refuses a query, or fails."""
+    """A database is unreachable, rejected a query, or failed."""
 
 
-class ReadEndedError(DatabaseError):
-    """A database ended a long read: a standby had to go on, a time limit was reached. Shorter reads may do."""
+class ReadInterruptedError(DatabaseError):
+    """A database aborted a long read, for example because of a time limit or a recovery conflict on a standby.
+
+    Shorter reads may still succeed.
+    """
 
 
-class TableRefusedError(TablesError):
-    """This table, or this column, cannot be compared or written safely; the text says why and what to do."""
+class TableRejectedError(TablesError):
+    """A table or column cannot be compared or written safely. The message gives the reason and the remedy."""
 
 
-class RowsRefusedError(DatabaseError):
-    """A database does not take rows as they are: a value is too long or taken already, or others hold a row."""
+class RowsRejectedError(DatabaseError):
+    """A database rejected specific rows, for example because a value is too long or not unique, or a row is locked."""

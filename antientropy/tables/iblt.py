@@ -1,13 +1,16 @@
-"""Cells: a sketch of a table that SQL can make in one scan, and what two of them differ in.
+"""Implements an invertible Bloom lookup table (IBLT) that a database can build in SQL with a single scan.
 
-An element is a row: the digest of its content and its key, 64 bits each (of a key that is no integer, the digest).
-The digest chooses one cell in each of three groups; a cell has the count of its elements and the XOR of their digests,
-keys and checks. The XOR of both tables' cells leaves the elements that only one of them has. A cell with just one of
-those is known by its check; the element is taken out of its two other cells, which lays the next ones bare. As many
-elements as three quarters of the cells are decoded so.
+Each element represents a row by a 64-bit digest of its content and a 64-bit key. Non-integer keys are hashed. The
+digest selects one cell in each of three subtables. A cell holds the number of its elements and the XOR of their
+digests, keys and checksums.
 
-The sketches of :mod:`antientropy.core.sketch` need fewer bytes, but put each row into dozens of symbols by square
-roots: no database could make them in the time of a scan.
+Subtracting the IBLTs of two tables leaves the elements that are in only one of them. A pure cell, which holds exactly
+one element, is recognized by its checksum. Removing that element from its other two cells makes further cells pure.
+This peeling decodes up to three elements for every four cells. See Goodrich and Mitzenmacher, "Invertible Bloom Lookup
+Tables" (2011).
+
+The sketches in :mod:`antientropy.core.sketch` are smaller, but they map each row to dozens of symbols using square
+roots, which no database could compute in the time of one scan.
 """
 
 from __future__ import annotations
@@ -22,181 +25,185 @@ from numpy.typing import NDArray
 
 U64 = NDArray[np.uint64]
 
-#: How a cell is packed by the databases, one group after the other.
-CELL: Final = np.dtype([("counts", ">u2"), ("digests", ">u8"), ("keys", ">u8"), ("checks", ">u2")])
-#: Each element lies in one cell of each.
-GROUPS: Final = 3
-#: Bits of the digest that choose the cell of a group, and so the most cells of one.
-PLACE_BITS: Final = 20
-#: The check of a digest: these bits of the product of its two halves.
+#: The layout of one cell as the databases pack it. The subtables follow each other.
+CELL_DTYPE: Final = np.dtype([("counts", ">u2"), ("digests", ">u8"), ("keys", ">u8"), ("checksums", ">u2")])
+#: The number of subtables. Each element is stored in one cell of each subtable.
+SUBTABLES: Final = 3
+#: The number of digest bits that select a cell within a subtable, which also limits the size of a subtable.
+CELL_INDEX_BITS: Final = 20
+#: The mask for each of the two 31-bit halves of a digest. The checksum is taken from their product.
 HALF_MASK: Final = 2**31 - 1
-CHECK_SHIFT: Final = 24
+#: The position of the 16-bit checksum within that product.
+CHECKSUM_SHIFT: Final = 24
 _COUNT_MASK: Final = np.uint64(2**16 - 1)
 
 
-def size_for(elements: float) -> int:
-    """The cells of each group that decode so many elements, in 99 of 100 cases."""
-    return min(ceil(elements / (GROUPS * 0.75)) + 24, 1 << PLACE_BITS)
+def choose_subtable_size(element_count: float) -> int:
+    """Return the number of cells per subtable needed to decode ``element_count`` elements with 99% probability."""
+    return min(ceil(element_count / (SUBTABLES * 0.75)) + 24, 1 << CELL_INDEX_BITS)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Elements:
-    """Rows as columns of length n, in any order."""
+    """The digests and keys of a set of rows, as two parallel arrays in any order."""
 
     digests: U64
     keys: U64
 
     def __len__(self) -> int:
-        """The number of rows."""
+        """Return the number of elements."""
         return len(self.keys)
 
     @classmethod
-    def concatenated(cls, some: Iterable[Elements]) -> Elements:
-        """All of them."""
-        parts = list(some) or [cls(np.empty(0, np.uint64), np.empty(0, np.uint64))]
+    def concatenate(cls, chunks: Iterable[Elements]) -> Elements:
+        """Return the elements of all ``chunks`` in one set."""
+        parts = list(chunks) or [cls(np.empty(0, np.uint64), np.empty(0, np.uint64))]
         if len(parts) == 1:
             return parts[0]
-        return cls(np.concatenate([one.digests for one in parts]), np.concatenate([one.keys for one in parts]))
+        return cls(np.concatenate([part.digests for part in parts]), np.concatenate([part.keys for part in parts]))
 
     @classmethod
     def unpack(cls, packed: Iterable[bytes]) -> Elements:
-        """Of digest and key of each row, 8 bytes each, as PostgreSQL and MySQL pack them."""
-        pairs = (np.frombuffer(some, ">u8").reshape(-1, 2).T.astype(np.uint64) for some in packed)
-        return cls.concatenated(cls(*columns) for columns in pairs).ordered()
+        """Decode big-endian (digest, key) pairs as PostgreSQL and MySQL pack them, and sort them by key."""
+        pairs = (np.frombuffer(chunk, ">u8").reshape(-1, 2).T.astype(np.uint64) for chunk in packed)
+        return cls.concatenate(cls(*columns) for columns in pairs).sort_by_key()
 
     @property
-    def total(self) -> tuple[int, int]:
+    def totals(self) -> tuple[int, int]:
         """The number of rows and the XOR of their digests."""
         return len(self), int(np.bitwise_xor.reduce(self.digests, initial=np.uint64(0)))
 
-    def take(self, where: NDArray[np.bool_] | NDArray[np.int64]) -> Elements:
-        """Some of them."""
-        return Elements(self.digests[where], self.keys[where])
+    def take(self, selector: NDArray[np.bool_] | NDArray[np.int64]) -> Elements:
+        """Return the elements selected by a Boolean mask or an index array."""
+        return Elements(self.digests[selector], self.keys[selector])
 
-    def ordered(self) -> Elements:
-        """The same by ascending keys."""
+    def sort_by_key(self) -> Elements:
+        """Return the elements in ascending key order."""
         return self if (self.keys[1:] >= self.keys[:-1]).all() else self.take(np.argsort(self.keys))
 
-    def between(self, first: np.uint64, last: np.uint64) -> Elements:
-        """Those with keys from the first to the last, when they are ordered."""
-        where = slice(np.searchsorted(self.keys, first), np.searchsorted(self.keys, last, "right"))
-        return Elements(self.digests[where], self.keys[where])
+    def slice_by_key(self, first: np.uint64, last: np.uint64) -> Elements:
+        """Return the elements with keys from ``first`` to ``last``, inclusive. The elements must be sorted by key."""
+        key_slice = slice(np.searchsorted(self.keys, first), np.searchsorted(self.keys, last, "right"))
+        return Elements(self.digests[key_slice], self.keys[key_slice])
 
-    def without(self, other: Elements) -> Elements:
-        """Those that the other does not have; no key is twice in one table."""
+    def exclude(self, other: Elements) -> Elements:
+        """Return the elements that are not in ``other``. Keys must be unique within each set."""
         if not len(other):
             return self
-        mine, theirs = self.ordered(), other.ordered()
-        places = np.minimum(np.searchsorted(theirs.keys, mine.keys), len(theirs) - 1)
-        return mine.take((theirs.keys[places] != mine.keys) | (theirs.digests[places] != mine.digests))
+        left, right = self.sort_by_key(), other.sort_by_key()
+        indices = np.minimum(np.searchsorted(right.keys, left.keys), len(right) - 1)
+        return left.take((right.keys[indices] != left.keys) | (right.digests[indices] != left.digests))
 
 
-def among(keys: U64, others: U64) -> NDArray[np.bool_]:
-    """Which keys are among the others. ``np.isin`` and the like take ten times as long for millions."""
-    if not len(keys) or not len(others):
+def is_in(keys: U64, candidates: U64) -> NDArray[np.bool_]:
+    """Return a mask of the ``keys`` that are in ``candidates``. ``np.isin`` is 10 times slower for millions of keys."""
+    if not len(keys) or not len(candidates):
         return np.zeros(len(keys), np.bool_)
-    ordered = np.sort(others)
-    found: NDArray[np.bool_] = ordered[np.minimum(np.searchsorted(ordered, keys), len(ordered) - 1)] == keys
-    return found
+    sorted_candidates = np.sort(candidates)
+    mask: NDArray[np.bool_] = (
+        sorted_candidates[np.minimum(np.searchsorted(sorted_candidates, keys), len(sorted_candidates) - 1)] == keys
+    )
+    return mask
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Cells:
-    """``GROUPS * size`` cells, one group after the other."""
+class Iblt:
+    """An IBLT of ``SUBTABLES * size`` cells, stored as parallel arrays with one subtable after another."""
 
     counts: U64
-    """Modulo 2**16."""
+    """The number of elements in each cell, modulo 2**16."""
     digests: U64
     keys: U64
-    checks: U64
+    checksums: U64
 
     @property
     def size(self) -> int:
-        """The cells of each group."""
-        return len(self.counts) // GROUPS
+        """The number of cells in each subtable."""
+        return len(self.counts) // SUBTABLES
 
     @classmethod
-    def unpack(cls, data: bytes) -> Cells:
-        """Of what a database packed as ``CELL``."""
-        packed = np.frombuffer(data, CELL)
-        return cls(*(packed[name].astype(np.uint64) for name in CELL.names or ()))
+    def unpack(cls, data: bytes) -> Iblt:
+        """Decode the cells that a database packed in the ``CELL_DTYPE`` layout."""
+        packed = np.frombuffer(data, CELL_DTYPE)
+        return cls(*(packed[name].astype(np.uint64) for name in CELL_DTYPE.names or ()))
 
     @classmethod
-    def of(cls, elements: Elements, size: int) -> Cells:
-        """The cells of rows that are at hand."""
-        made = cls(*(np.zeros(GROUPS * size, np.uint64) for _ in range(4)))
-        made._put(elements, np.uint64(1))
-        return made
+    def from_elements(cls, elements: Elements, size: int) -> Iblt:
+        """Build an IBLT with ``size`` cells per subtable from elements in memory."""
+        table = cls(*(np.zeros(SUBTABLES * size, np.uint64) for _ in range(4)))
+        table._insert(elements, np.uint64(1))
+        return table
 
-    def minus(self, other: Cells) -> Cells:
-        """The difference of two tables: rows of the other one count -1."""
-        return Cells(
+    def subtract(self, other: Iblt) -> Iblt:
+        """Return the difference of two IBLTs, in which each element of ``other`` counts as -1."""
+        return Iblt(
             (self.counts - other.counts) & _COUNT_MASK,
             self.digests ^ other.digests,
             self.keys ^ other.keys,
-            self.checks ^ other.checks,
+            self.checksums ^ other.checksums,
         )
 
-    def estimate(self) -> float:
-        """About how many rows only one of both tables has, when these cells are a difference.
+    def estimate_difference(self) -> float:
+        """Return the estimated number of elements in an IBLT that is the result of :meth:`subtract`.
 
-        A cell's count is the sum of random signs, so the squares tell the number (Alon, Matias and Szegedy, 1996).
+        Each cell's count is a sum of random signs, so the sum of the squared counts estimates the number of elements
+        (Alon, Matias and Szegedy, 1996).
         """
-        counts = self.counts.astype(np.uint16).view(np.int16).astype(np.float64).reshape(GROUPS, -1)
-        surplus = abs(float(counts[0].sum()))
-        spread = float(((counts - counts.mean(axis=1, keepdims=True)) ** 2).sum()) / GROUPS
-        return max(surplus, spread)
+        counts = self.counts.astype(np.uint16).view(np.int16).astype(np.float64).reshape(SUBTABLES, -1)
+        count_difference = abs(float(counts[0].sum()))
+        squared_deviations = float(((counts - counts.mean(axis=1, keepdims=True)) ** 2).sum()) / SUBTABLES
+        return max(count_difference, squared_deviations)
 
     def decode(self) -> tuple[Elements, Elements] | None:
-        """The rows that only the first table has, and those that only the second has; None if there are too many."""
-        rest = Cells(self.counts.copy(), self.digests.copy(), self.keys.copy(), self.checks.copy())
-        found: list[tuple[Elements, U64]] = []
-        total = 0
+        """Return the elements found only in the first table and only in the second, or None if there are too many."""
+        remainder = Iblt(self.counts.copy(), self.digests.copy(), self.keys.copy(), self.checksums.copy())
+        peeled_batches: list[tuple[Elements, U64]] = []
+        peeled_count = 0
         while True:
-            elements, counts = rest._alone()
+            elements, counts = remainder._find_pure_cells()
             if not len(elements):
                 break
-            total += len(elements)
-            if total > len(rest.counts):  # a broken sketch would go round in circles
+            peeled_count += len(elements)
+            if peeled_count > len(remainder.counts):  # A corrupt IBLT would otherwise loop forever.
                 return None
-            rest._put(elements, (np.uint64(0) - counts) & _COUNT_MASK)
-            found.append((elements, counts))
-        if rest.counts.any() or rest.digests.any() or rest.keys.any():
+            remainder._insert(elements, (np.uint64(0) - counts) & _COUNT_MASK)
+            peeled_batches.append((elements, counts))
+        if remainder.counts.any() or remainder.digests.any() or remainder.keys.any():
             return None
-        every = Elements.concatenated(elements for elements, _ in found)
-        signs = np.concatenate([np.zeros(0, np.uint64), *(counts for _, counts in found)])
-        return every.take(signs == 1), every.take(signs != 1)
+        all_elements = Elements.concatenate(elements for elements, _ in peeled_batches)
+        signs = np.concatenate([np.zeros(0, np.uint64), *(counts for _, counts in peeled_batches)])
+        return all_elements.take(signs == 1), all_elements.take(signs != 1)
 
-    def _alone(self) -> tuple[Elements, U64]:
-        """The elements of cells that hold just one, each once, and the counts: 1 or -1."""
-        single = np.flatnonzero((self.counts == 1) | (self.counts == _COUNT_MASK))
-        digests = self.digests[single]
-        is_right = (_checks(digests) == self.checks[single]) & (
-            _places(digests, single // self.size, self.size) == single
+    def _find_pure_cells(self) -> tuple[Elements, U64]:
+        """Return the distinct elements of all pure cells, and their counts (1 or -1)."""
+        candidates = np.flatnonzero((self.counts == 1) | (self.counts == _COUNT_MASK))
+        digests = self.digests[candidates]
+        is_pure = (_compute_checksums(digests) == self.checksums[candidates]) & (
+            _compute_cell_indices(digests, candidates // self.size, self.size) == candidates
         )
-        chosen = single[is_right]
-        _, once = np.unique(self.digests[chosen], return_index=True)
-        chosen = chosen[once]
-        return Elements(self.digests[chosen], self.keys[chosen]), self.counts[chosen]
+        pure_cells = candidates[is_pure]
+        _, first_occurrences = np.unique(self.digests[pure_cells], return_index=True)
+        pure_cells = pure_cells[first_occurrences]
+        return Elements(self.digests[pure_cells], self.keys[pure_cells]), self.counts[pure_cells]
 
-    def _put(self, elements: Elements, counts: U64 | np.uint64) -> None:
-        checks = _checks(elements.digests)
-        for group in range(GROUPS):
-            cells = _places(elements.digests, np.int64(group), self.size)
+    def _insert(self, elements: Elements, counts: U64 | np.uint64) -> None:
+        checksums = _compute_checksums(elements.digests)
+        for subtable in range(SUBTABLES):
+            cells = _compute_cell_indices(elements.digests, np.int64(subtable), self.size)
             np.add.at(self.counts, cells, counts)
             np.bitwise_xor.at(self.digests, cells, elements.digests)
             np.bitwise_xor.at(self.keys, cells, elements.keys)
-            np.bitwise_xor.at(self.checks, cells, checks)
+            np.bitwise_xor.at(self.checksums, cells, checksums)
         self.counts[:] &= _COUNT_MASK
 
 
-def _checks(digests: U64) -> U64:
-    """Not linear: the checks of several elements do not add up to that of their sum."""
-    half = np.uint64(HALF_MASK)
-    product: U64 = (digests & half) * ((digests >> np.uint64(33)) & half)
-    return (product >> np.uint64(CHECK_SHIFT)) & _COUNT_MASK
+def _compute_checksums(digests: U64) -> U64:
+    """Return a 16-bit checksum of each digest. It is nonlinear, so the XOR of several elements does not look pure."""
+    half_mask = np.uint64(HALF_MASK)
+    product: U64 = (digests & half_mask) * ((digests >> np.uint64(33)) & half_mask)
+    return (product >> np.uint64(CHECKSUM_SHIFT)) & _COUNT_MASK
 
 
-def _places(digests: U64, group: NDArray[np.int64] | np.int64, size: int) -> NDArray[np.int64]:
-    bits = (digests >> (group * PLACE_BITS).astype(np.uint64)).astype(np.int64) & ((1 << PLACE_BITS) - 1)
-    return group * size + (bits * size >> PLACE_BITS)
+def _compute_cell_indices(digests: U64, subtable: NDArray[np.int64] | np.int64, size: int) -> NDArray[np.int64]:
+    bits = (digests >> (subtable * CELL_INDEX_BITS).astype(np.uint64)).astype(np.int64) & ((1 << CELL_INDEX_BITS) - 1)
+    return subtable * size + (bits * size >> CELL_INDEX_BITS)

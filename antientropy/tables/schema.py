@@ -1,7 +1,8 @@
-"""What a table is, and which columns of two tables can be compared as what. No I/O.
+"""Describes tables and decides how the columns of two tables are compared. This module does no I/O.
 
-Databases name their types differently: ``numeric(12,2)``, ``decimal(12,2)``, ``REAL``. What counts is the kind of the
-values. Both sides write a column as text of the agreed kind, the same text for equal values; that text is compared.
+Databases name their types differently, for example ``numeric(12,2)``, ``decimal(12,2)`` and ``REAL``, so each type is
+mapped to a :class:`Kind`. Both databases format a column as the canonical text of a common kind, in which equal values
+have equal text, and that text is compared.
 """
 
 from __future__ import annotations
@@ -10,35 +11,35 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from antientropy.tables.errors import TableRefusedError
+from antientropy.tables.errors import TableRejectedError
 
 
 class Kind(StrEnum):
-    """What the values of a column are, and how they are written as text."""
+    """A database-independent category of column types, which determines the canonical text of a value."""
 
     NUMBER = "number"
-    """``-12.5``: no exponent, no zeros at the end. Booleans are 0 and 1."""
+    """An exact number such as ``-12.5``, without an exponent or trailing zeros. Booleans are 0 and 1."""
     FLOAT = "float"
-    """The same of a binary number: the shortest text that means it."""
+    """A floating-point number, formatted like ``NUMBER`` with the fewest digits that round-trip."""
     TEXT = "text"
     BYTES = "bytes"
-    """Hexadecimal, in lower case."""
+    """Binary data, formatted as lowercase hexadecimal."""
     TIMESTAMP = "timestamp"
-    """``2026-01-31 12:00:00.5``, in UTC if the column knows its zone."""
+    """A timestamp such as ``2026-01-31 12:00:00.5``, converted to UTC if the column has a time zone."""
     DATE = "date"
     TIME = "time"
     UUID = "uuid"
     JSON = "json"
     ARRAY = "array"
-    """Of PostgreSQL; other databases have JSON instead."""
+    """A PostgreSQL array. It is compared as JSON with columns of other databases."""
     OTHER = "other"
-    """A type that only its own database has (an address, an interval): as that database writes it."""
+    """A database-specific type, such as a network address or an interval, in that database's own format."""
     ANY = "any"
-    """Columns of SQLite hold values of every type; they are read as what the other side has."""
+    """A dynamically typed SQLite column. It is read as the kind of the column in the other database."""
 
 
-#: Kinds of which one can be read as the other.
-_READ_AS = {
+#: The kind that is used to compare two columns of different but compatible kinds.
+_COMMON_KINDS = {
     frozenset((Kind.NUMBER, Kind.FLOAT)): Kind.FLOAT,
     frozenset((Kind.TEXT, Kind.UUID)): Kind.UUID,
     frozenset((Kind.TEXT, Kind.JSON)): Kind.JSON,
@@ -55,140 +56,142 @@ class Column:
 
     name: str
     type: str
-    """As the database says it."""
+    """The type name that the database reports."""
     kind: Kind
     nullable: bool = True
     is_integer: bool = False
-    """It holds nothing but integers of at most 64 bits with a sign."""
+    """Whether every value in the column fits into a signed 64-bit integer."""
     is_generated: bool = False
-    """The database computes it from other columns."""
+    """Whether the database computes the column from other columns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table as its database describes it."""
+    """The name, columns and unique keys of a table, as reported by its database."""
 
     name: str
-    """As the database is to be asked for it, with the schema if there is one."""
+    """The name to use in SQL, quoted and schema-qualified where necessary."""
     columns: tuple[Column, ...]
     keys: tuple[tuple[str, ...], ...]
-    """The columns of each unique key without NULL, the primary key first."""
+    """The column names of each unique key that contains no NULLs, with the primary key first."""
 
-    def column(self, name: str) -> Column | None:
-        """The column of that name."""
+    def find_column(self, name: str) -> Column | None:
+        """Return the column called ``name``, or None if there is no such column."""
         return next((column for column in self.columns if column.name == name), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A column that is compared, and as what."""
+    """A column to compare, together with the kind that it is compared as."""
 
     column: Column
     kind: Kind
 
     @property
     def name(self) -> str:
-        """Of the column."""
+        """The name of the column."""
         return self.column.name
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What is compared of one of the two tables. The other one has the same fields in the same order."""
+    """The columns and rows to compare in one table. Both tables' selections list the same fields in the same order."""
 
     table: Table
     fields: tuple[Field, ...]
-    """The key first."""
+    """The fields to compare, starting with the key fields."""
     key_length: int
-    """How many fields are the key."""
+    """The number of leading fields that form the key."""
     has_integer_key: bool
-    """The key is one integer and stands for itself; else its digest does."""
+    """Whether the key is a single integer column. Other keys are represented by their 64-bit digest."""
     where: str | None = None
-    """A condition in SQL, as the user wrote it."""
-    own_hash: bool = False
-    """Both databases write and hash all values alike, so they may do it in their own way."""
+    """The user's SQL condition that selects the rows, or None for all rows."""
+    use_native_hash: bool = False
+    """Whether both databases format and hash values identically, so that they can use their native hash function."""
 
     @property
     def key(self) -> tuple[Field, ...]:
-        """The fields of the key."""
+        """The fields that form the key."""
         return self.fields[: self.key_length]
 
 
-def select(
+def create_selections(
     tables: tuple[Table, Table],
     *,
     columns: Sequence[str] = (),
     where: str | None = None,
-    own_hash: bool = False,
+    use_native_hash: bool = False,
 ) -> tuple[Selection, Selection]:
-    """What of two tables can be compared.
+    """Return matching selections for two tables.
 
     Args:
-        tables: as both databases describe them.
-        columns: only these and the key; all that are not generated when empty.
-        where: a condition that rows must meet.
-        own_hash: see :class:`Selection`.
+        tables: The description of the table in each database.
+        columns: The columns to compare in addition to the key. If empty, all non-generated columns are compared.
+        where: An SQL condition that restricts the rows to compare.
+        use_native_hash: Whether both databases format and hash values identically.
 
     Raises:
-        TableRefusedError: no common key, a column that only one table has, or types that cannot be compared.
+        TableRejectedError: The tables have no common key, a column is missing, or two column types are incompatible.
     """
-    key = _common_key(tables)
-    names = list(dict.fromkeys((*key, *(columns or _names_of_all(tables)))))
-    pairs = [_pair(name, tables) for name in names]
-    kinds = [_common_kind(name, pair, tables) for name, pair in zip(names, pairs, strict=True)]
+    key = _find_common_key(tables)
+    names = list(dict.fromkeys((*key, *(columns or _list_column_names(tables)))))
+    pairs = [_find_column_pair(name, tables) for name in names]
+    kinds = [_find_common_kind(name, pair, tables) for name, pair in zip(names, pairs, strict=True)]
     has_integer_key = len(key) == 1 and all(column.is_integer for column in pairs[0])
 
-    def of(side: int) -> Selection:
+    def create_selection(side: int) -> Selection:
         fields = tuple(Field(pair[side], kind) for pair, kind in zip(pairs, kinds, strict=True))
-        return Selection(tables[side], fields, len(key), has_integer_key, where, own_hash)
+        return Selection(tables[side], fields, len(key), has_integer_key, where, use_native_hash)
 
-    return of(0), of(1)
+    return create_selection(0), create_selection(1)
 
 
-def _common_key(tables: tuple[Table, Table]) -> tuple[str, ...]:
+def _find_common_key(tables: tuple[Table, Table]) -> tuple[str, ...]:
     for table in tables:
         if not table.keys:
-            raise TableRefusedError(
-                f"{table.name} has no primary key and no unique key without NULL, so its rows cannot be told apart;"
-                " add one"
+            raise TableRejectedError(
+                f"{table.name} has no primary key and no unique key on NOT NULL columns, so its rows cannot be"
+                " identified; add a primary key"
             )
-    theirs = {frozenset(key) for key in tables[1].keys}
+    second_keys = {frozenset(key) for key in tables[1].keys}
     for key in tables[0].keys:
-        if frozenset(key) in theirs:
+        if frozenset(key) in second_keys:
             return key
     keys = " and ".join(", ".join(table.keys[0]) for table in tables)
-    raise TableRefusedError(f"{tables[0].name} has different keys in both databases ({keys}); give both the same one")
+    raise TableRejectedError(
+        f"{tables[0].name} has different keys in the two databases ({keys}); define the same key in both"
+    )
 
 
-def _names_of_all(tables: tuple[Table, Table]) -> Iterable[str]:
-    """Of the first table's columns, and of those that only the second one has, which are refused later."""
+def _list_column_names(tables: tuple[Table, Table]) -> Iterable[str]:
+    """Yield the non-generated columns of both tables, so that a column missing from either is rejected later."""
     for table in tables:
         yield from (column.name for column in table.columns if not column.is_generated)
 
 
-def _pair(name: str, tables: tuple[Table, Table]) -> tuple[Column, Column]:
-    first, second = (table.column(name) for table in tables)
+def _find_column_pair(name: str, tables: tuple[Table, Table]) -> tuple[Column, Column]:
+    first, second = (table.find_column(name) for table in tables)
     if first is None and second is None:
-        raise TableRefusedError(f"{tables[0].name} has no column {name}")
+        raise TableRejectedError(f"{tables[0].name} has no column {name}")
     if first is None or second is None:
         side = "first" if first is None else "second"
-        raise TableRefusedError(
-            f"{tables[0].name} has no column {name} in the {side} database; name the columns to compare with --columns"
+        raise TableRejectedError(
+            f"{tables[0].name} has no column {name} in the {side} database; list the columns to compare with --columns"
         )
     return first, second
 
 
-def _common_kind(name: str, pair: tuple[Column, Column], tables: tuple[Table, Table]) -> Kind:
+def _find_common_kind(name: str, pair: tuple[Column, Column], tables: tuple[Table, Table]) -> Kind:
     kinds = {column.kind for column in pair}
     if kinds == {Kind.OTHER} and pair[0].type != pair[1].type:
         return Kind.TEXT
     if len(kinds) == 1:
         return pair[0].kind
-    if (kind := _READ_AS.get(frozenset(kinds))) is not None:
+    if (kind := _COMMON_KINDS.get(frozenset(kinds))) is not None:
         return kind
     if Kind.ANY in kinds:
         return next(kind for kind in kinds if kind is not Kind.ANY)
-    raise TableRefusedError(
-        f"{tables[0].name}: {name} is {pair[0].type} in the first database and {pair[1].type} in the second, which"
-        " cannot be compared; leave it out with --columns"
+    raise TableRejectedError(
+        f"{tables[0].name}: column {name} cannot be compared because it is {pair[0].type} in the first database and"
+        f" {pair[1].type} in the second; use --columns to list the other columns"
     )

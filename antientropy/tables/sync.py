@@ -1,4 +1,4 @@
-"""Makes a table equal in two databases: compares, writes, and compares again."""
+"""Repairs a table in two databases by comparing it, writing the differing rows, and comparing it again."""
 
 from __future__ import annotations
 
@@ -13,39 +13,52 @@ from typing import Final, Literal, TextIO
 
 import numpy as np
 
-from antientropy.tables.api import LAG_SECONDS, for_asyncio, open_pair, pair_of
+from antientropy.tables.api import DEFAULT_LAG_SECONDS, create_table_pair, make_async, open_databases
 from antientropy.tables.comparison import TablePair
-from antientropy.tables.conflicts import Task, Tasks, by_source, by_time, numbered_twice
-from antientropy.tables.dialects.base import batches, open_database
-from antientropy.tables.dialects.writer import Batch, Writer
+from antientropy.tables.conflicts import (
+    ChangeSet,
+    ChangeSets,
+    find_possible_key_collisions,
+    plan_by_source,
+    plan_by_timestamp,
+)
+from antientropy.tables.dialects.base import batch_keys, open_database
+from antientropy.tables.dialects.writer import Batch, Writer, open_writer
 from antientropy.tables.difference import RowText, TableDifference
-from antientropy.tables.errors import TableRefusedError
-from antientropy.tables.iblt import U64, Elements, among
+from antientropy.tables.errors import TableRejectedError
+from antientropy.tables.iblt import U64, Elements, is_in
 from antientropy.tables.schema import Field, Kind, Selection
 
-#: Rows of a transaction: who wants to write one of them waits some tenths of a second.
+#: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
 ROWS_PER_BATCH: Final = 5_000
-#: Rows that could not be written so may exchange unique values, and are tried again together.
-_ROWS_TOGETHER: Final = 100_000
-#: Rows that still differ and are named.
-_NAMED_MAX: Final = 20
-_CHANGED: Final = "it was changed meanwhile"
-_SAME_TIME: Final = "both rows were changed at the same time"
-_ALONE: Final = (
-    "only one database has it, and nobody can tell whether it is new or was deleted in the other; name the column that"
-    " marks deleted rows with --deleted, or choose with --source"
+#: The number of rows per transaction after the first pass. It is large because rows that failed may swap unique
+#: values, in which case they must be written together.
+_ROWS_PER_RETRY_BATCH: Final = 100_000
+#: The maximum number of unrepaired rows that are listed in the result.
+_REPORTED_ROWS_MAX: Final = 20
+_CONCURRENT_CHANGE_REASON: Final = "it was modified during the repair"
+_SAME_TIMESTAMP_REASON: Final = "both versions of the row have the same timestamp"
+_ONE_SIDED_REASON: Final = (
+    "it exists in only one database, so it may be new there or deleted in the other; specify the column that marks"
+    " deleted rows with --deleted, or choose a database with --source"
 )
-_SAME_NUMBER: Final = (
-    "both databases may have given this number to different new rows; give one another number, or choose with --source"
+_KEY_COLLISION_REASON: Final = (
+    "the two databases may have assigned this key to different new rows; change the key of one row, or choose a"
+    " database with --source"
 )
 
-#: What to write, and why other rows are left alone, by key.
-_Choose = Callable[[TableDifference], tuple[Tasks, dict[int, str]]]
+#: A function that returns the changes for both tables, and the reason for each row that it skips, by key.
+_Planner = Callable[[TableDifference], tuple[ChangeSets, dict[int, str]]]
 
 
 @dataclass(frozen=True, slots=True)
-class RowLeft:
-    """A row that still differs."""
+class UnrepairedRow:
+    """A row that could not be repaired.
+
+    Attributes:
+        key: The row's key values as text, by column name.
+        reason: A human-readable explanation of why the row was skipped.
+    """
 
     key: dict[str, str | None]
     reason: str
@@ -53,23 +66,30 @@ class RowLeft:
 
 @dataclass(frozen=True, slots=True)
 class TableRepair:
-    """What was written to make two tables equal, or what would be written."""
+    """The result of a table repair. In a dry run, the counts describe what would be written.
+
+    Attributes:
+        table: The name of the table.
+        inserted: The number of rows inserted in either database.
+        updated: The number of rows updated in either database.
+        deleted: The number of rows deleted in either database.
+        remaining: The number of rows that still differ. In a dry run, this includes the rows that would be repaired.
+        unrepaired_rows: Up to 20 of the rows that could not be repaired, with the reasons.
+        writing_seconds: The time spent reading and writing the repaired rows, excluding the comparisons.
+    """
 
     table: str
     inserted: int
     updated: int
     deleted: int
-    left: int
-    """Rows that differ now."""
-    rows_left: tuple[RowLeft, ...]
-    """The first of those that could not be repaired."""
+    remaining: int
+    unrepaired_rows: tuple[UnrepairedRow, ...]
     writing_seconds: float = 0.0
-    """For reading the right rows and writing them, without the comparisons before and after."""
 
     @property
     def completed(self) -> bool:
-        """Whether the tables are equal now."""
-        return not self.left
+        """Whether the two tables are now equal."""
+        return not self.remaining
 
 
 def repair(
@@ -84,231 +104,285 @@ def repair(
     where: str | None = None,
     apply: bool = False,
     sql: TextIO | None = None,
-    lag_seconds: float = LAG_SECONDS,
+    lag_seconds: float = DEFAULT_LAG_SECONDS,
 ) -> TableRepair:
-    """Make a table equal in two databases. Say who is right: one of them, or the row that was changed last.
+    """Make a table equal in two databases.
 
-    Each row is written only if it still is what was compared. In the end everything is compared again, and what was
-    changed meanwhile is repaired as well.
+    Conflicts are resolved either in favor of one database (``source``) or of the most recently modified row
+    (``newest``). A row is written only if it has not changed since it was compared. The tables are then compared
+    again, and rows that changed in the meantime are repaired too.
+
+    ``repair_async`` takes the same arguments and runs in a worker thread. Cancelling it stops the repair.
 
     Args:
-        url_a: ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
-        url_b: the same for the second.
-        table: the name, with a schema if it is not the usual one.
-        source: the database that is right. Rows that only the other one has are deleted there.
-        newest: a column with the time of the last change; the later row is right.
-        deleted: with ``newest``, the column that marks deleted rows. Without one nobody can tell whether a row that
-            only one database has is new, or was deleted in the other; such rows are left alone.
-        columns: write only these; default: all.
-        where: a condition in SQL that both databases understand; default: all rows.
-        apply: write. Otherwise nothing is changed.
-        sql: gets the statements that make the tables equal, if nothing is applied.
-        lag_seconds: see :func:`~antientropy.tables.compare`.
+        url_a: The URL of database A: ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
+        url_b: The URL of database B.
+        table: The table name, schema-qualified if the table is not in the default schema.
+        source: The authoritative database. Rows that exist only in the other database are deleted from it.
+        newest: The column that holds each row's modification time. The row with the later time wins.
+        deleted: The column that marks deleted rows, for use with ``newest``. Without it, rows that exist in only one
+            database are skipped, because they may be either new or deleted.
+        columns: The columns to compare and write in addition to the key. Defaults to all non-generated columns.
+        where: An SQL condition, valid in both databases, that selects the rows to repair. Defaults to all rows.
+        apply: Whether to write the changes. The default is a dry run.
+        sql: A text stream to which a dry run writes the SQL statements that would repair the table.
+        lag_seconds: The delay in seconds before differing rows are rechecked. It should exceed the replication lag.
+            Use 0 if there are no concurrent writes.
+
+    Returns:
+        The number of rows written (or to be written, in a dry run), and the rows that could not be repaired.
 
     Raises:
-        ValueError: not just one of ``source`` and ``newest``.
-        DatabaseError: a database cannot be reached or fails. What was written until then is complete.
-        TableRefusedError: there is no safe way to repair this table; nothing was written.
+        ValueError: Both or neither of ``source`` and ``newest`` were given.
+        DatabaseError: A database is unreachable or a query failed. Batches that were already committed remain.
+        TableRejectedError: The table cannot be repaired safely. Nothing was written.
+
+    Example:
+        >>> import sqlite3
+        >>> from contextlib import closing
+        >>> from antientropy.tables import repair
+        >>> for path, status in [("a.db", "paid"), ("b.db", "open")]:
+        ...     with closing(sqlite3.connect(path)) as connection, connection:
+        ...         _ = connection.execute("create table orders (id integer primary key, status text)")
+        ...         _ = connection.execute("insert into orders values (1, ?)", [status])
+        >>> result = repair("sqlite:///a.db", "sqlite:///b.db", table="orders", source="A", apply=True, lag_seconds=0)
+        >>> result.completed, result.updated
+        (True, 1)
     """
     if (source is None) == (newest is None):
-        raise ValueError("say who is right: either source or newest")
-    named = [*columns, *(name for name in (newest, deleted) if name)] if columns else []
+        raise ValueError(f"exactly one of source and newest is required, got source={source!r} and newest={newest!r}")
+    selected_columns = [*columns, *(name for name in (newest, deleted) if name)] if columns else []
     with ExitStack() as stack:
-        pair = pair_of(stack.enter_context(open_pair((url_a, url_b))), table, columns=named, where=where)
-        choose = _choose_by_time(pair, newest, deleted) if newest else _choose_source("AB".index(source or ""))
+        pair = create_table_pair(
+            stack.enter_context(open_databases((url_a, url_b))), table, columns=selected_columns, where=where
+        )
+        planner = (
+            _make_timestamp_planner(pair, newest, deleted) if newest else _make_source_planner("AB".index(source or ""))
+        )
 
         @cache
-        def writer(side: int) -> Writer:
+        def get_writer(side: int) -> Writer:
             database = stack.enter_context(open_database((url_a, url_b)[side], writable=True))
-            return database.open_writer(replace(pair.selections[side], where=None))
+            return open_writer(database, replace(pair.selections[side], where=None))
 
-        repairing = _Repairing(table, pair, choose, writer, lag_seconds)
-        return repairing.apply() if apply else repairing.preview(sql)
-
-
-repair_async = for_asyncio(repair)
+        repairer = _TableRepairer(table, pair, planner, get_writer, lag_seconds)
+        return repairer.apply() if apply else repairer.preview(sql)
 
 
-def _choose_source(source: int) -> _Choose:
-    return lambda difference: (by_source(difference, source), {})
+repair_async = make_async(repair)
 
 
-def _choose_by_time(pair: TablePair, newest: str, deleted: str | None) -> _Choose:
-    """By the column ``newest``; see :func:`repair`."""
+def _make_source_planner(source: int) -> _Planner:
+    return lambda difference: (plan_by_source(difference, source), {})
+
+
+def _make_timestamp_planner(pair: TablePair, newest: str, deleted: str | None) -> _Planner:
+    """Return a planner that picks the row with the later value in the column ``newest``.
+
+    Raises:
+        TableRejectedError: The column ``newest`` or ``deleted`` does not exist.
+    """
     table, names = pair.selections[0].table.name, [field.name for field in pair.selections[0].fields]
     for column in (newest, deleted):
         if column is not None and column not in names:
-            raise TableRefusedError(f"{table} has no column {column}")
-    place = names.index(newest)
+            raise TableRejectedError(f"{table} has no column {column}")
+    timestamp_index = names.index(newest)
 
-    def only_time(selection: Selection) -> Selection:
-        field = selection.fields[place]
+    def select_timestamp(selection: Selection) -> Selection:
+        field = selection.fields[timestamp_index]
         if field.kind is Kind.ANY:
             field = replace(field, kind=Kind.TEXT)
         return replace(selection, fields=(*selection.key, field), where=None)
 
-    times = pair.selecting(only_time)
+    timestamp_pair = pair.with_selection(select_timestamp)
 
-    def choose(difference: TableDifference) -> tuple[Tasks, dict[int, str]]:
+    def plan(difference: TableDifference) -> tuple[ChangeSets, dict[int, str]]:
         reasons: dict[int, str] = {}
 
-        def leave(keys: U64, reason: str) -> None:
+        def skip(keys: U64, reason: str) -> None:
             nonlocal difference
-            difference = difference.without(keys)
+            difference = difference.exclude_keys(keys)
             reasons.update(dict.fromkeys(keys.tolist(), reason))
 
         if pair.selections[0].has_integer_key:
-            leave(numbered_twice(difference, _last_keys(pair, len(difference.first) + 1)), _SAME_NUMBER)
+            skip(
+                find_possible_key_collisions(difference, _fetch_highest_keys(pair, len(difference.first) + 1)),
+                _KEY_COLLISION_REASON,
+            )
         if deleted is None:
-            leave(np.concatenate((difference.only_first, difference.only_second)), _ALONE)
-        rows = times.rows(difference.changed)
-        tasks = by_time(difference, ((key, mine[-1], theirs[-1]) for key, mine, theirs in rows if mine and theirs))
-        leave(np.setdiff1d(difference.keys, np.concatenate([task.keys for task in tasks])), _SAME_TIME)
-        return tasks, reasons
+            skip(np.concatenate((difference.only_first, difference.only_second)), _ONE_SIDED_REASON)
+        rows = timestamp_pair.fetch_differing_rows(difference.changed)
+        change_sets = plan_by_timestamp(
+            difference,
+            ((key, first_row[-1], second_row[-1]) for key, first_row, second_row in rows if first_row and second_row),
+        )
+        skip(
+            np.setdiff1d(difference.keys, np.concatenate([changes.keys for changes in change_sets])),
+            _SAME_TIMESTAMP_REASON,
+        )
+        return change_sets, reasons
 
-    return choose
+    return plan
 
 
-def _last_keys(pair: TablePair, count: int) -> U64:
-    """The greatest integer keys of the first table."""
+def _fetch_highest_keys(pair: TablePair, count: int) -> U64:
+    """Return the ``count`` highest integer keys of the first table."""
     database, selection = pair.databases[0], pair.selections[0]
     key = database.quote(selection.key[0].name)
-    rows = database.ask(f"select {key} from {selection.table.name} order by {key} desc limit {count}")
-    return np.array([number for (number,) in rows], np.int64).view(np.uint64)
+    rows = database.execute(f"select {key} from {selection.table.name} order by {key} desc limit {count}")
+    return np.array([value for (value,) in rows], np.int64).view(np.uint64)
 
 
-class _Repairing:
-    """One repair of one table."""
+class _TableRepairer:
+    """The state of a single repair or dry run of one table."""
 
     def __init__(
         self,
-        name: str,
+        table_name: str,
         pair: TablePair,
-        choose: _Choose,
-        writer: Callable[[int], Writer],
+        planner: _Planner,
+        get_writer: Callable[[int], Writer],
         lag_seconds: float,
     ) -> None:
-        self._name = name
-        self._selected = pair
-        self._pair = pair.selecting(lambda selection: replace(selection, where=None))
-        self._choose = choose
-        self._writer = writer
+        self._table_name = table_name
+        self._filtered_pair = pair
+        self._pair = pair.with_selection(lambda selection: replace(selection, where=None))
+        self._planner = planner
+        self._get_writer = get_writer
         self._lag_seconds = lag_seconds
-        self._written: Counter[str] = Counter()
-        self._reasons: dict[int, str] = {}
+        self._write_counts: Counter[str] = Counter()
+        self._skip_reasons: dict[int, str] = {}
         self._writing_seconds = 0.0
 
     def preview(self, sql: TextIO | None) -> TableRepair:
-        """Change nothing."""
-        difference = self._find()
-        for target, task in enumerate(self._tasks(difference)):
-            if not len(task.keys):
+        """Perform a dry run, and write its SQL statements to ``sql`` unless that is None."""
+        difference = self._find_difference()
+        for target, changes in enumerate(self._plan_changes(difference)):
+            if not len(changes.keys):
                 continue
-            writer = self._writer(target)
+            writer = self._get_writer(target)
             if sql is not None:
-                sql.write(f"-- in {writer.database.title}\n")
-                sql.writelines(f"{statement};\n" for statement in writer.settings())
+                sql.write(f"-- in {writer.database.display_name}\n")
+                sql.writelines(f"{statement};\n" for statement in writer.get_session_settings())
 
-            def show(batch: Batch, compared: Elements, writer: Writer = writer) -> dict[int, str]:
-                left = writer.check(batch)
+            def preview_batch(batch: Batch, expected: Elements, writer: Writer = writer) -> dict[int, str]:
+                skipped = writer.check(batch)
                 if sql is not None:
-                    sql.writelines(writer.script(batch, compared, left))
-                return left
+                    sql.writelines(writer.render_script(batch, expected, skipped))
+                return skipped
 
-            # Nothing is there yet of an earlier batch to which rows of a later one may refer.
-            size = None if writer.refers_to_itself else ROWS_PER_BATCH
-            self._write(difference, target, self._batches(writer, target, task, size), show)
-        return self._result(difference, np.array(sorted(self._reasons), np.uint64))
+            # A dry run writes nothing, so references to rows of an earlier batch would seem to dangle. Use one batch.
+            batch_size = None if writer.is_self_referencing else ROWS_PER_BATCH
+            self._process_batches(
+                difference, target, self._build_batches(writer, target, changes, batch_size), preview_batch
+            )
+        return self._build_result(difference, np.array(sorted(self._skip_reasons), np.uint64))
 
     def apply(self) -> TableRepair:
-        """Write until the tables are equal, or nothing gets better any more."""
-        difference, size = self._find(), ROWS_PER_BATCH
+        """Write and compare repeatedly until the tables are equal or a pass makes no progress."""
+        difference, batch_size = self._find_difference(), ROWS_PER_BATCH
         while len(difference.keys):
-            before, written = len(difference.keys), self._written.total()
-            tasks = self._tasks(difference)
-            writers = [self._writer(target) if len(task.keys) else None for target, task in enumerate(tasks)]
-            begun = time.monotonic()
-            for target, (writer, task) in enumerate(zip(writers, tasks, strict=True)):
+            differing_before, written_before = len(difference.keys), self._write_counts.total()
+            change_sets = self._plan_changes(difference)
+            writers = [
+                self._get_writer(target) if len(changes.keys) else None for target, changes in enumerate(change_sets)
+            ]
+            started_at = time.monotonic()
+            for target, (writer, changes) in enumerate(zip(writers, change_sets, strict=True)):
                 if writer is not None:
-                    self._write(difference, target, self._batches(writer, target, task, size), writer.write)
-            self._writing_seconds += time.monotonic() - begun
-            if self._written.total() > written:
-                difference = self._find()
-            if size == _ROWS_TOGETHER and len(difference.keys) >= before:
+                    self._process_batches(
+                        difference, target, self._build_batches(writer, target, changes, batch_size), writer.write
+                    )
+            self._writing_seconds += time.monotonic() - started_at
+            if self._write_counts.total() > written_before:
+                difference = self._find_difference()
+            if batch_size == _ROWS_PER_RETRY_BATCH and len(difference.keys) >= differing_before:
                 break
-            size = _ROWS_TOGETHER
-        return self._result(difference, difference.keys)
+            batch_size = _ROWS_PER_RETRY_BATCH
+        return self._build_result(difference, difference.keys)
 
-    def _tasks(self, difference: TableDifference) -> Tasks:
-        """What to write; why other rows are left alone is noted."""
-        tasks, self._reasons = self._choose(difference)
+    def _plan_changes(self, difference: TableDifference) -> ChangeSets:
+        """Return the changes for both tables, and record why the remaining rows are skipped."""
+        change_sets, self._skip_reasons = self._planner(difference)
         for database in self._pair.databases:
-            database.refresh()  # an open snapshot would keep others, and a writer of SQLite, waiting
-        return tasks
+            database.refresh()  # An open snapshot would block other sessions, including our own SQLite writer.
+        return change_sets
 
-    def _find(self) -> TableDifference:
-        """What differs now."""
-        # A row that only one side selects may well exist in the other table, so the second look has no condition.
-        difference, unsettled = self._pair.settle(self._selected.find(), self._lag_seconds)
-        self._unsettled = len(unsettled)
+    def _find_difference(self) -> TableDifference:
+        """Return the confirmed difference between the tables, and record the number of unsettled rows."""
+        # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
+        difference, unsettled_keys = self._pair.settle(self._filtered_pair.find_difference(), self._lag_seconds)
+        self._unsettled_count = len(unsettled_keys)
         return difference
 
-    def _write(
+    def _process_batches(
         self,
         difference: TableDifference,
         target: int,
-        rows: Iterator[Batch],
+        batches: Iterator[Batch],
         write: Callable[[Batch, Elements], dict[int, str]],
     ) -> None:
-        """Write, or only show, and count."""
-        compared = (difference.first, difference.second)[target]
-        compared = compared.ordered()
-        for batch in rows:
-            self._pair.go_on()
-            left = write(batch, compared)
-            self._reasons |= left
-            done = np.setdiff1d(batch.keys, np.array(list(left), np.uint64))
+        """Pass each batch to ``write``, and update the row counts and the skip reasons."""
+        expected = (difference.first, difference.second)[target]
+        expected = expected.sort_by_key()
+        for batch in batches:
+            self._pair.raise_if_cancelled()
+            skipped = write(batch, expected)
+            self._skip_reasons |= skipped
+            written_keys = np.setdiff1d(batch.keys, np.array(list(skipped), np.uint64))
             if batch.is_deletion:
-                self._written += Counter(deleted=len(done))
-            elif len(done):
-                updated = int(among(done, compared.between(done[0], done[-1]).keys).sum())
-                self._written += Counter(updated=updated, inserted=len(done) - updated)
+                self._write_counts += Counter(deleted=len(written_keys))
+            elif len(written_keys):
+                updated = int(is_in(written_keys, expected.slice_by_key(written_keys[0], written_keys[-1]).keys).sum())
+                self._write_counts += Counter(updated=updated, inserted=len(written_keys) - updated)
 
-    def _batches(self, writer: Writer, target: int, task: Task, size: int | None) -> Iterator[Batch]:
-        """First the rows to delete, which may hold values that others are to get."""
+    def _build_batches(
+        self, writer: Writer, target: int, changes: ChangeSet, batch_size: int | None
+    ) -> Iterator[Batch]:
+        """Yield the batches for table ``target``. Deletions come first, since they may free up unique values."""
         first, second = self._pair.databases
-        is_stored = first.kind == second.kind
-        text = writer.stored if is_stored else None
-        deleted = self._rows(target, task.deleted, self._pair.selections[target].key, writer.stored)
-        written = self._rows(1 - target, task.written, writer.same_fields(self._pair.selections[1 - target]), text)
-        # Rows that refer to each other can only be deleted together.
-        together = None if writer.refers_to_itself else size
-        for rows, is_deletion, number in ((deleted, True, together), (written, False, size)):
-            while part := list(islice(rows, number)):
-                keys, texts = np.array([key for key, _ in part], np.uint64), [row for _, row in part]
-                yield Batch(keys, texts, is_deletion=is_deletion, is_stored=is_deletion or is_stored)
+        is_native = first.kind == second.kind
+        render_value = writer.render_native_text if is_native else None
+        rows_to_delete = self._read_rows(
+            target, changes.delete_keys, self._pair.selections[target].key, writer.render_native_text
+        )
+        rows_to_upsert = self._read_rows(
+            1 - target, changes.upsert_keys, writer.map_fields(self._pair.selections[1 - target]), render_value
+        )
+        # Rows that reference each other must be deleted in the same batch.
+        delete_batch_size = None if writer.is_self_referencing else batch_size
+        for rows, is_deletion, limit in (
+            (rows_to_delete, True, delete_batch_size),
+            (rows_to_upsert, False, batch_size),
+        ):
+            while chunk := list(islice(rows, limit)):
+                keys, texts = np.array([key for key, _ in chunk], np.uint64), [row for _, row in chunk]
+                yield Batch(keys, texts, is_deletion=is_deletion, is_native=is_deletion or is_native)
 
-    def _rows(
-        self, side: int, keys: U64, fields: tuple[Field, ...], text: Callable[[Field], str] | None
+    def _read_rows(
+        self, side: int, keys: U64, fields: tuple[Field, ...], render_value: Callable[[Field], str] | None
     ) -> Iterator[tuple[int, RowText]]:
         database, selection = self._pair.databases[side], self._pair.selections[side]
-        for some in batches(selection, keys):
-            rows = list(database.rows(replace(selection, fields=fields), some, text))
+        for key_batch in batch_keys(selection, keys):
+            rows = list(database.fetch_rows(replace(selection, fields=fields), key_batch, render_value))
             database.refresh()
             yield from rows
 
-    def _result(self, difference: TableDifference, named: U64) -> TableRepair:
+    def _build_result(self, difference: TableDifference, reported_keys: U64) -> TableRepair:
         names = [field.name for field in self._pair.selections[0].key]
-        rows = self._pair.rows(named[:_NAMED_MAX])
+        rows = self._pair.fetch_differing_rows(reported_keys[:_REPORTED_ROWS_MAX])
         return TableRepair(
-            table=self._name,
-            inserted=self._written["inserted"],
-            updated=self._written["updated"],
-            deleted=self._written["deleted"],
-            left=len(difference.keys) + self._unsettled,
-            rows_left=tuple(
-                RowLeft(dict(zip(names, mine or theirs or (), strict=False)), self._reasons.get(key, _CHANGED))
-                for key, mine, theirs in rows
+            table=self._table_name,
+            inserted=self._write_counts["inserted"],
+            updated=self._write_counts["updated"],
+            deleted=self._write_counts["deleted"],
+            remaining=len(difference.keys) + self._unsettled_count,
+            unrepaired_rows=tuple(
+                UnrepairedRow(
+                    dict(zip(names, first_row or second_row or (), strict=False)),
+                    self._skip_reasons.get(key, _CONCURRENT_CHANGE_REASON),
+                )
+                for key, first_row, second_row in rows
             ),
             writing_seconds=self._writing_seconds,
         )

@@ -197,7 +197,7 @@ class NewDatabase(Protocol):
 
 def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]:
     """Run statements, each for itself; the rows of the last one."""
-    from antientropy.tables.dialects.mysql import options_of
+    from antientropy.tables.dialects.mysql import parse_connection_options
 
     rows: list[Any] = []
     connection: Any
@@ -206,7 +206,7 @@ def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]
     elif url.startswith("postgresql:"):
         connection = psycopg.connect(url, autocommit=True)
     else:
-        connection = pymysql.connect(**options_of(url), charset="utf8mb4", autocommit=True)
+        connection = pymysql.connect(**parse_connection_options(url), charset="utf8mb4", autocommit=True)
     with closing(connection), closing(connection.cursor()) as cursor:
         for statement in statements:
             text, parameters = statement if isinstance(statement, tuple) else (statement, None)

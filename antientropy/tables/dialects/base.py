@@ -1,7 +1,10 @@
-"""What every database can do for a comparison; ``open_database`` opens one by its URL.
+"""Defines the interface that a comparison needs from a database, and opens a database by URL.
 
-``postgresql.py``, ``mysql.py`` and ``sqlite.py`` have what each writes in its own way. All answers are columns of
-numbers; only rows that differ are ever read as rows.
+Each dialect module (``postgresql``, ``mysql``, ``sqlite``) provides ``connect``, which returns a :class:`Database`, and
+``create_writer``, which returns a :class:`~antientropy.tables.dialects.writer.Writer`. To support another database,
+write one such module and add its URL scheme to ``_MODULE_BY_SCHEME``.
+
+Comparison queries return only counts, digests and keys. Column values are fetched only for rows that differ.
 """
 
 from __future__ import annotations
@@ -9,203 +12,226 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 from urllib.parse import urlsplit, urlunsplit
 
 import numpy as np
 
-from antientropy.tables.difference import PARTS, Parts, RowText
+from antientropy.tables.difference import SEGMENTS, RowText, SegmentLayout
 from antientropy.tables.errors import DatabaseError
-from antientropy.tables.iblt import GROUPS, HALF_MASK, PLACE_BITS, U64, Cells, Elements
+from antientropy.tables.iblt import CELL_INDEX_BITS, HALF_MASK, SUBTABLES, U64, Elements, Iblt
 from antientropy.tables.schema import Field, Kind, Selection, Table
 
-if TYPE_CHECKING:
-    from antientropy.tables.dialects.writer import Writer
+#: The size of the largest value that is included verbatim in the text of a row. Longer values are replaced by their
+#: SHA-256, because a server may fail to build a string of many megabytes.
+INLINE_BYTES_MAX: Final = 1_000
+#: The kinds whose text can contain any character. Their text is length-prefixed to keep column boundaries unambiguous.
+FREE_FORM_KINDS: Final = frozenset((Kind.TEXT, Kind.OTHER, Kind.JSON, Kind.ARRAY))
+#: The number of integer keys in one query (about 100 kB of SQL). Each key is an index lookup.
+_INTEGER_KEYS_PER_QUERY: Final = 10_000
+#: The number of hashed keys in one query (a few MB of SQL). It is high because each such query scans the whole table.
+_HASHED_KEYS_PER_QUERY: Final = 300_000
 
-#: Longer values enter the text of a row by their SHA-256: a server may refuse to build a text of many megabytes.
-LONG_BYTES: Final = 1_000
-#: Kinds whose text may hold anything; its length stands before it, so that nothing can move between columns.
-FREE_KINDS: Final = frozenset((Kind.TEXT, Kind.OTHER, Kind.JSON, Kind.ARRAY))
-#: Keys named in one query: 100 kB of SQL if an index finds each of them, and some MB if the query reads all rows.
-_INTEGERS_PER_QUERY: Final = 10_000
-_DIGESTS_PER_QUERY: Final = 300_000
 
-
-def batches(selection: Selection, keys: U64) -> Iterator[U64]:
-    """Keys for one query after the other."""
-    size = _INTEGERS_PER_QUERY if selection.has_integer_key else _DIGESTS_PER_QUERY
+def batch_keys(selection: Selection, keys: U64) -> Iterator[U64]:
+    """Split ``keys`` into batches that each fit into one query."""
+    size = _INTEGER_KEYS_PER_QUERY if selection.has_integer_key else _HASHED_KEYS_PER_QUERY
     for start in range(0, len(keys), size):
         yield keys[start : start + size]
 
 
 class Database(ABC):
-    """A connection to a database, for one thread at a time. It only reads, unless it was opened for writing.
+    """A database connection, used by one thread at a time. It is read-only unless it was opened for writing.
 
-    All methods see the tables as they were at the last :meth:`refresh`. They raise :class:`DatabaseError` when the
-    database fails, and :class:`~antientropy.tables.errors.TableRefusedError` when a table cannot be compared.
+    All methods read from the snapshot that started after the last :meth:`refresh`. They raise :class:`DatabaseError`
+    if the database fails, and :class:`~antientropy.tables.errors.TableRejectedError` if a table cannot be compared.
     """
 
     kind: str
-    """The name of the module."""
-    title: str
-    """For messages: the URL without the password."""
-    quotes = '"'
-    """Around names."""
-    division = "/"
-    """Of integers."""
-    size = "octet_length({})"
-    """SQL for the bytes of a value."""
-    sha256_of_text: str
-    """SQL for the hexadecimal digits."""
-    sha256_of_bytes: str
-    hashed: str
-    """SQL for the first 64 bits of the SHA-256 of a text, as a number that is signed or not."""
-    fence = ""
-    """Ends a query that is not to be merged into the one around it, which would compute each digest several times."""
-    own_hash: str = ""
-    """Databases that say the same here, and not nothing, write and hash all values alike."""
+    """The name of the dialect module, such as ``postgresql``."""
+    display_name: str
+    """The URL without its password, for use in messages."""
+    identifier_quote = '"'
+    """The character that quotes table and column names."""
+    division_operator = "/"
+    """The SQL operator for integer division."""
+    byte_length_template = "octet_length({})"
+    """The SQL template for the length of a value in bytes."""
+    sha256_text_template: str
+    """The SQL template for the SHA-256 of a string, in hexadecimal."""
+    sha256_bytes_template: str
+    """The SQL template for the SHA-256 of a binary value, in hexadecimal."""
+    hash64_template: str
+    """The SQL template for the first 64 bits of the SHA-256 of a string, as a signed or unsigned integer."""
+    optimization_fence = ""
+    """A subquery suffix that stops the planner from inlining the subquery and computing each digest several times."""
+    native_hash_id: str = ""
+    """An identifier of the native hash. Databases with the same non-empty ID format and hash all values identically."""
 
-    # -- what each database does in its own way
+    # --- Dialect-specific operations ---
 
     @abstractmethod
     def refresh(self) -> None:
-        """Let go of the snapshot, and of everything that others could wait for.
+        """Release the snapshot and all locks that other sessions could be waiting for.
 
-        The next question sees what is committed then.
+        The next query sees everything that has been committed by then.
         """
 
-    def blocks_others(self) -> bool:
-        """Called by another thread: whether somebody waits for a lock that our reading holds, to alter the table."""
+    def is_blocking_others(self) -> bool:
+        """Return True if another session is waiting for our read locks, for example to alter the table.
+
+        This is called from another thread while a query is running.
+        """
         return False
 
     @abstractmethod
-    def tables(self, schema: str | None = None) -> list[str]:
-        """The names of all tables of a schema; by default of the usual one."""
+    def list_tables(self, schema: str | None = None) -> list[str]:
+        """Return the names of all tables in ``schema``, or in the default schema if it is None."""
 
     @abstractmethod
     def describe(self, name: str) -> Table:
-        """Columns and keys of a table."""
+        """Return the columns and unique keys of the table ``name``."""
 
     @abstractmethod
-    def scan(self, selection: Selection, parts: Parts) -> tuple[int, int]:
-        """Read all selected rows: their number and the XOR of their digests. The database keeps those of the parts."""
+    def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
+        """Return the number of selected rows and the XOR of their digests.
+
+        The per-segment digests stay in the database until :meth:`fetch_segment_digests` requests them.
+        """
 
     @abstractmethod
-    def part_digests(self) -> bytes:
-        """What the last scan has kept: the last ``PART_BYTES`` of the XOR of the digests in each part."""
+    def fetch_segment_digests(self) -> bytes:
+        """Return the low ``SEGMENT_DIGEST_BYTES`` bytes of each segment's digest XOR, as of the last :meth:`scan`."""
 
     @abstractmethod
-    def cells(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Cells]:
-        """The number of selected rows that meet a condition, and their cells, so many in each group."""
+    def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
+        """Return the number of selected rows that match ``condition``, and their IBLT.
+
+        ``size`` is the number of cells per subtable.
+        """
 
     @abstractmethod
     def cancel(self) -> None:
-        """Called by another thread: what is asked at the moment ends with an error, and so does its load."""
+        """Abort the running query from another thread. The query raises an error and the server stops working on it."""
 
     @abstractmethod
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
 
     @abstractmethod
-    def ask(self, query: str, parameters: Sequence[Any] | None = None) -> Sequence[Any]:
-        """The rows that a query gives. Without parameters a per cent sign in it is one."""
+    def execute(self, query: str, parameters: Sequence[Any] | None = None) -> Sequence[Any]:
+        """Execute a query and return its rows. If ``parameters`` is None, a percent sign is taken literally."""
 
     @abstractmethod
-    def text(self, field: Field) -> str:
-        """SQL for a value as text of its kind: equal values have equal texts in all databases."""
+    def render_text(self, field: Field) -> str:
+        """Return SQL for the canonical text of a field. Equal values have the same text in every database."""
 
     @abstractmethod
-    def packed(self, selection: Selection, condition: str | None) -> Elements:
-        """Digest and key of the selected rows that meet a condition."""
+    def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
+        """Return the digest and key of each selected row that matches ``condition``."""
 
-    @abstractmethod
-    def open_writer(self, selection: Selection) -> Writer:
-        """Return a writer for the selected table. The database must have been opened with ``writable=True``.
-
-        Raises:
-            TableRefusedError: The table cannot be written safely.
-        """
-
-    # -- what follows from that
+        # --- Operations shared by all dialects ---
 
     def quote(self, name: str) -> str:
-        """The name of a column or table in SQL."""
-        return self.quotes + name.replace(self.quotes, 2 * self.quotes) + self.quotes
+        """Return a table or column name as a quoted SQL identifier."""
+        quote = self.identifier_quote
+        return quote + name.replace(quote, 2 * quote) + quote
 
-    def joined(self, *texts: str) -> str:
-        """SQL for one text of several; NULL if one of them is."""
+    def render_concat(self, *texts: str) -> str:
+        """Return SQL that concatenates string expressions. The result is NULL if any of them is NULL."""
         return " || ".join(texts)
 
-    def digest(self, fields: Sequence[Field], selection: Selection) -> str:
-        """SQL for 64 bits, signed or not, that depend on all these values."""
-        del selection  # of which PostgreSQL needs to know more
-        return self.hashed.format(self.whole(fields))
+    def render_digest(self, fields: Sequence[Field], selection: Selection) -> str:
+        """Return SQL for a 64-bit digest of ``fields``, as a signed or unsigned integer."""
+        del selection  # Only the PostgreSQL override uses it.
+        return self.hash64_template.format(self.render_row_text(fields))
 
-    def whole(self, fields: Sequence[Field]) -> str:
-        """SQL for one text of all these values."""
-        parts = [part for field in fields for part in (f"coalesce({self.marked(field)}, 'N')", "'|'")]
-        return self.joined(*parts[:-1])
+    def render_row_text(self, fields: Sequence[Field]) -> str:
+        """Return SQL that joins the values of ``fields`` into one unambiguous string."""
+        parts = [part for field in fields for part in (f"coalesce({self.render_delimited_text(field)}, 'N')", "'|'")]
+        return self.render_concat(*parts[:-1])
 
-    def marked(self, field: Field) -> str:
-        """The same as :meth:`text`, but so that nothing can move between columns; long values by their SHA-256."""
-        text, name = self.text(field), self.quote(field.name)
+    def render_delimited_text(self, field: Field) -> str:
+        """Return SQL for the text of a field in a form that cannot run into the adjacent columns.
+
+        Free-form text is prefixed with its length, and long values are replaced by their SHA-256.
+        """
+        text, name = self.render_text(field), self.quote(field.name)
         if field.kind is Kind.BYTES:
-            digest = self.sha256_of_bytes.format(name)
-            return f"case when {self.size.format(name)} > {LONG_BYTES} then {digest} else {text} end"
-        if field.kind not in FREE_KINDS:
+            digest = self.sha256_bytes_template.format(name)
+            return (
+                f"case when {self.byte_length_template.format(name)} > {INLINE_BYTES_MAX} then {digest} else {text} end"
+            )
+        if field.kind not in FREE_FORM_KINDS:
             return text
-        size, digest = self.size.format(text), self.sha256_of_text.format(text)
-        return self.joined(size, "':'", f"case when {size} > {LONG_BYTES} then {digest} else {text} end")
+        size, digest = self.byte_length_template.format(text), self.sha256_text_template.format(text)
+        return self.render_concat(size, "':'", f"case when {size} > {INLINE_BYTES_MAX} then {digest} else {text} end")
 
-    def key(self, selection: Selection) -> str:
-        """SQL for the key as one number of 64 bits, signed or not."""
+    def render_key(self, selection: Selection) -> str:
+        """Return SQL for a row's key as a signed or unsigned 64-bit integer. Non-integer keys are hashed."""
         if selection.has_integer_key:
             return self.quote(selection.key[0].name)
-        return self.digest(selection.key, selection)
+        return self.render_digest(selection.key, selection)
 
-    def rows_query(self, selection: Selection, condition: str | None = None) -> str:
-        """SQL for digest ``h`` and key ``k`` of each row."""
+    def build_elements_query(self, selection: Selection, condition: str | None = None) -> str:
+        """Return a query for the digest ``h`` and the key ``k`` of each selected row that matches ``condition``."""
         return (
-            f"select {self.digest(selection.fields, selection)} h, {self.key(selection)} k"
-            f" from {selection.table.name}{self.where(selection, condition)}{self.fence}"
+            f"select {self.render_digest(selection.fields, selection)} h, {self.render_key(selection)} k"
+            f" from {selection.table.name}{self.render_where(selection, condition)}{self.optimization_fence}"
         )
 
-    def where(self, selection: Selection, condition: str | None = None) -> str:
-        """The ``where`` of a selection; a comment at the end of the user's condition ends with its line."""
-        conditions = [f"({one}\n)" for one in (selection.where, condition) if one]
+    def render_where(self, selection: Selection, condition: str | None = None) -> str:
+        """Return the WHERE clause that combines the user's filter with ``condition``, or "" if there is neither."""
+        # The newline terminates a trailing SQL comment in the user's filter.
+        conditions = [f"({clause}\n)" for clause in (selection.where, condition) if clause]
         return f" where {' and '.join(conditions)}" if conditions else ""
 
-    def part(self, selection: Selection, parts: Parts) -> str:
-        """SQL for the part of the table in which a row lies."""
-        key = self.key(selection)
-        return f"({key} - ({parts.first})) {self.division} {parts.width}" if parts.width else f"{key} & {PARTS - 1}"
-
-    def in_parts(self, selection: Selection, parts: Parts, chosen: Sequence[int] = range(PARTS)) -> str | None:
-        """The condition that a row lies in one of these parts, which ascend. An index finds the first and the last."""
-        conditions = (
-            [] if len(chosen) == PARTS else [f"{self.part(selection, parts)} in ({', '.join(map(str, chosen))})"]
+    def render_segment_index(self, selection: Selection, layout: SegmentLayout) -> str:
+        """Return SQL for the index of the segment that contains a row."""
+        key = self.render_key(selection)
+        return (
+            f"({key} - ({layout.first_key})) {self.division_operator} {layout.width}"
+            if layout.width
+            else f"{key} & {SEGMENTS - 1}"
         )
-        if parts.span and not (parts.is_whole and len(chosen) == PARTS):
-            first, last = parts.span
-            if parts.width:
-                last = min(last, first + (chosen[-1] + 1) * parts.width - 1)
-                first += chosen[0] * parts.width
-            # The column as it is: no index finds a cast.
+
+    def render_segment_filter(
+        self, selection: Selection, layout: SegmentLayout, segments: Sequence[int] = range(SEGMENTS)
+    ) -> str | None:
+        """Return a condition that matches the rows in ``segments`` (ascending), or None if every row matches.
+
+        For an integer key, the condition includes a key range so that the database can use the index.
+        """
+        conditions = (
+            []
+            if len(segments) == SEGMENTS
+            else [f"{self.render_segment_index(selection, layout)} in ({', '.join(map(str, segments))})"]
+        )
+        if layout.key_range and not (layout.covers_table and len(segments) == SEGMENTS):
+            first, last = layout.key_range
+            if layout.width:
+                last = min(last, first + (segments[-1] + 1) * layout.width - 1)
+                first += segments[0] * layout.width
+            # Compare the bare column, because a cast would prevent the use of the index.
             conditions.append(f"{self.quote(selection.key[0].name)} between {first} and {last}")
         return " and ".join(conditions) or None
 
-    def cells_query(self, selection: Selection, condition: str | None, size: int) -> str:
-        """SQL for count ``n`` and the XORs ``h``, ``k`` and ``g`` of each cell that is not empty."""
-        groups = " union all ".join(f"select {group} one" for group in range(GROUPS))
-        bits = f"((h >> (one * {PLACE_BITS})) & {(1 << PLACE_BITS) - 1})"
-        return f"""select one * {size} + (({bits} * {size}) >> {PLACE_BITS}) place,
-                count(*) n, bit_xor(h) h, bit_xor(k) k, bit_xor((h & {HALF_MASK}) * ((h >> 33) & {HALF_MASK})) g
-            from ({self.rows_query(selection, condition)}) r cross join ({groups}) one_of group by 1"""
+    def build_iblt_query(self, selection: Selection, condition: str | None, size: int) -> str:
+        """Return a query for the non-empty IBLT cells.
 
-    def among(self, selection: Selection, keys: U64) -> str:
-        """The condition that a row has one of these keys. Neighbours are named by the first and the last."""
+        Each result row has the cell index ``place``, the count ``n``, and the XORs of the digests ``h``, the keys
+        ``k`` and the untruncated checksums ``g``.
+        """
+        subtables = " union all ".join(f"select {subtable} one" for subtable in range(SUBTABLES))
+        bits = f"((h >> (one * {CELL_INDEX_BITS})) & {(1 << CELL_INDEX_BITS) - 1})"
+        return f"""select one * {size} + (({bits} * {size}) >> {CELL_INDEX_BITS}) place,
+                count(*) n, bit_xor(h) h, bit_xor(k) k, bit_xor((h & {HALF_MASK}) * ((h >> 33) & {HALF_MASK})) g
+            from ({self.build_elements_query(selection, condition)}) r cross join ({subtables}) one_of group by 1"""
+
+    def render_key_filter(self, selection: Selection, keys: U64) -> str:
+        """Return a condition that matches the rows with ``keys``. Consecutive integer keys become a BETWEEN range."""
         if not selection.has_integer_key:
-            return f"{self.key(selection)} in ({', '.join(map(str, self.numbers(keys)))})"
+            return f"{self.render_key(selection)} in ({', '.join(map(str, self.to_sql_integers(keys)))})"
         integers = keys.view(np.int64)
         first, last = int(integers.min()), int(integers.max())
         name = self.quote(selection.key[0].name)
@@ -213,40 +239,46 @@ class Database(ABC):
             return f"{name} between {first} and {last}"
         return f"{name} in ({', '.join(map(str, integers.tolist()))})"
 
-    def numbers(self, digests: U64) -> list[int]:
-        """Digests as the database writes them: with a sign, where it has no others."""
-        signed: list[int] = digests.view(np.int64).tolist()
-        return signed
+    def to_sql_integers(self, digests: U64) -> list[int]:
+        """Convert digests to the integers that this database computes, which are signed by default."""
+        signed_values: list[int] = digests.view(np.int64).tolist()
+        return signed_values
 
-    def key_ends(self, selection: Selection) -> tuple[int, int] | None:
-        """The least and the greatest integer key of the table, by its index; None if it is empty."""
+    def fetch_key_bounds(self, selection: Selection) -> tuple[int, int] | None:
+        """Return the lowest and the highest integer key using the index, or None if the table is empty."""
         key = self.quote(selection.key[0].name)
-        ((first, last),) = self.ask(f"select min({key}), max({key}) from {selection.table.name}")
+        ((first, last),) = self.execute(f"select min({key}), max({key}) from {selection.table.name}")
         return None if first is None else (first, last)
 
-    def elements_at(self, selection: Selection, keys: U64) -> Elements:
-        """Digest and key of the selected rows that have these keys."""
-        return Elements.concatenated(
-            self.packed(selection, self.among(selection, some)) for some in batches(selection, keys)
+    def fetch_elements_by_key(self, selection: Selection, keys: U64) -> Elements:
+        """Return the digest and key of each selected row whose key is in ``keys``."""
+        return Elements.concatenate(
+            self.fetch_elements(selection, self.render_key_filter(selection, batch))
+            for batch in batch_keys(selection, keys)
         )
 
-    def total_at(self, selection: Selection, keys: U64) -> tuple[int, int]:
-        """Number of the selected rows that have these keys, and XOR of their digests."""
-        count, xor = 0, 0
-        for some in batches(selection, keys):
-            query = self.rows_query(selection, self.among(selection, some))
-            ((rows, digests),) = self.ask(f"select count(*), coalesce(bit_xor(h), 0) from ({query}) r")
-            count, xor = count + int(rows), xor ^ (int(digests) % 2**64)
-        return count, xor
+    def fetch_totals(self, selection: Selection, keys: U64) -> tuple[int, int]:
+        """Return the number of selected rows whose key is in ``keys``, and the XOR of their digests."""
+        count, digest_xor = 0, 0
+        for batch in batch_keys(selection, keys):
+            query = self.build_elements_query(selection, self.render_key_filter(selection, batch))
+            ((batch_count, batch_xor),) = self.execute(f"select count(*), coalesce(bit_xor(h), 0) from ({query}) r")
+            count, digest_xor = count + int(batch_count), digest_xor ^ (int(batch_xor) % 2**64)
+        return count, digest_xor
 
-    def rows(
-        self, selection: Selection, keys: U64, text: Callable[[Field], str] | None = None
+    def fetch_rows(
+        self, selection: Selection, keys: U64, render_value: Callable[[Field], str] | None = None
     ) -> Iterator[tuple[int, RowText]]:
-        """Key and values of the selected rows that have these keys; ``text`` is SQL for values in another form."""
-        texts = ", ".join(map(text or self.text, selection.fields))
-        for some in batches(selection, keys):
-            where = self.where(selection, self.among(selection, some))
-            for key, *values in self.ask(f"select {self.key(selection)}, {texts} from {selection.table.name}{where}"):
+        """Yield the key and the values of each selected row whose key is in ``keys``.
+
+        ``render_value`` returns the SQL that formats each value. It defaults to :meth:`render_text`.
+        """
+        texts = ", ".join(map(render_value or self.render_text, selection.fields))
+        for batch in batch_keys(selection, keys):
+            where = self.render_where(selection, self.render_key_filter(selection, batch))
+            for key, *values in self.execute(
+                f"select {self.render_key(selection)}, {texts} from {selection.table.name}{where}"
+            ):
                 yield int(key) % 2**64, tuple(values)
 
     def __enter__(self) -> Self:
@@ -256,7 +288,7 @@ class Database(ABC):
         self.close()
 
 
-_MODULES: Final = {
+_MODULE_BY_SCHEME: Final = {
     **dict.fromkeys(("postgresql", "postgres"), "postgresql"),
     **dict.fromkeys(("mysql", "mariadb"), "mysql"),
     "sqlite": "sqlite",
@@ -264,25 +296,30 @@ _MODULES: Final = {
 
 
 def open_database(url: str, *, writable: bool = False) -> Database:
-    """Connect to ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
+    """Connect to a database, importing its driver on first use.
 
     Args:
-        url: of the database.
-        writable: without a snapshot; each statement sees what is committed, and is committed itself.
+        url: A URL such as ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
+        writable: If True, use autocommit instead of a read-only snapshot.
+
+    Returns:
+        The open connection.
 
     Raises:
-        DatabaseError: an unknown kind of URL, a driver that is not installed, or no connection.
+        DatabaseError: The URL is not supported, the driver is not installed, or the connection failed.
     """
-    scheme = url.partition("://")[0].partition("+")[0]  # SQLAlchemy writes postgresql+psycopg://
-    module = _MODULES.get(scheme) if "://" in url else None
-    if module is None:
-        raise DatabaseError(f"{without_password(url)} is no postgresql://, mysql:// or sqlite:/// URL")
-    opened: Database = import_module(f"antientropy.tables.dialects.{module}").connect(url, writable=writable)
-    return opened
+    scheme = url.partition("://")[0].partition("+")[0]  # Accept SQLAlchemy URLs such as postgresql+psycopg://.
+    module_name = _MODULE_BY_SCHEME.get(scheme) if "://" in url else None
+    if module_name is None:
+        raise DatabaseError(
+            f"unsupported database URL {strip_password(url)}: expected postgresql://, mysql:// or sqlite:///"
+        )
+    database: Database = import_module(f"antientropy.tables.dialects.{module_name}").connect(url, writable=writable)
+    return database
 
 
-def without_password(url: str) -> str:
-    """The URL, to be shown."""
+def strip_password(url: str) -> str:
+    """Return ``url`` without its password, so that it is safe to display."""
     parts = urlsplit(url)
     if "@" not in parts.netloc:
         return url.partition("?")[0] if "password" in parts.query else url

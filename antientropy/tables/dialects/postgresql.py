@@ -1,4 +1,4 @@
-"""Tables in PostgreSQL 14 and later. Reading rights are enough, and a hot standby will do."""
+"""Implements the dialect for PostgreSQL 14 or later. Comparing requires only read access, even on a hot standby."""
 
 from __future__ import annotations
 
@@ -8,27 +8,29 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Final
 
-from antientropy.tables.dialects.base import FREE_KINDS, Database, without_password
-from antientropy.tables.dialects.writer import NUMBER, ROWS, Batch, Writer, string_literal
-from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText
-from antientropy.tables.errors import DatabaseError, ReadEndedError, RowsRefusedError, TableRefusedError
-from antientropy.tables.iblt import CELL, GROUPS, Cells, Elements
+from antientropy.tables.dialects.base import FREE_FORM_KINDS, Database, strip_password
+from antientropy.tables.dialects.writer import POSITION_COLUMN, STAGING_TABLE, Batch, Writer, quote_string
+from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, RowText, SegmentLayout
+from antientropy.tables.errors import DatabaseError, ReadInterruptedError, RowsRejectedError, TableRejectedError
+from antientropy.tables.iblt import CELL_DTYPE, SUBTABLES, Elements, Iblt
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
 
 try:
     import psycopg
 except ImportError as error:
-    raise DatabaseError("PostgreSQL needs psycopg: pip install 'gossiper[postgresql]'") from error
+    raise DatabaseError("PostgreSQL support requires psycopg: pip install 'gossiper[postgresql]'") from error
 
-#: Everything that changes how values are written, so that both sides write them alike. Row security would hide rows in
-#: silence; now it is an error. Compiling one query takes longer than it saves, and so does sorting rows to group them.
-#: Rows of numbers are cheap to hand on between processes; how many of these there are stays as the server has it.
-_SETTINGS: Final = """set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres';
+#: Session settings that make both servers format values identically, and tune the planner. With ``row_security`` off,
+#: a policy raises an error instead of silently hiding rows. JIT compilation and sort-based grouping cost more than they
+#: save. Rows of integers are cheap to pass between parallel workers, whose number is left at the server's setting.
+_SESSION_SETTINGS: Final = """set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres';
 set extra_float_digits = 1; set bytea_output = 'hex'; set row_security = off; set jit = off; set enable_sort = off;
 set work_mem = '64MB'; set parallel_tuple_cost = 0;"""
-#: Citus tells its shards only the settings of a transaction.
-_SETTINGS_OF_SHARDS: Final = f"set citus.propagate_set_commands = 'local'; {_SETTINGS}".replace("set ", "set local ")
-_KINDS: Final = {
+#: The same settings in SET LOCAL form, because Citus propagates only transaction-level settings to its shards.
+_CITUS_SHARD_SETTINGS: Final = f"set citus.propagate_set_commands = 'local'; {_SESSION_SETTINGS}".replace(
+    "set ", "set local "
+)
+_KIND_BY_TYPE: Final = {
     **dict.fromkeys(("smallint", "integer", "bigint", "numeric", "boolean"), Kind.NUMBER),
     **dict.fromkeys(("real", "double precision"), Kind.FLOAT),
     **dict.fromkeys(("text", "character varying", "character", "name", "citext"), Kind.TEXT),
@@ -39,15 +41,15 @@ _KINDS: Final = {
     "time without time zone": Kind.TIME,
     "uuid": Kind.UUID,
 }
-#: Kinds with values whose text is empty.
-_EMPTY_KINDS: Final = FREE_KINDS | {Kind.BYTES}
-_INTEGERS: Final = ("smallint", "integer", "bigint")
-#: Texts of all lengths that the hash treats differently; two servers that agree on these have the same hash.
-#: And whether this is Citus.
-_PROBE: Final = """select bit_xor(hashtextextended(repeat('gossip ', n) collate "C", n)) h,
+#: The kinds whose canonical text can be the empty string.
+_POSSIBLY_EMPTY_KINDS: Final = FREE_FORM_KINDS | {Kind.BYTES}
+_INTEGER_TYPES: Final = ("smallint", "integer", "bigint")
+#: A query that fingerprints the server's hash function and detects Citus. It hashes strings of every length that the
+#: function handles differently, so two servers with the same result have the same hash function.
+_PROBE_QUERY: Final = """select bit_xor(hashtextextended(repeat('gossip ', n) collate "C", n)) h,
     to_regclass('pg_dist_partition') is not null c from generate_series(0, 9) n"""
-#: Everything about a table in one value, since each of several answers would have a head of its own.
-_DESCRIPTION: Final = """select json_build_array(
+#: A query that describes a table in one JSON value, because separate results would each carry their own header.
+_DESCRIBE_QUERY: Final = """select json_build_array(
     c.oid::regclass::text,
     relkind = 'r' and exists (select from pg_inherits where inhparent = c.oid),
     (select json_agg(json_build_array(attname, format_type(coalesce(nullif(typbasetype, 0), t.oid), null),
@@ -62,8 +64,8 @@ _DESCRIPTION: Final = """select json_build_array(
             and place <= indnkeyatts
         group by 1, 2 having bool_and(attnotnull)) i)) t
     from pg_class c where oid = coalesce(to_regclass(%s), to_regclass(quote_ident(%s)))"""
-#: What other rows would not have caused.
-_REFUSED: Final = (
+#: The errors that are caused by specific rows, so that the rest of the batch may still succeed.
+_ROW_LEVEL_ERRORS: Final = (
     psycopg.IntegrityError,
     psycopg.DataError,
     psycopg.errors.GeneratedAlways,
@@ -73,41 +75,46 @@ _REFUSED: Final = (
 
 
 def connect(url: str, *, writable: bool = False) -> _Postgresql:
-    """Open ``postgresql://user:password@host:5432/database``; libpq knows what is left out."""
+    """Connect to ``postgresql://user:password@host:5432/database``. libpq supplies defaults for omitted parts."""
     scheme, _, rest = url.partition("://")
-    return _Postgresql("postgresql://" + rest if scheme else url, without_password(url), writable=writable)
+    return _Postgresql("postgresql://" + rest if scheme else url, strip_password(url), writable=writable)
+
+
+def create_writer(database: Database, selection: Selection) -> Writer:
+    """Return a writer for a PostgreSQL table."""
+    return _PostgresqlWriter(database, selection)
 
 
 class _Postgresql(Database):
-    """A connection with a snapshot."""
+    """A connection to a PostgreSQL server."""
 
     kind = "postgresql"
-    fence = " offset 0"
+    optimization_fence = " offset 0"
     _is_citus = False
-    sha256_of_text = "encode(sha256(convert_to({}, 'UTF8')), 'hex')"
-    sha256_of_bytes = "encode(sha256({}), 'hex')"
-    hashed = "('x' || encode(substr(sha256(convert_to({}, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint"
+    sha256_text_template = "encode(sha256(convert_to({}, 'UTF8')), 'hex')"
+    sha256_bytes_template = "encode(sha256({}), 'hex')"
+    hash64_template = "('x' || encode(substr(sha256(convert_to({}, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint"
 
-    def __init__(self, url: str, title: str, *, writable: bool) -> None:
-        self.title = title
+    def __init__(self, url: str, display_name: str, *, writable: bool) -> None:
+        self.display_name = display_name
         self._url = url
-        with self._errors():
+        with self._translate_errors():
             self._connection = psycopg.connect(
                 url,
                 autocommit=True,
                 connect_timeout=10,
                 client_encoding="UTF8",
-                prepare_threshold=None,  # or psycopg keeps the last hundred queries, with megabytes of keys in each
+                prepare_threshold=None,  # Otherwise psycopg caches 100 queries, each with megabytes of keys.
                 fallback_application_name="antientropy",
             )
-            self._connection.execute(f"do $$begin {_SETTINGS} end$$")
+            self._connection.execute(f"do $$begin {_SESSION_SETTINGS} end$$")
             if not writable:
                 self._connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
                 self._connection.read_only = True
                 self._connection.autocommit = False
             encoding = self._connection.info.parameter_status("server_encoding")
-            ((probe, self._is_citus),) = self._connection.execute(_PROBE, binary=True)
-        self.own_hash = f"postgresql {probe}" if encoding == "UTF8" else ""
+            ((probe, self._is_citus),) = self._connection.execute(_PROBE_QUERY, binary=True)
+        self.native_hash_id = f"postgresql {probe}" if encoding == "UTF8" else ""
         if self._is_citus:
             self.refresh()
 
@@ -116,42 +123,45 @@ class _Postgresql(Database):
 
     def close(self) -> None:
         self._connection.close()
-        if (watcher := self.__dict__.get("_watcher")) is not None:
-            watcher.close()
+        if (monitor := self.__dict__.get("_monitor_connection")) is not None:
+            monitor.close()
 
     def refresh(self) -> None:
-        with self._errors():
+        with self._translate_errors():
             self._connection.rollback()
 
-    def blocks_others(self) -> bool:
-        """By a second connection, since this one is busy. If we may have no second one, nobody watches."""
-        if self._watcher is None:
+    def is_blocking_others(self) -> bool:
+        """Return True if another session is waiting on our locks.
+
+        The check uses a second connection because this one is busy, and is skipped if that cannot be opened.
+        """
+        if self._monitor_connection is None:
             return False
         pid = self._connection.info.backend_pid
-        with self._errors():
-            waiting = f"select from pg_locks where not granted and {pid} = any(pg_blocking_pids(pid)) limit 1"
-            return bool(self._watcher.execute(waiting.encode()).fetchall())
+        with self._translate_errors():
+            query = f"select from pg_locks where not granted and {pid} = any(pg_blocking_pids(pid)) limit 1"
+            return bool(self._monitor_connection.execute(query.encode()).fetchall())
 
     @cached_property
-    def _watcher(self) -> psycopg.Connection | None:
+    def _monitor_connection(self) -> psycopg.Connection | None:
         with suppress(psycopg.OperationalError):
             return psycopg.connect(self._url, autocommit=True, connect_timeout=10)
         return None
 
-    def tables(self, schema: str | None = None) -> list[str]:
-        """Without partitions, which their table holds."""
+    def list_tables(self, schema: str | None = None) -> list[str]:
+        """Return the names of the tables in ``schema``. Partitions are omitted because their parent covers them."""
         query = """select c.oid::regclass::text from pg_class c where relkind in ('r', 'p') and not relispartition
             and relnamespace = to_regnamespace(coalesce(%s, quote_ident(current_schema()))) order by 1"""
-        return [name for (name,) in self.ask(query, (schema,))]
+        return [name for (name,) in self.execute(query, (schema,))]
 
     def describe(self, name: str) -> Table:
-        found = self.ask(_DESCRIPTION, (name, name))
-        if not found:
-            raise TableRefusedError(f"{self.title} has no table {name}")
-        full_name, has_children, columns, keys = found[0][0]
+        rows = self.execute(_DESCRIBE_QUERY, (name, name))
+        if not rows:
+            raise TableRejectedError(f"table {name} does not exist in {self.display_name}")
+        full_name, has_children, columns, keys = rows[0][0]
         if has_children:
-            raise TableRefusedError(
-                f"{name} has child tables by inheritance, which may repeat its keys; compare these tables one by one"
+            raise TableRejectedError(
+                f"{name} has inherited child tables, which may contain duplicate keys; compare each table separately"
             )
         return Table(
             name=full_name,
@@ -159,9 +169,9 @@ class _Postgresql(Database):
                 Column(
                     name=column,
                     type=type_,
-                    kind=_kind_of(type_, is_enum=is_enum),
+                    kind=_classify_type(type_, is_enum=is_enum),
                     nullable=not not_null,
-                    is_integer=type_ in _INTEGERS,
+                    is_integer=type_ in _INTEGER_TYPES,
                     is_generated=is_generated,
                 )
                 for column, type_, is_enum, not_null, is_generated in columns or ()
@@ -169,116 +179,122 @@ class _Postgresql(Database):
             keys=tuple(map(tuple, keys or ())),
         )
 
-    def scan(self, selection: Selection, parts: Parts) -> tuple[int, int]:
-        """In a block of code, since the database then uses several processes, as it does for other long queries.
+    def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
+        """Return the row count and the digest XOR, and keep the segment digests in a transaction-local setting.
 
-        Each process, partition or shard sums up its own rows. What is kept are settings of the transaction.
+        The query runs in a DO block so that the server can use parallel workers, as it does for other long queries.
+        Each worker, partition or shard aggregates its own rows.
         """
-        where = self.where(selection, self.in_parts(selection, parts))
-        self.ask(f"""do $antientropy$
+        where = self.render_where(selection, self.render_segment_filter(selection, layout))
+        segment_index = self.render_segment_index(selection, layout)
+        row_digest = self.render_digest(selection.fields, selection)
+        first_byte = 9 - SEGMENT_DIGEST_BYTES  # substr() counts from 1.
+        self.execute(f"""do $antientropy$
             #variable_conflict use_column
             declare total text; digests text;
             begin
                 select concat(coalesce(sum(n), 0), ' ', coalesce(bit_xor(h), 0)),
-                    string_agg(encode(substr(int8send(coalesce(h, 0)), {9 - PART_BYTES}), 'hex'), '' order by part)
+                    string_agg(encode(substr(int8send(coalesce(h, 0)), {first_byte}), 'hex'), '' order by part)
                 into total, digests
-                from generate_series(0, {PARTS - 1}) part left join (
+                from generate_series(0, {SEGMENTS - 1}) part left join (
                     select part, count(*) n, bit_xor(h) h
-                    from (select {self.part(selection, parts)} part, {self.digest(selection.fields, selection)} h
+                    from (select {segment_index} part, {row_digest} h
                         from {selection.table.name}{where}) r group by 1) r using (part);
                 perform set_config('antientropy.total', total, true), set_config('antientropy.digests', digests, true);
             end $antientropy$""")
-        ((total,),) = self.ask("select current_setting('antientropy.total') t")
+        ((total,),) = self.execute("select current_setting('antientropy.total') t")
         rows, digests = map(int, total.split())
         return rows, digests % 2**64
 
-    def part_digests(self) -> bytes:
-        ((digests,),) = self.ask("select decode(current_setting('antientropy.digests'), 'hex')")
+    def fetch_segment_digests(self) -> bytes:
+        ((digests,),) = self.execute("select decode(current_setting('antientropy.digests'), 'hex')")
         return bytes(digests)
 
-    def cells(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Cells]:
+    def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
         packed = "substr(int8send(n), 7) || int8send(h) || int8send(k) || substr(int8send(g), 4, 2)"
-        ((rows, cells),) = self.ask(f"""
-            select coalesce(sum(n), 0)::bigint / {GROUPS},
-                string_agg(coalesce({packed}, '\\x{"00" * CELL.itemsize}'), '' order by place)
-            from generate_series(0, {GROUPS * size - 1}) place
-            left join ({self.cells_query(selection, condition, size)}) c using (place)""")
-        return rows, Cells.unpack(cells)
+        ((rows, cells),) = self.execute(f"""
+            select coalesce(sum(n), 0)::bigint / {SUBTABLES},
+                string_agg(coalesce({packed}, '\\x{"00" * CELL_DTYPE.itemsize}'), '' order by place)
+            from generate_series(0, {SUBTABLES * size - 1}) place
+            left join ({self.build_iblt_query(selection, condition, size)}) c using (place)""")
+        return rows, Iblt.unpack(cells)
 
-    def packed(self, selection: Selection, condition: str | None) -> Elements:
-        """16 bytes a row, some thousands of rows in each value."""
-        query = self.rows_query(selection, condition)
-        parts = self.ask(f"select string_agg(int8send(h) || int8send(k), '') from ({query}) r group by h & 1023")
-        return Elements.unpack(part for (part,) in parts)
+    def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
+        """Return the digests and keys, which the server packs at 16 bytes per row into at most 1,024 chunks."""
+        query = self.build_elements_query(selection, condition)
+        chunks = self.execute(f"select string_agg(int8send(h) || int8send(k), '') from ({query}) r group by h & 1023")
+        return Elements.unpack(chunk for (chunk,) in chunks)
 
-    def ask(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
-        with self._errors(), self._connection.cursor(binary=True) as cursor:
-            is_first = self._connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
-            if self._is_citus and is_first and not self._connection.autocommit:
-                self._connection.execute(_SETTINGS_OF_SHARDS)
+    def execute(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
+        with self._translate_errors(), self._connection.cursor(binary=True) as cursor:
+            starts_transaction = self._connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+            if self._is_citus and starts_transaction and not self._connection.autocommit:
+                self._connection.execute(_CITUS_SHARD_SETTINGS)
             cursor.execute(query.encode(), parameters)
             return cursor.fetchall() if cursor.description else []
 
-    def key(self, selection: Selection) -> str:
-        return f"{super().key(selection)}::bigint" if selection.has_integer_key else super().key(selection)
+    def render_key(self, selection: Selection) -> str:
+        return (
+            f"{super().render_key(selection)}::bigint" if selection.has_integer_key else super().render_key(selection)
+        )
 
-    def text(self, field: Field) -> str:
-        return _text(self.quote(field.name), field)
+    def render_text(self, field: Field) -> str:
+        return _render_text(self.quote(field.name), field)
 
-    def digest(self, fields: Sequence[Field], selection: Selection) -> str:
-        """The database's own hash takes a third of the time. Of each value it is the seed of the next."""
-        if not selection.own_hash:
-            return super().digest(fields, selection)
+    def render_digest(self, fields: Sequence[Field], selection: Selection) -> str:
+        """Return SQL for a row digest, using the native hash if possible because it is three times as fast.
+
+        The native hash is chained: the hash of each value is the seed for the next one.
+        """
+        if not selection.use_native_hash:
+            return super().render_digest(fields, selection)
         digest = "0::bigint"
         for field in fields:
-            text = self.text(field)
+            text = self.render_text(field)
             if field.column.nullable:
                 text = f"coalesce({text}, '')"
-                if field.kind in _EMPTY_KINDS:  # an empty text is not NULL
+                if field.kind in _POSSIBLY_EMPTY_KINDS:  # Distinguish NULL from the empty string.
                     digest = f"{digest} # ({self.quote(field.name)} is null)::int"
             digest = f'hashtextextended({text} collate "C", {digest})'
         return digest
 
     def copy(self, target: str, rows: Iterable[Sequence[object]]) -> None:
-        """Put rows into a table. Statements with as many values take eight times as long."""
+        """Load rows into ``target`` with COPY, which is eight times as fast as multi-row INSERT statements."""
         query = f"copy {target} from stdin".encode()
-        with self._errors(), self._connection.cursor() as cursor, cursor.copy(query) as stream:
+        with self._translate_errors(), self._connection.cursor() as cursor, cursor.copy(query) as stream:
             for row in rows:
                 stream.write_row(row)
 
-    def open_writer(self, selection: Selection) -> Writer:
-        return _PostgresqlWriter(self, selection)
-
     @contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except psycopg.Error as error:
-            kind = DatabaseError
+            error_type = DatabaseError
             if isinstance(error, (psycopg.errors.QueryCanceled, psycopg.errors.SerializationFailure)):
-                kind = ReadEndedError
-            elif isinstance(error, _REFUSED):
-                kind = RowsRefusedError
-            raise kind(f"{self.title}: {' '.join(str(error).split())}") from error
+                error_type = ReadInterruptedError
+            elif isinstance(error, _ROW_LEVEL_ERRORS):
+                error_type = RowsRejectedError
+            raise error_type(f"{self.display_name}: {' '.join(str(error).split())}") from error
 
 
-def _kind_of(type_: str, *, is_enum: bool) -> Kind:
+def _classify_type(type_: str, *, is_enum: bool) -> Kind:
     if type_.endswith("[]"):
         return Kind.ARRAY
-    return Kind.TEXT if is_enum else _KINDS.get(type_, Kind.OTHER)
+    return Kind.TEXT if is_enum else _KIND_BY_TYPE.get(type_, Kind.OTHER)
 
 
-def _text(name: str, field: Field) -> str:
+def _render_text(name: str, field: Field) -> str:
     type_ = field.column.type
     match field.kind:
-        case Kind.NUMBER | Kind.FLOAT if type_ in _INTEGERS:
+        case Kind.NUMBER | Kind.FLOAT if type_ in _INTEGER_TYPES:
             return f"{name}::text"
         case Kind.NUMBER | Kind.FLOAT if type_ == "boolean":
             return f"{name}::int::text"
         case Kind.NUMBER | Kind.FLOAT if type_ == "numeric":
             return f"trim_scale({name})::text"
         case Kind.FLOAT:
-            # The shortest text that is this float, without an exponent; adding 0 makes 0 of -0.
+            # Use the shortest text that round-trips, without an exponent. Adding 0 turns -0 into 0.
             return f"trim_scale(({name}::float8 + 0)::text::numeric)::text"
         case Kind.BYTES:
             return f"encode({name}, 'hex')"
@@ -294,44 +310,44 @@ def _text(name: str, field: Field) -> str:
 
 
 class _PostgresqlWriter(Writer):
-    """As a replica writes: without triggers and without the database's own foreign keys, if its user may do that."""
+    """A writer for PostgreSQL. If permitted, it uses the replica role to skip triggers and foreign keys."""
 
     def prepare(self) -> None:
-        ask = self.database.ask
-        table = f"{string_literal(self.table)}::regclass"
-        if ask("select to_regclass('pg_dist_partition') is not null")[0][0] and ask(
+        execute = self.database.execute
+        table = f"{quote_string(self.table)}::regclass"
+        if execute("select to_regclass('pg_dist_partition') is not null")[0][0] and execute(
             f"select 1 from pg_dist_partition where logicalrelid = {table}"
         ):
-            raise TableRefusedError(
-                f"{self.table} lies in shards of Citus, where its rows cannot be locked together; it can be compared,"
-                " and be the --source of a repair, but not be written"
+            raise TableRejectedError(
+                f"{self.table} is distributed across Citus shards, where its rows cannot be locked together; it can be"
+                " compared or used as the --source of a repair, but it cannot be written"
             )
-        ask("set lock_timeout = '500ms'")
+        execute("set lock_timeout = '500ms'")
         try:
-            ask("set session_replication_role = replica")
+            execute("set session_replication_role = replica")
         except DatabaseError:
-            self.checks_foreign_keys = False
-        firing = "'A', 'R'" if self.checks_foreign_keys else "'A', 'O'"
-        found = ask(
+            self.must_check_foreign_keys = False
+        firing_modes = "'A', 'R'" if self.must_check_foreign_keys else "'A', 'O'"
+        triggers = execute(
             f"""select name::text, enabled::text from (
                 select tgname name, tgenabled enabled, tgrelid relation from pg_trigger where not tgisinternal
                 union all select rulename, ev_enabled, ev_class from pg_rewrite where ev_type <> '1') t
-            where enabled in ({firing})
+            where enabled in ({firing_modes})
                 and relation in (select {table} union all select relid from pg_partition_tree({table}))
             order by 1 limit 1"""
         )
-        for name, enabled in found:
-            if enabled == "O":
-                raise TableRefusedError(
-                    f"{self.table} has a trigger, {name}, which would run for each repaired row, and this user may not"
-                    " switch it off; let a superuser run: grant set on parameter session_replication_role to"
-                    " this_user (PostgreSQL 15), or repair as a superuser"
+        for name, mode in triggers:
+            if mode == "O":
+                raise TableRejectedError(
+                    f"{self.table} has a trigger, {name}, that would fire for each repaired row, and this user is not"
+                    " allowed to disable it; repair as a superuser, or (PostgreSQL 15 and later) have one run:"
+                    " grant set on parameter session_replication_role to this_user"
                 )
-            raise TableRefusedError(
-                f"{self.table} has a trigger, {name}, which runs even for replicas, and so for each repaired row;"
-                f" disable it meanwhile: alter table {self.table} disable trigger {name}"
+            raise TableRejectedError(
+                f"{self.table} has a trigger, {name}, that fires even in the replica role and so would fire for each"
+                f" repaired row; disable it during the repair with: alter table {self.table} disable trigger {name}"
             )
-        self._sequences = ask(
+        self._sequences = execute(
             f"""select distinct a.attname::text, s.oid::regclass::text from pg_attribute a
             left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
             join pg_depend on (classid, refclassid, refobjid, refobjsubid)
@@ -341,10 +357,10 @@ class _PostgresqlWriter(Writer):
             where a.attrelid = {table} and a.attnum > 0"""
         )
 
-    def references(self) -> Iterable[Sequence[str]]:
-        table = f"{string_literal(self.table)}::regclass"
-        # Not again for each partition.
-        return self.database.ask(
+    def fetch_foreign_key_columns(self) -> Iterable[Sequence[str]]:
+        table = f"{quote_string(self.table)}::regclass"
+        # The NOT EXISTS clause skips the copies of a constraint that partitions inherit.
+        return self.database.execute(
             f"""select conname::text, conrelid::regclass::text, one.attname::text,
                 confrelid::regclass::text, other.attname::text
             from pg_constraint c cross join unnest(conkey, confkey) k(number, parent_number)
@@ -354,64 +370,70 @@ class _PostgresqlWriter(Writer):
                 select from pg_constraint p where p.oid = c.conparentid and {table} in (p.conrelid, p.confrelid))"""
         )
 
-    def settings(self) -> Sequence[str]:
-        role = ["set session_replication_role = replica"] if self.checks_foreign_keys else []
+    def get_session_settings(self) -> Sequence[str]:
+        role = ["set session_replication_role = replica"] if self.must_check_foreign_keys else []
         return ["set timezone = 'UTC'", *role]
 
-    def stored(self, field: Field) -> str:
+    def render_native_text(self, field: Field) -> str:
         return f"{self.database.quote(field.name)}::text"
 
-    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
-        """Text in quotes becomes whatever the column is."""
-        if is_stored:
-            return string_literal
-        convert = _input_of(field)
-        return lambda value: string_literal(convert(value))
+    def make_literal_renderer(self, field: Field, *, is_native: bool) -> Callable[[str], str]:
+        """Return a renderer that quotes every value, because PostgreSQL casts string literals to the column type."""
+        if is_native:
+            return quote_string
+        convert = _make_input_converter(field)
+        return lambda value: quote_string(convert(value))
 
-    def fill(self, batch: Batch) -> None:
-        """By COPY; and the database learns how many there are, so that it finds them by its index."""
+    def load_staging_table(self, batch: Batch) -> None:
+        """Load the batch with COPY, then run ANALYZE so that the planner uses the target table's index."""
         fields = self.selection.key if batch.is_deletion else self.fields
         rows: Iterable[RowText] = batch.rows
-        if not batch.is_stored:
-            inputs = [_input_of(field) for field in fields]
-            rows = (tuple(value and convert(value) for convert, value in zip(inputs, row, strict=True)) for row in rows)
-        database: Any = self.database  # only this one has COPY
-        database.copy(f"{ROWS} ({NUMBER}, {self.names(fields)})", ((number, *row) for number, row in enumerate(rows)))
-        self.database.ask(f"analyze {ROWS}")
+        if not batch.is_native:
+            converters = [_make_input_converter(field) for field in fields]
+            rows = (
+                tuple(value and convert(value) for convert, value in zip(converters, row, strict=True)) for row in rows
+            )
+        database: Any = self.database  # copy() exists only in the PostgreSQL dialect.
+        database.copy(
+            f"{STAGING_TABLE} ({POSITION_COLUMN}, {self.render_column_list(fields)})",
+            ((position, *row) for position, row in enumerate(rows)),
+        )
+        self.database.execute(f"analyze {STAGING_TABLE}")
 
-    #: Identities are written as they are.
-    overriding = " overriding system value"
+    #: Allows explicit values in identity columns.
+    insert_override_clause = " overriding system value"
 
-    def count_on(self, table: str) -> Iterator[str]:
-        """By the sequences, where these count upwards."""
-        written = {field.name for field in self.fields}
+    def render_sequence_updates(self, table: str) -> Iterator[str]:
+        """Yield statements that advance each ascending sequence to at least the highest value in ``table``."""
+        written_names = {field.name for field in self.fields}
         for column, sequence in self._sequences:
-            if column in written:
+            if column in written_names:
                 steps = "ceil((greatest - last_value)::numeric / step)::bigint"
                 yield (
-                    f"select setval({string_literal(sequence)}, last_value + step * {steps})"
+                    f"select setval({quote_string(sequence)}, last_value + step * {steps})"
                     f" from {sequence}, (select max({self.database.quote(column)})::bigint greatest from {table}) r,"
-                    f" (select seqincrement step from pg_sequence where seqrelid = {string_literal(sequence)}::regclass) s"
+                    " (select seqincrement step from pg_sequence"
+                    f" where seqrelid = {quote_string(sequence)}::regclass) s"
                     " where step > 0 and greatest >= last_value"
                 )
 
 
-def _input_of(field: Field) -> Callable[[str], str]:
-    """What makes the text that PostgreSQL reads of one that all databases share."""
+def _make_input_converter(field: Field) -> Callable[[str], str]:
+    """Return a function that converts the canonical text of ``field`` to PostgreSQL's input format."""
     if field.kind is Kind.BYTES:
         return "\\x{}".format
-    return _array if field.column.kind is Kind.ARRAY else str
+    return _to_array_literal if field.column.kind is Kind.ARRAY else str
 
 
-def _array(text: str) -> str:
-    """``{1,"two",null}`` of ``[1, "two", null]``."""
+def _to_array_literal(text: str) -> str:
+    """Convert a JSON array such as ``[1, "two", null]`` to a PostgreSQL array literal."""
 
-    def written(value: object) -> str:
+    def render(value: object) -> str:
         if isinstance(value, list):
-            return f"{{{','.join(map(written, value))}}}"
+            return f"{{{','.join(map(render, value))}}}"
         if isinstance(value, str):
             escaped = value.replace("\\", "\\\\").replace('"', '\\"')
             return f'"{escaped}"'
         return json.dumps(value)
 
-    return written(json.loads(text, parse_float=str, parse_int=str))
+    return render(json.loads(text, parse_float=str, parse_int=str))

@@ -1,4 +1,4 @@
-"""Tables in SQLite, read with the module of Python's standard library.
+"""Implements the dialect for SQLite, using the standard library's ``sqlite3`` module.
 
 SQLite has no built-in hash function, so rows are hashed in Python. Only local files are supported.
 """
@@ -18,18 +18,18 @@ from urllib.parse import urlsplit
 
 import numpy as np
 
-from antientropy.tables.dialects.base import Database, without_password
-from antientropy.tables.dialects.writer import ROWS, Writer, number_literal, string_literal
-from antientropy.tables.difference import PART_BYTES, PARTS, Parts, RowText
-from antientropy.tables.errors import DatabaseError, RowsRefusedError, TableRefusedError
-from antientropy.tables.iblt import U64, Cells, Elements
+from antientropy.tables.dialects.base import Database, strip_password
+from antientropy.tables.dialects.writer import STAGING_TABLE, Writer, quote_string, render_number
+from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, RowText, SegmentLayout
+from antientropy.tables.errors import DatabaseError, RowsRejectedError, TableRejectedError
+from antientropy.tables.iblt import U64, Elements, Iblt
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
-from antientropy.tables.values import CONVERSIONS
+from antientropy.tables.values import CONVERTERS
 
-#: Python lets other threads run at each row of SQLite. Two that read would wake each other at each row, which takes
-#: longer than the reading; so they take turns, some thousands of rows each.
-_TURN: Final = threading.Lock()
-_ROWS_PER_TURN: Final = 5_000
+#: Serializes fetches between threads. ``sqlite3`` releases the GIL for every row, so two concurrent readers would spend
+#: more time waking each other than reading. With this lock they alternate every ``_ROWS_PER_FETCH`` rows instead.
+_FETCH_LOCK: Final = threading.Lock()
+_ROWS_PER_FETCH: Final = 5_000
 
 
 def connect(url: str, *, writable: bool = False) -> Database:
@@ -41,36 +41,41 @@ def connect(url: str, *, writable: bool = False) -> Database:
     Raises:
         DatabaseError: The URL names a host, or the file does not exist or cannot be opened.
     """
-    title = without_password(url)
+    display_name = strip_password(url)
     if urlsplit(url).netloc:
         raise DatabaseError(
-            f"{title}: remote SQLite files are not supported; use sqlite3_rsync to sync a file on another machine,"
-            " or name a local file as sqlite:///relative.db or sqlite:////absolute.db"
+            f"{display_name}: remote SQLite files are not supported; use sqlite3_rsync to sync a file on another"
+            " machine, or specify a local file as sqlite:///relative.db or sqlite:////absolute.db"
         )
     path = Path(url.partition("://")[2].removeprefix("/"))
     if not path.is_file():
         raise DatabaseError(f"{url}: file {path} does not exist")
-    return _Sqlite(path, title, writable=writable)
+    return _Sqlite(path, display_name, writable=writable)
+
+
+def create_writer(database: Database, selection: Selection) -> Writer:
+    """Return a writer for an SQLite table."""
+    return _SqliteWriter(database, selection)
 
 
 class _Sqlite(Database):
     """A connection to an SQLite file."""
 
     kind = "sqlite"
-    own_hash = "sqlite"
-    size = "length(cast({} as blob))"
-    sha256_of_text = sha256_of_bytes = "sha256({})"
-    hashed = "sha256_64(cast({} as blob))"
+    native_hash_id = "sqlite"
+    byte_length_template = "length(cast({} as blob))"
+    sha256_text_template = sha256_bytes_template = "sha256({})"
+    hash64_template = "sha256_64(cast({} as blob))"
 
-    def __init__(self, path: Path, title: str, *, writable: bool) -> None:
-        self.title = title
-        self._part_digests = b""
-        with self._errors():
+    def __init__(self, path: Path, display_name: str, *, writable: bool) -> None:
+        self.display_name = display_name
+        self._segment_digests = b""
+        with self._translate_errors():
             mode = "rw" if writable else "ro"
             self._connection = sqlite3.connect(
                 f"file:{url_quote(str(path))}?mode={mode}", uri=True, isolation_level=None, check_same_thread=False
             )
-            for kind, convert in CONVERSIONS.items():
+            for kind, convert in CONVERTERS.items():
                 self._connection.create_function(f"as_{kind}", 1, convert, deterministic=True)
             for name, function in (("sha256", _sha256_text), ("sha256_64", _sha256_64)):
                 self._connection.create_function(name, 1, function, deterministic=True)
@@ -88,55 +93,62 @@ class _Sqlite(Database):
             self._connection.execute("rollback")
         self._connection.execute("begin")
 
-    def tables(self, schema: str | None = None) -> list[str]:
-        """All but those of SQLite itself."""
+    def list_tables(self, schema: str | None = None) -> list[str]:
+        """Return the names of all tables except SQLite's internal ones."""
         if schema not in (None, "main"):
             return []
         query = (
             "select name from sqlite_schema where type = 'table' and name not like 'sqlite~_%' escape '~' order by 1"
         )
-        return [name for (name,) in self.ask(query)]
+        return [name for (name,) in self.execute(query)]
 
     def describe(self, name: str) -> Table:
-        rows = self.ask('select name, type, "notnull", pk, hidden from pragma_table_xinfo(?)', (name,))
+        rows = self.execute('select name, type, "notnull", pk, hidden from pragma_table_xinfo(?)', (name,))
         if not rows:
-            raise TableRefusedError(f"{self.title} has no table {name}")
-        indices = self.ask('select name, origin, partial from pragma_index_list(?) where "unique"', (name,))
-        primary = tuple(column for column, *_, place, _ in sorted(rows, key=lambda row: row[3]) if place)
-        # Only such a column is the number of the row; any other may hold values of every type, even NULL.
-        is_number = len(primary) == 1 and not any(origin == "pk" for _, origin, _ in indices)
-        is_called_integer = len(primary) == 1 and any(
-            place and "int" in type_.lower() for _, type_, _, place, _ in rows
+            raise TableRejectedError(f"table {name} does not exist in {self.display_name}")
+        indexes = self.execute('select name, origin, partial from pragma_index_list(?) where "unique"', (name,))
+        primary_key = tuple(
+            column for column, *_, key_position, _ in sorted(rows, key=lambda row: row[3]) if key_position
         )
-        is_integer = is_number or (is_called_integer and self._has_only_integers(name, primary[0]))
+        # Only a rowid alias is guaranteed to hold integers. Any other column can hold any type, or even NULL.
+        is_rowid_alias = len(primary_key) == 1 and not any(origin == "pk" for _, origin, _ in indexes)
+        is_declared_integer = len(primary_key) == 1 and any(
+            key_position and "int" in type_.lower() for _, type_, _, key_position, _ in rows
+        )
+        is_integer = is_rowid_alias or (is_declared_integer and self._has_only_integers(name, primary_key[0]))
         columns = tuple(
             Column(
                 name=column,
                 type=type_ or "any",
                 kind=Kind.ANY,
-                nullable=not (not_null or (is_number and place)),
-                is_integer=bool(is_integer and place),
+                nullable=not (not_null or (is_rowid_alias and key_position)),
+                is_integer=bool(is_integer and key_position),
                 is_generated=hidden in (2, 3),
             )
-            for column, type_, not_null, place, hidden in rows
+            for column, type_, not_null, key_position, hidden in rows
         )
-        keys = [primary] if primary else []
-        for index, origin, is_partial in indices:
+        keys = [primary_key] if primary_key else []
+        for index, origin, is_partial in indexes:
             if origin != "pk" and not is_partial:
-                keys.append(tuple(one for (one,) in self.ask("select name from pragma_index_info(?)", (index,))))
+                keys.append(
+                    tuple(
+                        column_name
+                        for (column_name,) in self.execute("select name from pragma_index_info(?)", (index,))
+                    )
+                )
         nullable = {column.name for column in columns if column.nullable}
-        return Table(self.quote(name), columns, tuple(key for key in keys if self._is_complete(name, key, nullable)))
+        return Table(self.quote(name), columns, tuple(key for key in keys if self._is_usable_key(name, key, nullable)))
 
     def _has_only_integers(self, table: str, column: str) -> bool:
-        others = f"select 1 from {self.quote(table)} where typeof({self.quote(column)}) <> 'integer' limit 1"
-        return not self.ask(others)
+        query = f"select 1 from {self.quote(table)} where typeof({self.quote(column)}) <> 'integer' limit 1"
+        return not self.execute(query)
 
-    def _is_complete(self, table: str, key: tuple[str | None, ...], nullable: set[str]) -> bool:
-        """Whether no row has NULL in it: SQLite allows that even in a primary key."""
-        if None in key:  # an expression
+    def _is_usable_key(self, table: str, key: tuple[str | None, ...], nullable: set[str]) -> bool:
+        """Return True if ``key`` consists of plain columns without NULLs. SQLite allows NULL even in a primary key."""
+        if None in key:  # The index is on an expression.
             return False
         return not any(
-            self.ask(f"select 1 from {self.quote(table)} where {self.quote(name)} is null limit 1")
+            self.execute(f"select 1 from {self.quote(table)} where {self.quote(name)} is null limit 1")
             for name in key
             if name is not None and name in nullable
         )
@@ -149,87 +161,92 @@ class _Sqlite(Database):
         Raises:
             DatabaseError: The query failed, or a non-integer key was written after the table was described.
         """
-        key = self.key(selection) if selection.has_integer_key else f"cast({self.whole(selection.key)} as blob)"
-        where = self.where(selection, condition)
-        query = f"select cast({self.whole(selection.fields)} as blob), {key} from {selection.table.name}{where}"
-        with self._errors(), closing(self._connection.execute(query)) as cursor:
+        key = (
+            self.render_key(selection)
+            if selection.has_integer_key
+            else f"cast({self.render_row_text(selection.key)} as blob)"
+        )
+        where = self.render_where(selection, condition)
+        query = (
+            f"select cast({self.render_row_text(selection.fields)} as blob), {key} from {selection.table.name}{where}"
+        )
+        with self._translate_errors(), closing(self._connection.execute(query)) as cursor:
             while True:
-                with _TURN:
-                    rows = cursor.fetchmany(_ROWS_PER_TURN)
+                with _FETCH_LOCK:
+                    rows = cursor.fetchmany(_ROWS_PER_FETCH)
                 if not rows:
                     return
                 texts, keys = zip(*rows, strict=True)
                 try:
                     numeric_keys = (
-                        _digests(keys) if isinstance(keys[0], bytes) else np.frombuffer(array("q", keys), np.uint64)
+                        _hash_texts(keys) if isinstance(keys[0], bytes) else np.frombuffer(array("q", keys), np.uint64)
                     )
                 except TypeError:
                     raise DatabaseError(
-                        f"{self.title}: a row with a non-integer key was written during the comparison; try again"
+                        f"{self.display_name}: a non-integer key was written during the comparison; try again"
                     ) from None
-                yield Elements(_digests(texts), numeric_keys)
+                yield Elements(_hash_texts(texts), numeric_keys)
 
-    def scan(self, selection: Selection, parts: Parts) -> tuple[int, int]:
-        count, digests = 0, np.zeros(PARTS, np.uint64)
-        for rows in self._hash_rows(selection, self.in_parts(selection, parts)):
+    def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
+        count, digests = 0, np.zeros(SEGMENTS, np.uint64)
+        for rows in self._hash_rows(selection, self.render_segment_filter(selection, layout)):
             keys = rows.keys.view(np.int64)
-            indices = (keys - parts.first) // parts.width if parts.width else keys & (PARTS - 1)
+            indices = (keys - layout.first_key) // layout.width if layout.width else keys & (SEGMENTS - 1)
             np.bitwise_xor.at(digests, indices, rows.digests)
             count += len(rows)
-        self._part_digests = digests.astype(">u8").view("u1").reshape(PARTS, 8)[:, -PART_BYTES:].tobytes()
+        self._segment_digests = (
+            digests.astype(">u8").view("u1").reshape(SEGMENTS, 8)[:, -SEGMENT_DIGEST_BYTES:].tobytes()
+        )
         return count, int(np.bitwise_xor.reduce(digests))
 
-    def cells(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Cells]:
-        rows = Elements.concatenated(self._hash_rows(selection, condition))
-        return len(rows), Cells.of(rows, size)
+    def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
+        rows = Elements.concatenate(self._hash_rows(selection, condition))
+        return len(rows), Iblt.from_elements(rows, size)
 
-    def packed(self, selection: Selection, condition: str | None) -> Elements:
-        return Elements.concatenated(self._hash_rows(selection, condition)).ordered()
+    def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
+        return Elements.concatenate(self._hash_rows(selection, condition)).sort_by_key()
 
-    def total_at(self, selection: Selection, keys: U64) -> tuple[int, int]:
-        return self.elements_at(selection, keys).total
+    def fetch_totals(self, selection: Selection, keys: U64) -> tuple[int, int]:
+        return self.fetch_elements_by_key(selection, keys).totals
 
-    def part_digests(self) -> bytes:
-        return self._part_digests
+    def fetch_segment_digests(self) -> bytes:
+        return self._segment_digests
 
-    def ask(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
-        with self._errors():
+    def execute(self, query: str, parameters: Sequence[Any] | None = None) -> list[Any]:
+        with self._translate_errors():
             return self._connection.execute(query, parameters or ()).fetchall()
 
-    def rows(
-        self, selection: Selection, keys: U64, text: Callable[[Field], str] | None = None
+    def fetch_rows(
+        self, selection: Selection, keys: U64, render_value: Callable[[Field], str] | None = None
     ) -> Iterator[tuple[int, RowText]]:
-        """Texts come as bytes, since they may be no UTF-8."""
-        for key, values in super().rows(selection, keys, text):
-            yield key, _decoded(values)
+        """Yield the rows with their values decoded from bytes, escaping any invalid UTF-8."""
+        for key, values in super().fetch_rows(selection, keys, render_value):
+            yield key, _decode_row(values)
 
-    def text(self, field: Field) -> str:
-        """As bytes, since it may be no UTF-8."""
-        return f"cast({_text(self.quote(field.name), field)} as blob)"
+    def render_text(self, field: Field) -> str:
+        """Return SQL for the canonical text as a blob, because stored text may not be valid UTF-8."""
+        return f"cast({_render_text(self.quote(field.name), field)} as blob)"
 
-    def marked(self, field: Field) -> str:
-        """Values of any type as texts that no other value has. 1.0 and 1 are equal, as they are in SQL."""
+    def render_delimited_text(self, field: Field) -> str:
+        """Return SQL for text that is unambiguous across storage classes. As in SQL, 1.0 equals 1."""
         if field.kind is not Kind.ANY:
-            return super().marked(field)
+            return super().render_delimited_text(field)
         name = self.quote(field.name)
-        whole = f"cast({name} as integer)"
-        return f"""case typeof({name}) when 'text' then {self.size.format(name)} || ':' || {name}
-            when 'real' then iif({name} = {whole}, {whole}, quote({name})) else quote({name}) end"""
-
-    def open_writer(self, selection: Selection) -> Writer:
-        return _SqliteWriter(self, selection)
+        as_integer = f"cast({name} as integer)"
+        return f"""case typeof({name}) when 'text' then {self.byte_length_template.format(name)} || ':' || {name}
+            when 'real' then iif({name} = {as_integer}, {as_integer}, quote({name})) else quote({name}) end"""
 
     @contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except sqlite3.Error as error:
             is_row_error = isinstance(error, (sqlite3.IntegrityError, sqlite3.DataError))
-            raise (RowsRefusedError if is_row_error else DatabaseError)(f"{self.title}: {error}") from error
+            raise (RowsRejectedError if is_row_error else DatabaseError)(f"{self.display_name}: {error}") from error
 
 
-def _digests(texts: Sequence[bytes]) -> U64:
-    """The first 64 bits of the SHA-256 of each."""
+def _hash_texts(texts: Sequence[bytes]) -> U64:
+    """Return the first 64 bits of the SHA-256 of each text."""
     return np.frombuffer(b"".join([sha256(text).digest() for text in texts]), ">u8")[::4].astype(np.uint64)
 
 
@@ -241,18 +258,18 @@ def _sha256_64(text: bytes) -> int:
     return int.from_bytes(sha256(text).digest()[:8], "big", signed=True)
 
 
-def _decoded(values: Sequence[Any]) -> RowText:
+def _decode_row(values: Sequence[Any]) -> RowText:
     return tuple(None if value is None else value.decode(errors="backslashreplace") for value in values)
 
 
-def _text(name: str, field: Field) -> str:
+def _render_text(name: str, field: Field) -> str:
     match field.kind:
         case Kind.TEXT | Kind.OTHER:
             return f"cast({name} as text)"
         case Kind.BYTES:
             return f"iif({name} is null, null, lower(hex({name})))"
         case Kind.ANY:
-            # quote() would end a text at its first zero byte.
+            # quote() would truncate a string at its first NUL byte.
             return f"""case typeof({name}) when 'real' then as_number({name}) when 'null' then null
                 when 'text' then '''' || replace({name}, '''', '''''') || '''' else quote({name}) end"""
         case Kind.NUMBER | Kind.FLOAT:
@@ -265,19 +282,19 @@ def _text(name: str, field: Field) -> str:
 
 
 class _SqliteWriter(Writer):
-    """One writer at a time: nobody else can come between."""
+    """A writer for SQLite. It needs no row locks because SQLite allows only one writer at a time."""
 
-    lock = lock_parents = ""
-    emptying = f"delete from {ROWS}"
-    dropping = "drop table if exists temp.{}"
+    row_lock_clause = parent_lock_clause = ""
+    clear_staging_sql = f"delete from {STAGING_TABLE}"
+    drop_temp_table_template = "drop table if exists temp.{}"
 
     def prepare(self) -> None:
-        self.database.ask("pragma foreign_keys = off")
-        self._name = string_literal(self.table[1:-1].replace('""', '"'))
+        self.database.execute("pragma foreign_keys = off")
+        self._name = quote_string(self.table[1:-1].replace('""', '"'))
 
-    def references(self) -> Iterable[Sequence[str]]:
-        # A key of which no column is named is the primary one.
-        found = self.database.ask(
+    def fetch_foreign_key_columns(self) -> Iterable[Sequence[str]]:
+        # A foreign key that names no parent column references the parent's primary key.
+        rows = self.database.execute(
             f"""select f.id, child.name, f."from", parent.name, coalesce(f."to", p.name)
             from sqlite_schema child join pragma_foreign_key_list(child.name) f
             join sqlite_schema parent on parent.type = 'table' and parent.name = f."table" collate nocase
@@ -285,25 +302,31 @@ class _SqliteWriter(Writer):
             where child.type = 'table' and {self._name} in (child.name, parent.name) order by f.seq"""
         )
         quote = self.database.quote
-        return [(name, quote(table), column, quote(parent), other) for name, table, column, parent, other in found]
+        return [
+            (name, quote(table), column, quote(parent), parent_column)
+            for name, table, column, parent, parent_column in rows
+        ]
 
-    def beginning(self) -> Iterator[str]:
-        """Triggers cannot be switched off, but for the transaction nobody sees that they are gone."""
+    def render_begin(self) -> Iterator[str]:
+        """Yield statements that begin a transaction and drop the table's triggers.
+
+        SQLite cannot disable triggers. They are recreated before the commit, so other connections never miss them.
+        """
         yield "begin immediate"
-        self._triggers = self.database.ask(
+        self._triggers = self.database.execute(
             f"""select name, sql from sqlite_schema
             where type = 'trigger' and tbl_name = {self._name} collate nocase order by rowid"""
         )
         for name, _ in self._triggers:
             yield f"drop trigger {self.database.quote(name)}"
 
-    def ending(self) -> Iterator[str]:
+    def render_commit(self) -> Iterator[str]:
         for _, sql in self._triggers:
             yield sql
         yield "commit"
 
-    def stored(self, field: Field) -> str:
-        """A literal of SQLite itself, where that is exact: it ends at a zero byte, and knows nothing infinite."""
+    def render_native_text(self, field: Field) -> str:
+        """Return SQL for a lossless SQLite literal. ``quote()`` alone mishandles NUL bytes and infinity."""
         name = self.database.quote(field.name)
         return f"""cast(case when {name} is null then null
             when typeof({name}) = 'text' and length({name}) <> length(cast({name} as blob))
@@ -311,17 +334,17 @@ class _SqliteWriter(Writer):
             when typeof({name}) = 'real' and abs({name}) = 9e999 then iif({name} > 0, '9e999', '-9e999')
             else quote({name}) end as blob)"""
 
-    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
-        """Numbers without quotes, since a column takes what it gets."""
-        if is_stored:
+    def make_literal_renderer(self, field: Field, *, is_native: bool) -> Callable[[str], str]:
+        """Return a renderer that leaves numbers unquoted, because SQLite may store a quoted number as text."""
+        if is_native:
             return str
         if field.kind is Kind.BYTES:
             return "x'{}'".format
         if field.kind is Kind.NUMBER:
-            return _short_number
-        return number_literal if field.kind is Kind.FLOAT else string_literal
+            return _render_exact_number
+        return render_number if field.kind is Kind.FLOAT else quote_string
 
 
-def _short_number(value: str) -> str:
-    """What SQLite keeps exactly as a number: 64 bits, or a float. A longer one stays a text."""
-    return number_literal(value) if len(value) <= (15 if "." in value else 18) else string_literal(value)
+def _render_exact_number(value: str) -> str:
+    """Return a numeric literal if SQLite can store it exactly as an integer or a float, and a string otherwise."""
+    return render_number(value) if len(value) <= (15 if "." in value else 18) else quote_string(value)

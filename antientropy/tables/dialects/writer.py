@@ -1,7 +1,7 @@
-"""Writes rows into one table of a database, each only if it still is what was compared.
+"""Writes rows to a table, skipping any row that has changed since it was compared.
 
-Rows travel in batches. A batch is first put into a temporary table, then its rows are locked and looked at, and then a
-few statements write all of them, in one transaction. What each database writes in its own way is in its own module.
+Rows are written in batches. Each batch is first loaded into a temporary staging table. One transaction then locks and
+verifies the affected rows and writes all of them with a few statements. Each dialect module subclasses :class:`Writer`.
 """
 
 from __future__ import annotations
@@ -12,41 +12,43 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from typing import Final
 
 import numpy as np
 
 from antientropy.tables.dialects.base import Database
 from antientropy.tables.difference import RowText
-from antientropy.tables.errors import DatabaseError, RowsRefusedError, TableRefusedError
-from antientropy.tables.iblt import U64, Elements, among
+from antientropy.tables.errors import DatabaseError, RowsRejectedError, TableRejectedError
+from antientropy.tables.iblt import U64, Elements, is_in
 from antientropy.tables.schema import Column, Field, Kind, Selection
 
-#: The rows of a batch, and the number of each in it.
-ROWS: Final = "antientropy_rows"
-NUMBER: Final = "antientropy_number"
-#: Rows that are taken out for a moment.
-KEPT: Final = "antientropy_kept"
-#: The rows of the batch once more: MySQL reads a temporary table only once in a query.
-COPY: Final = "antientropy_copy"
-#: How often the rows are looked for that refer to one that was left out, before the whole batch is.
-_ROUNDS_MAX: Final = 100
-#: Rows that one statement puts into the temporary table.
+#: The temporary table that holds the current batch.
+STAGING_TABLE: Final = "antientropy_rows"
+#: The column of the staging table that holds each row's position in the batch.
+POSITION_COLUMN: Final = "antientropy_number"
+#: The temporary table that holds rows while they are deleted and reinserted.
+REINSERT_TABLE: Final = "antientropy_kept"
+#: A copy of the staging table, needed because a MySQL query can reference a temporary table only once.
+STAGING_COPY_TABLE: Final = "antientropy_copy"
+#: The maximum number of passes that search for rows depending on skipped rows. After that, the whole batch is skipped.
+_DEPENDENCY_ROUNDS_MAX: Final = 100
+#: The number of rows that one INSERT statement loads into the staging table.
 _ROWS_PER_STATEMENT: Final = 1_000
-#: When so many rows have been refused, one by one, the others of their batches are not tried any more.
-_REFUSED_MAX: Final = 1_000
-#: Rows of the same table, which the same repair may change later.
-_REFERRED_TO: Final = "other rows refer to it"
+#: The number of individually rejected rows after which a failing batch is skipped instead of bisected.
+_REJECTED_ROWS_MAX: Final = 1_000
+#: The skip reason for a row that is referenced from its own table. The same repair may change those references later.
+_SELF_REFERENCE_REASON: Final = "other rows in the same table reference it"
 
 _is_number: Final = re.compile(r"-?\d+(\.\d+)?").fullmatch
 
-#: Why rows were not written, by their number in the batch.
-Reasons = dict[int, str]
+#: The reason that each skipped row was not written, keyed by the row's position in the batch.
+SkipReasons = dict[int, str]
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignKey:
-    """Columns of one table that name a row of another."""
+    """A foreign key from ``columns`` of ``table`` to ``parent_columns`` of ``parent``."""
 
     table: str
     columns: tuple[str, ...]
@@ -56,17 +58,17 @@ class ForeignKey:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Batch:
-    """Rows that are written together."""
+    """A set of rows that are written or deleted together."""
 
     keys: U64
     rows: Sequence[RowText]
-    """Values as text: of all columns, or of the key if the rows are to be deleted."""
+    """The values of each row as text. A deletion has only the key values."""
     is_deletion: bool = False
-    is_stored: bool = True
-    """The values are texts of :meth:`Writer.stored`; else those of their kinds."""
+    is_native: bool = True
+    """Whether the values come from :meth:`Writer.render_native_text`. Otherwise they are canonical text."""
 
     def split(self) -> tuple[Batch, Batch]:
-        """Two halves."""
+        """Split the batch into two halves."""
         middle = len(self.rows) // 2
         return (
             replace(self, keys=self.keys[:middle], rows=self.rows[:middle]),
@@ -75,396 +77,462 @@ class Batch:
 
 
 class Writer(ABC):
-    """Writes into one table.
+    """The base class for writing repaired rows to one table.
 
-    Foreign keys are looked after here: a database that did it itself would follow cascades, and so change other
-    tables. Only where its user may not switch that off, it goes on to check them as well.
+    The writer checks foreign keys itself, because the database would follow cascades and modify other tables. The
+    database also enforces them only if the user is not allowed to disable that.
     """
 
-    checks_foreign_keys = True
-    """Whether nobody else does."""
+    must_check_foreign_keys = True
+    """Whether the database's own foreign key checks are disabled, so that the writer must check for parent rows."""
 
     def __init__(self, database: Database, selection: Selection) -> None:
-        """Begin to write.
+        """Validate the table and prepare the session for writing.
 
         Args:
-            database: opened for writing.
-            selection: what was compared of the table, without a condition.
+            database: A connection that was opened with ``writable=True``.
+            selection: The compared columns of the table, without a row filter.
 
         Raises:
-            TableRefusedError: there is no safe way to write into this table.
+            TableRejectedError: The table cannot be written safely.
         """
         self.database: Final = database
         self.selection: Final = selection
         self.table: Final = selection.table.name
         self.fields: Final = tuple(field for field in selection.fields if not field.column.is_generated)
-        self._refused = 0
+        self._rejected_count = 0
         if any(field.column.is_generated for field in selection.key):
-            raise TableRefusedError(f"the key of {self.table} is computed from other columns, so it cannot be written")
+            raise TableRejectedError(f"cannot write to {self.table} because its key includes a generated column")
         self.prepare()
-        self.foreign_keys: Final = self._foreign_keys()
-        self._has_rows = False
+        self.foreign_keys: Final = self._load_foreign_keys()
+        self._has_staging_table = False
 
-    # -- what each database does in its own way
+    # --- Dialect-specific operations ---
 
     @abstractmethod
     def prepare(self) -> None:
-        """Refuse the table if something would happen that nobody asked for, and set what writing needs."""
+        """Configure the session for writing, and reject the table if a write would have unwanted side effects."""
 
     @abstractmethod
-    def references(self) -> Iterable[Sequence[str]]:
-        """Foreign keys of this table, and those of others that refer to it.
+    def fetch_foreign_key_columns(self) -> Iterable[Sequence[str]]:
+        """Return the columns of every foreign key that is defined on this table or references it.
 
-        Of each column: the name of the foreign key, its table and the column, and table and column that it refers to.
+        Each entry is ``(constraint name, table, column, parent table, parent column)``.
         """
 
     @abstractmethod
-    def stored(self, field: Field) -> str:
-        """SQL for a value as a text from which a database of the same kind makes exactly this value."""
+    def render_native_text(self, field: Field) -> str:
+        """Return SQL that formats a value so that a database of the same kind can restore it exactly."""
 
     @abstractmethod
-    def literal(self, field: Field, *, is_stored: bool) -> Callable[[str], str]:
-        """What makes SQL for a value of such a text; else of text of the field's kind."""
+    def make_literal_renderer(self, field: Field, *, is_native: bool) -> Callable[[str], str]:
+        """Return a function that converts a value to an SQL literal.
 
-    #: Of the rows that are looked at before they are written. Rows that somebody else holds are left to them.
-    lock = " for update skip locked"
-    #: Of the rows that written ones refer to.
-    lock_parents = " for key share"
-    emptying = f"truncate {ROWS}"
-    dropping = "drop table if exists pg_temp.{}"
+        The function takes native text if ``is_native`` is True, and canonical text otherwise.
+        """
 
-    def settings(self) -> Sequence[str]:
-        """What :meth:`prepare` has set, for those who run the statements themselves."""
+    #: The clause that locks rows before they are verified and written. Rows locked by other sessions are skipped.
+    row_lock_clause = " for update skip locked"
+    #: The clause that locks the parent rows that the written rows reference.
+    parent_lock_clause = " for key share"
+    clear_staging_sql = f"truncate {STAGING_TABLE}"
+    drop_temp_table_template = "drop table if exists pg_temp.{}"
+
+    def get_session_settings(self) -> Sequence[str]:
+        """Return the session settings from :meth:`prepare` that a user needs to run the generated script."""
         return ()
 
-    def beginning(self) -> Iterator[str]:
-        """Of a transaction."""
+    def render_begin(self) -> Iterator[str]:
+        """Yield the statements that begin a transaction."""
         yield "start transaction"
 
-    def ending(self) -> Iterator[str]:
-        """Of a transaction."""
+    def render_commit(self) -> Iterator[str]:
+        """Yield the statements that commit a transaction."""
         yield "commit"
 
-    def unchanged(self) -> Iterator[str]:
-        """Names of columns that an update has to keep as they are."""
+    def list_preserved_columns(self) -> Iterator[str]:
+        """Yield the quoted names of the columns that an UPDATE must explicitly keep unchanged."""
         yield from ()
 
-    def update(self, names: Sequence[str]) -> str:
-        """Change these columns in the rows of the table that have the keys of the batch."""
+    def render_update(self, names: Sequence[str]) -> str:
+        """Return an UPDATE statement that copies the columns ``names`` from the staged rows to the table."""
         changes = ", ".join(f"{name} = r.{name}" for name in names)
-        return f"update {self.table} as t set {changes} from {ROWS} r where {self.same_key}"
+        return f"update {self.table} as t set {changes} from {STAGING_TABLE} r where {self.key_join_condition}"
 
-    def delete(self) -> str:
-        """Remove them."""
-        return f"delete from {self.table} where {self.in_batch}"
+    def render_delete(self) -> str:
+        """Return a DELETE statement for the rows whose keys are staged."""
+        return f"delete from {self.table} where {self.in_batch_condition}"
 
-    #: Between the columns and the values of an insert.
-    overriding = ""
+    #: The clause that goes between the column list and the values of an INSERT statement.
+    insert_override_clause = ""
 
-    def count_on(self, table: str) -> Iterator[str]:
-        """Have the database number its next rows after those of a table."""
+    def render_sequence_updates(self, table: str) -> Iterator[str]:
+        """Yield statements that advance the auto-increment counters past the values in ``table``."""
         del table
         yield from ()
 
-    def same_fields(self, other: Selection) -> tuple[Field, ...]:
-        """What is written, as the other table calls it."""
-        pairs = zip(other.fields, self.selection.fields, strict=True)
-        return tuple(field for field, mine in pairs if not mine.column.is_generated)
+    def map_fields(self, source: Selection) -> tuple[Field, ...]:
+        """Return the fields of ``source`` that correspond to the writable fields of this table."""
+        pairs = zip(source.fields, self.selection.fields, strict=True)
+        return tuple(field for field, target_field in pairs if not target_field.column.is_generated)
 
-    def _foreign_keys(self) -> list[ForeignKey]:
+    def _load_foreign_keys(self) -> list[ForeignKey]:
         keys: dict[tuple[str, str, str], list[tuple[str, str]]] = {}
-        for name, table, column, parent, parent_column in self.references():
+        for name, table, column, parent, parent_column in self.fetch_foreign_key_columns():
             keys.setdefault((name, table, parent), []).append((column, parent_column))
         return [
             ForeignKey(table, tuple(column for column, _ in columns), parent, tuple(column for _, column in columns))
             for (_, table, parent), columns in keys.items()
         ]
 
-    # -- SQL that all understand
+    # --- SQL shared by all dialects ---
 
-    def names(self, columns: Sequence[Field | Column], prefix: str = "") -> str:
-        """Their list."""
+    def render_column_list(self, columns: Sequence[Field | Column], prefix: str = "") -> str:
+        """Return a comma-separated list of quoted column names, each preceded by ``prefix``."""
         return ", ".join(f"{prefix}{self.database.quote(column.name)}" for column in columns)
 
     @property
-    def same_key(self) -> str:
-        """Row ``t`` of the table and row ``r`` of the batch are the same."""
-        quoted = [self.database.quote(field.name) for field in self.selection.key]
-        return " and ".join(f"t.{name} = r.{name}" for name in quoted)
+    def key_join_condition(self) -> str:
+        """The SQL condition that joins table row ``t`` to staged row ``r`` on the key."""
+        column_names = [self.database.quote(field.name) for field in self.selection.key]
+        return " and ".join(f"t.{name} = r.{name}" for name in column_names)
 
     @property
-    def in_batch(self) -> str:
-        """A row has a key of the batch."""
-        key = self.names(self.selection.key)
-        return f"({key}) in (select {key} from {ROWS})"
+    def in_batch_condition(self) -> str:
+        """The SQL condition that matches the table rows whose keys are staged."""
+        key = self.render_column_list(self.selection.key)
+        return f"({key}) in (select {key} from {STAGING_TABLE})"
 
-    def put(self, batch: Batch) -> None:
-        """Put a batch into the temporary table, which is made first if need be."""
-        if not self._has_rows:
-            # The outer join allows NULL in each column.
-            self.database.ask(
-                f"create temporary table {ROWS} as select 0 as {NUMBER}, {self.names(self.fields, 't.')}"
+    def stage(self, batch: Batch) -> None:
+        """Replace the contents of the staging table with ``batch``, creating the table on first use."""
+        if not self._has_staging_table:
+            columns = self.render_column_list(self.fields, "t.")
+            # The outer join makes every column nullable.
+            self.database.execute(
+                f"create temporary table {STAGING_TABLE} as select 0 as {POSITION_COLUMN}, {columns}"
                 f" from (select 1 as one) as o left join {self.table} as t on 1 = 0 limit 0"
             )
-            self._has_rows = True
-        self.database.ask(self.emptying)
-        self.fill(batch)
+            self._has_staging_table = True
+        self.database.execute(self.clear_staging_sql)
+        self.load_staging_table(batch)
 
-    def fill(self, batch: Batch) -> None:
-        """Put it there."""
-        literals = self._literals(batch)
-        columns = f"{NUMBER}, {self.names(self.fields[: len(literals)])}"
+    def load_staging_table(self, batch: Batch) -> None:
+        """Insert the rows of ``batch`` into the empty staging table."""
+        renderers = self._make_literal_renderers(batch)
+        columns = f"{POSITION_COLUMN}, {self.render_column_list(self.fields[: len(renderers)])}"
         for start in range(0, len(batch.rows), _ROWS_PER_STATEMENT):
             rows = enumerate(batch.rows[start : start + _ROWS_PER_STATEMENT], start)
-            lines = (f"({number}, {', '.join(_values(literals, row))})" for number, row in rows)
-            self.database.ask(f"insert into {ROWS} ({columns}) values {', '.join(lines)}")
+            lines = (f"({position}, {', '.join(_render_values(renderers, row))})" for position, row in rows)
+            self.database.execute(f"insert into {STAGING_TABLE} ({columns}) values {', '.join(lines)}")
 
-    def _literals(self, batch: Batch) -> list[Callable[[str], str]]:
+    def _make_literal_renderers(self, batch: Batch) -> list[Callable[[str], str]]:
         fields = self.selection.key if batch.is_deletion else self.fields
-        return [self.literal(field, is_stored=batch.is_stored) for field in fields]
+        return [self.make_literal_renderer(field, is_native=batch.is_native) for field in fields]
 
-    def write_rows(self, *, is_deletion: bool) -> Iterator[str]:
-        """Make the table's rows equal to those of the batch."""
+    def render_upsert_or_delete(self, *, is_deletion: bool) -> Iterator[str]:
+        """Yield the statements that apply the staged rows to the table."""
         if is_deletion:
-            yield self.delete()
+            yield self.render_delete()
             return
-        quoted = [self.database.quote(field.name) for field in self._changing()]
-        if quoted:
-            yield self.update(quoted)
-        yield from self._insert_new()
+        column_names = [self.database.quote(field.name) for field in self._list_updatable_fields()]
+        if column_names:
+            yield self.render_update(column_names)
+        yield from self._render_insert_missing()
 
-    def replace_rows(self) -> Iterator[str]:
-        """The same for rows that exchange unique values: they are taken out of the table and put back changed."""
-        selected = {field.name for field in self.fields}
+    def render_reinsert(self) -> Iterator[str]:
+        """Yield statements that delete the staged rows from the table and reinsert them with their new values.
+
+        Unlike an UPDATE, this works when rows swap values in a unique column.
+        """
+        compared_names = {field.name for field in self.fields}
         columns = [column for column in self.selection.table.columns if not column.is_generated]
-        values = (f"{'r' if column.name in selected else 't'}.{self.database.quote(column.name)}" for column in columns)
-        yield self.dropping.format(KEPT)
-        yield (
-            f"create temporary table {KEPT} as select {', '.join(values)}"
-            f" from {self.table} as t join {ROWS} as r on {self.same_key}"
+        values = (
+            f"{'r' if column.name in compared_names else 't'}.{self.database.quote(column.name)}" for column in columns
         )
-        yield self.delete()
-        yield f"insert into {self.table} ({self.names(columns)}){self.overriding} select * from {KEPT}"
-        yield from self._insert_new()
-
-    def _changing(self) -> list[Field]:
-        """Of a key only text can be written in two ways: a collation may hold 'Ann' and 'ann' for the same."""
-        length = self.selection.key_length
-        return [field for place, field in enumerate(self.fields) if place >= length or _is_text(field)]
-
-    def _insert_new(self) -> Iterator[str]:
-        new = f"not exists (select 1 from {self.table} as t where {self.same_key})"
+        yield self.drop_temp_table_template.format(REINSERT_TABLE)
         yield (
-            f"insert into {self.table} ({self.names(self.fields)}){self.overriding}"
-            f" select {self.names(self.fields, 'r.')} from {ROWS} as r where {new}"
+            f"create temporary table {REINSERT_TABLE} as select {', '.join(values)}"
+            f" from {self.table} as t join {STAGING_TABLE} as r on {self.key_join_condition}"
         )
-        yield from self.count_on(ROWS)
+        yield self.render_delete()
+        yield (
+            f"insert into {self.table} ({self.render_column_list(columns)}){self.insert_override_clause}"
+            f" select * from {REINSERT_TABLE}"
+        )
+        yield from self._render_insert_missing()
 
-    def script(self, batch: Batch, compared: Elements, left: dict[int, str]) -> Iterator[str]:
-        """Lines of SQL that do the same row by row, for people who want to read or to run them.
+    def _list_updatable_fields(self) -> list[Field]:
+        """Return the non-key fields and any text key fields, since a collation may treat 'Ann' and 'ann' as one key."""
+        key_length = self.selection.key_length
+        return [field for index, field in enumerate(self.fields) if index >= key_length or _is_text(field)]
+
+    def _render_insert_missing(self) -> Iterator[str]:
+        is_missing = f"not exists (select 1 from {self.table} as t where {self.key_join_condition})"
+        yield (
+            f"insert into {self.table} ({self.render_column_list(self.fields)}){self.insert_override_clause}"
+            f" select {self.render_column_list(self.fields, 'r.')} from {STAGING_TABLE} as r where {is_missing}"
+        )
+        yield from self.render_sequence_updates(STAGING_TABLE)
+
+    def render_script(self, batch: Batch, expected: Elements, skipped: dict[int, str]) -> Iterator[str]:
+        """Yield an SQL script that applies ``batch`` row by row, for the user to review or run.
 
         Args:
-            batch: the rows.
-            compared: as for :meth:`write`.
-            left: what :meth:`check` found; of these rows only a comment tells.
+            batch: The rows to write or delete.
+            expected: The differing rows of this table as they were at comparison time, sorted by key.
+            skipped: The result of :meth:`check`. These rows appear only as comments.
         """
-        yield from map("{};\n".format, self.beginning())
-        literals = self._literals(batch)
-        exist = among(batch.keys, compared.keys).tolist()
-        for key, row, exists in zip(batch.keys.tolist(), batch.rows, exist, strict=True):
-            if key in left:
-                names = ", ".join(f"{one.name} {value}" for one, value in zip(self.selection.key, row, strict=False))
-                yield f"-- {' '.join(f'{names} left out: {left[key]}'.split())}\n"  # a value may have several lines
+        yield from map("{};\n".format, self.render_begin())
+        renderers = self._make_literal_renderers(batch)
+        exists_flags = is_in(batch.keys, expected.keys).tolist()
+        for key, row, exists in zip(batch.keys.tolist(), batch.rows, exists_flags, strict=True):
+            if key in skipped:
+                names = ", ".join(
+                    f"{field.name} {value}" for field, value in zip(self.selection.key, row, strict=False)
+                )
+                # Collapse whitespace, because a newline in a value would end the comment.
+                yield f"-- {' '.join(f'{names} skipped: {skipped[key]}'.split())}\n"
             else:
-                yield from map("{};\n".format, self._write_one(_values(literals, row), batch, exists=exists))
+                yield from map(
+                    "{};\n".format, self._render_row_statement(_render_values(renderers, row), batch, exists=exists)
+                )
         if not batch.is_deletion:
-            yield from map("{};\n".format, self.count_on(self.table))
-        yield from map("{};\n".format, self.ending())
+            yield from map("{};\n".format, self.render_sequence_updates(self.table))
+        yield from map("{};\n".format, self.render_commit())
 
-    def _write_one(self, values: Sequence[str], batch: Batch, *, exists: bool) -> Iterator[str]:
+    def _render_row_statement(self, values: Sequence[str], batch: Batch, *, exists: bool) -> Iterator[str]:
         fields = self.fields[: len(values)]
-        pairs = [f"{self.database.quote(field.name)} = {value}" for field, value in zip(fields, values, strict=True)]
-        where = f"where {' and '.join(pairs[: self.selection.key_length])}"
-        changes = [pair for field, pair in zip(fields, pairs, strict=True) if field in self._changing()]
+        assignments = [
+            f"{self.database.quote(field.name)} = {value}" for field, value in zip(fields, values, strict=True)
+        ]
+        where = f"where {' and '.join(assignments[: self.selection.key_length])}"
+        changes = [
+            assignment
+            for field, assignment in zip(fields, assignments, strict=True)
+            if field in self._list_updatable_fields()
+        ]
         if batch.is_deletion:
             yield f"delete from {self.table} {where}"
         elif not exists:
-            yield f"insert into {self.table} ({self.names(self.fields)}){self.overriding} values ({', '.join(values)})"
+            columns = self.render_column_list(self.fields)
+            yield f"insert into {self.table} ({columns}){self.insert_override_clause} values ({', '.join(values)})"
         elif changes:
-            changes += [f"{name} = {name}" for name in self.unchanged()]
+            changes += [f"{name} = {name}" for name in self.list_preserved_columns()]
             yield f"update {self.table} set {', '.join(changes)} {where}"
 
-    # -- the way of a batch
+    # --- Writing a batch ---
 
-    def write(self, batch: Batch, compared: Elements) -> dict[int, str]:
-        """Write rows, in one transaction if the database takes all of them, else in several.
+    def write(self, batch: Batch, expected: Elements) -> dict[int, str]:
+        """Write a batch in one transaction, or in several if the database rejects some of its rows.
 
         Args:
-            batch: the rows.
-            compared: all rows of this table that differed, as they were then, ascending by key.
+            batch: The rows to write or delete.
+            expected: The differing rows of this table as they were at comparison time, sorted by key.
 
         Returns:
-            Why rows were left as they are, by key.
+            The reason that each skipped row was not written, by key.
         """
-        both = not batch.is_deletion and self.checks_foreign_keys
-        ways = [partial(self._write, compared=compared, replacing=way) for way in ((False, True) if both else (False,))]
-        return self._try(batch, ways)
+        can_reinsert = not batch.is_deletion and self.must_check_foreign_keys
+        strategies = [
+            partial(self._write, expected=expected, reinsert=reinsert)
+            for reinsert in ((False, True) if can_reinsert else (False,))
+        ]
+        return self._attempt_with_bisection(batch, strategies)
 
     def check(self, batch: Batch) -> dict[int, str]:
-        """Why :meth:`write` would leave rows for the sake of foreign keys, by key. Nothing is written or locked."""
-        left = self._try(batch, [self._check]) if self.foreign_keys else {}
-        later = f"{_REFERRED_TO}; --apply tries it again when those are repaired"
-        return {key: later if reason == _REFERRED_TO else reason for key, reason in left.items()}
+        """Return the rows that :meth:`write` would skip because of foreign keys, as reasons by key.
 
-    def _try(self, batch: Batch, ways: Sequence[Callable[[Batch], Reasons]]) -> dict[int, str]:
-        """One way after the other, and then with half of the rows, until the database takes them."""
-        refused: RowsRefusedError | None = None
-        for way in ways:
+        This neither modifies nor locks the table.
+        """
+        skipped = self._attempt_with_bisection(batch, [self._check]) if self.foreign_keys else {}
+        retry_reason = f"{_SELF_REFERENCE_REASON}; --apply retries it after those rows are repaired"
+        return {key: retry_reason if reason == _SELF_REFERENCE_REASON else reason for key, reason in skipped.items()}
+
+    def _attempt_with_bisection(
+        self, batch: Batch, strategies: Sequence[Callable[[Batch], SkipReasons]]
+    ) -> dict[int, str]:
+        """Try each strategy in turn, bisecting the batch if all of them fail. Return the skip reasons by key."""
+        first_error: RowsRejectedError | None = None
+        for strategy in strategies:
             try:
-                left = way(batch)
-            except RowsRefusedError as error:
-                refused = refused or error
+                skipped = strategy(batch)
+            except RowsRejectedError as error:
+                first_error = first_error or error
             else:
-                return {int(batch.keys[number]): reason for number, reason in left.items()}
-        if len(batch.rows) == 1 or self._refused >= _REFUSED_MAX:
-            self._refused += 1
-            return dict.fromkeys(batch.keys.tolist(), str(refused))
+                return {int(batch.keys[position]): reason for position, reason in skipped.items()}
+        if len(batch.rows) == 1 or self._rejected_count >= _REJECTED_ROWS_MAX:
+            self._rejected_count += 1
+            return dict.fromkeys(batch.keys.tolist(), str(first_error))
         first, second = batch.split()
-        return self._try(first, ways) | self._try(second, ways)
+        return self._attempt_with_bisection(first, strategies) | self._attempt_with_bisection(second, strategies)
 
-    def _check(self, batch: Batch) -> Reasons:
-        self.put(batch)
-        return self._drop_breaking(batch, "")
+    def _check(self, batch: Batch) -> SkipReasons:
+        self.stage(batch)
+        return self._unstage_foreign_key_violations(batch, "")
 
-    def _write(self, batch: Batch, compared: Elements, *, replacing: bool) -> Reasons:
-        self.put(batch)
+    def _write(self, batch: Batch, expected: Elements, *, reinsert: bool) -> SkipReasons:
+        self.stage(batch)
         with self._transaction():
-            left = self._drop(self._written_meanwhile(batch, compared))
-            left |= self._drop_breaking(batch, self.lock_parents)
-            if len(left) < len(batch.rows):
-                for statement in self.replace_rows() if replacing else self.write_rows(is_deletion=batch.is_deletion):
-                    self.database.ask(statement)
-        return left
+            skipped = self._unstage(self._find_concurrent_changes(batch, expected))
+            skipped |= self._unstage_foreign_key_violations(batch, self.parent_lock_clause)
+            if len(skipped) < len(batch.rows):
+                for statement in (
+                    self.render_reinsert() if reinsert else self.render_upsert_or_delete(is_deletion=batch.is_deletion)
+                ):
+                    self.database.execute(statement)
+        return skipped
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         try:
-            for statement in self.beginning():
-                self.database.ask(statement)
+            for statement in self.render_begin():
+                self.database.execute(statement)
             yield
-            for statement in self.ending():
-                self.database.ask(statement)
+            for statement in self.render_commit():
+                self.database.execute(statement)
         except BaseException:
             with suppress(DatabaseError):
-                self.database.ask("rollback")
+                self.database.execute("rollback")
             raise
 
-    def _written_meanwhile(self, batch: Batch, compared: Elements) -> Reasons:
-        """Lock the rows, and find those that are no longer what was compared."""
-        found = self.database.ask(self.database.rows_query(self.selection, self.in_batch) + self.lock)
-        columns = [[int(number) % 2**64 for number in column] for column in zip(*found, strict=True)] or [[], []]
-        now = Elements(*(np.array(column, np.uint64) for column in columns))
-        places = np.minimum(np.searchsorted(compared.keys, batch.keys), max(0, len(compared) - 1))
-        before = compared.take(places[compared.keys[places] == batch.keys]) if len(compared) else compared
-        new = now.without(before)
-        # Under a collation another spelling of a key is the same row, and may have been compared as well.
-        new = new.take(~among(new.digests, compared.digests))
-        if len(np.setdiff1d(new.keys, batch.keys)):
-            raise RowsRefusedError("another row has this key, written differently")
-        moved = among(batch.keys, np.concatenate((new.keys, before.without(now).keys)))
-        return dict.fromkeys(np.flatnonzero(moved).tolist(), "somebody else changes it")
+    def _find_concurrent_changes(self, batch: Batch, expected: Elements) -> SkipReasons:
+        """Return the rows that have changed since the comparison, and lock the rows of the batch.
+
+        Raises:
+            RowsRejectedError: The table has a row whose key equals a staged key only under the column's collation.
+        """
+        rows = self.database.execute(
+            self.database.build_elements_query(self.selection, self.in_batch_condition) + self.row_lock_clause
+        )
+        columns = [[int(value) % 2**64 for value in column] for column in zip(*rows, strict=True)] or [[], []]
+        current = Elements(*(np.array(column, np.uint64) for column in columns))
+        indices = np.minimum(np.searchsorted(expected.keys, batch.keys), max(0, len(expected) - 1))
+        previous = expected.take(indices[expected.keys[indices] == batch.keys]) if len(expected) else expected
+        modified = current.exclude(previous)
+        # Under a collation, a differently spelled key matches the same row, which may have been compared too.
+        modified = modified.take(~is_in(modified.digests, expected.digests))
+        if len(np.setdiff1d(modified.keys, batch.keys)):
+            raise RowsRejectedError("another row has an equivalent key with a different spelling")
+        is_changed = is_in(batch.keys, np.concatenate((modified.keys, previous.exclude(current).keys)))
+        return dict.fromkeys(np.flatnonzero(is_changed).tolist(), "another session has modified or locked it")
 
     @property
-    def refers_to_itself(self) -> bool:
-        """Rows of the table name others of it, such as a parent."""
-        return any(foreign.table == foreign.parent for foreign in self.foreign_keys)
+    def is_self_referencing(self) -> bool:
+        """Whether the table has a foreign key to itself."""
+        return any(foreign_key.table == foreign_key.parent for foreign_key in self.foreign_keys)
 
-    def _drop_breaking(self, batch: Batch, lock_parents: str) -> Reasons:
-        """Take out rows that would break a reference, then those that depend on them, and so on."""
-        left: Reasons = {}
-        for _ in range(_ROUNDS_MAX):
-            more = self._drop(self._breaking_references(lock_parents, is_deletion=batch.is_deletion))
-            if not more:
-                return left
-            left |= more
-        return dict.fromkeys(range(len(batch.rows)), "it depends on a row that is left, through many others")
+    def _unstage_foreign_key_violations(self, batch: Batch, parent_lock_clause: str) -> SkipReasons:
+        """Unstage the rows that would violate a foreign key, and transitively the rows that depend on them."""
+        skipped: SkipReasons = {}
+        for _ in range(_DEPENDENCY_ROUNDS_MAX):
+            violations = self._unstage(
+                self._find_foreign_key_violations(parent_lock_clause, is_deletion=batch.is_deletion)
+            )
+            if not violations:
+                return skipped
+            skipped |= violations
+        return dict.fromkeys(range(len(batch.rows)), "it depends on a skipped row through a long chain of references")
 
-    def _breaking_references(self, lock_parents: str, *, is_deletion: bool) -> Reasons:
-        """Rows that must stay as they are, or some row would refer to one that does not exist."""
-        if self.refers_to_itself:
-            self.database.ask(self.dropping.format(COPY))
-            self.database.ask(f"create temporary table {COPY} as select * from {ROWS}")
-        left: Reasons = {}
-        for foreign in self.foreign_keys:
-            if foreign.parent == self.table:
-                left |= self._with_children(foreign, is_deletion=is_deletion)
-            if foreign.table == self.table and self.checks_foreign_keys and not is_deletion:
-                left |= self._without_parent(foreign, lock_parents)
-        return left
+    def _find_foreign_key_violations(self, parent_lock_clause: str, *, is_deletion: bool) -> SkipReasons:
+        """Return the staged rows that would leave a dangling reference if they were applied."""
+        if self.is_self_referencing:
+            self.database.execute(self.drop_temp_table_template.format(STAGING_COPY_TABLE))
+            self.database.execute(f"create temporary table {STAGING_COPY_TABLE} as select * from {STAGING_TABLE}")
+        skipped: SkipReasons = {}
+        for foreign_key in self.foreign_keys:
+            if foreign_key.parent == self.table:
+                skipped |= self._find_referenced_rows(foreign_key, is_deletion=is_deletion)
+            if foreign_key.table == self.table and self.must_check_foreign_keys and not is_deletion:
+                skipped |= self._find_orphaned_rows(foreign_key, parent_lock_clause)
+        return skipped
 
-    def _list(self, alias: str, columns: Iterable[str]) -> str:
+    def _render_qualified_columns(self, alias: str, columns: Iterable[str]) -> str:
         return ", ".join(f"{alias}.{self.database.quote(name)}" for name in columns)
 
-    def _outside(self, alias: str) -> str:
-        """A row of this table is not in the batch."""
+    def _render_not_in_batch(self, alias: str) -> str:
+        """Return a condition that matches the rows of table ``alias`` whose keys are not staged."""
         key = [field.name for field in self.selection.key]
-        return f"({self._list(alias, key)}) not in (select {self._list('o', key)} from {COPY} as o)"
+        return (
+            f"({self._render_qualified_columns(alias, key)}) not in"
+            f" (select {self._render_qualified_columns('o', key)} from {STAGING_COPY_TABLE} as o)"
+        )
 
-    def _with_children(self, foreign: ForeignKey, *, is_deletion: bool) -> Reasons:
-        """Rows to which others refer, by what is to be deleted or changed of them."""
-        written = {field.name for field in self.fields[self.selection.key_length :]}
-        changing = [self.database.quote(name) for name in foreign.parent_columns if name in written]
-        if not is_deletion and not changing:
+    def _find_referenced_rows(self, foreign_key: ForeignKey, *, is_deletion: bool) -> SkipReasons:
+        """Return the staged rows that would delete or change a value that ``foreign_key`` still references."""
+        written_names = {field.name for field in self.fields[self.selection.key_length :]}
+        updated_columns = [self.database.quote(name) for name in foreign_key.parent_columns if name in written_names]
+        if not is_deletion and not updated_columns:
             return {}
-        children, reason = f"{foreign.table} as c", f"rows of {foreign.table} refer to it; repair {foreign.table} first"
-        if foreign.table == self.table:
-            children, reason = f"{children} where {self._outside('c')}", _REFERRED_TO
+        children = f"{foreign_key.table} as c"
+        reason = f"rows in {foreign_key.table} reference it; repair {foreign_key.table} first"
+        if foreign_key.table == self.table:
+            children, reason = f"{children} where {self._render_not_in_batch('c')}", _SELF_REFERENCE_REASON
         query = (
-            f"select r.{NUMBER} from {ROWS} as r join {self.table} as t on {self.same_key}"
-            f" where ({self._list('t', foreign.parent_columns)}) in"
-            f" (select {self._list('c', foreign.columns)} from {children})"
+            f"select r.{POSITION_COLUMN} from {STAGING_TABLE} as r join {self.table} as t on {self.key_join_condition}"
+            f" where ({self._render_qualified_columns('t', foreign_key.parent_columns)}) in"
+            f" (select {self._render_qualified_columns('c', foreign_key.columns)} from {children})"
         )
         if not is_deletion:
-            query += f" and ({' and '.join(f't.{name} = r.{name}' for name in changing)}) is not true"
-        return dict.fromkeys((number for (number,) in self.database.ask(query)), reason)
+            query += f" and ({' and '.join(f't.{name} = r.{name}' for name in updated_columns)}) is not true"
+        return dict.fromkeys((position for (position,) in self.database.execute(query)), reason)
 
-    def _without_parent(self, foreign: ForeignKey, lock: str) -> Reasons:
-        """Rows that refer to one that does not exist."""
-        if not {field.name for field in self.fields}.issuperset(foreign.columns):
+    def _find_orphaned_rows(self, foreign_key: ForeignKey, lock_clause: str) -> SkipReasons:
+        """Return the staged rows whose parent row under ``foreign_key`` does not exist."""
+        if not {field.name for field in self.fields}.issuperset(foreign_key.columns):
             return {}
-        is_own = foreign.parent == self.table
-        names, parents = self._list("r", foreign.columns), self._list("p", foreign.parent_columns)
-        if lock:
-            needed = f"({parents}) in (select {names} from {ROWS} as r)"
-            self.database.ask(f"select 1 from {foreign.parent} as p where {needed}{lock}")
-        exists = [f"exists (select 1 from {foreign.parent} as p where ({parents}) = ({names})"]
-        if is_own:
-            exists = [f"{exists[0]} and {self._outside('p')}", f"({names}) in (select {parents} from {COPY} as p"]
-        is_given = " and ".join(f"r.{self.database.quote(name)} is not null" for name in foreign.columns)
-        queries = (f"select r.{NUMBER} from {ROWS} as r where {is_given} and ({one})) is not true" for one in exists)
-        left = set.intersection(*({number for (number,) in self.database.ask(query)} for query in queries))
-        reason = f"it refers to a row that {foreign.parent} does not have; repair {foreign.parent} first"
-        return dict.fromkeys(left, reason)
+        is_self_reference = foreign_key.parent == self.table
+        names = self._render_qualified_columns("r", foreign_key.columns)
+        parents = self._render_qualified_columns("p", foreign_key.parent_columns)
+        if lock_clause:
+            is_referenced = f"({parents}) in (select {names} from {STAGING_TABLE} as r)"
+            self.database.execute(f"select 1 from {foreign_key.parent} as p where {is_referenced}{lock_clause}")
+        parent_checks = [f"exists (select 1 from {foreign_key.parent} as p where ({parents}) = ({names})"]
+        if is_self_reference:
+            parent_checks = [
+                f"{parent_checks[0]} and {self._render_not_in_batch('p')}",
+                f"({names}) in (select {parents} from {STAGING_COPY_TABLE} as p",
+            ]
+        is_not_null = " and ".join(f"r.{self.database.quote(name)} is not null" for name in foreign_key.columns)
+        queries = (
+            f"select r.{POSITION_COLUMN} from {STAGING_TABLE} as r where {is_not_null} and ({check})) is not true"
+            for check in parent_checks
+        )
+        skipped = set.intersection(*({position for (position,) in self.database.execute(query)} for query in queries))
+        reason = f"it references a row that is missing from {foreign_key.parent}; repair {foreign_key.parent} first"
+        return dict.fromkeys(skipped, reason)
 
-    def _drop(self, left: Reasons) -> Reasons:
-        """Take rows out of the batch."""
-        if left:
-            self.database.ask(f"delete from {ROWS} where {NUMBER} in ({', '.join(map(str, left))})")
-        return left
+    def _unstage(self, skipped: SkipReasons) -> SkipReasons:
+        """Remove the rows in ``skipped`` from the staging table, and return ``skipped``."""
+        if skipped:
+            self.database.execute(
+                f"delete from {STAGING_TABLE} where {POSITION_COLUMN} in ({', '.join(map(str, skipped))})"
+            )
+        return skipped
 
 
-def _values(literals: Sequence[Callable[[str], str]], row: RowText) -> list[str]:
-    return ["null" if value is None else literal(value) for literal, value in zip(literals, row, strict=True)]
+def open_writer(database: Database, selection: Selection) -> Writer:
+    """Return a writer of the right dialect for ``database``, which must have been opened with ``writable=True``.
+
+    Raises:
+        TableRejectedError: The table cannot be written safely.
+    """
+    writer: Writer = import_module(f"antientropy.tables.dialects.{database.kind}").create_writer(database, selection)
+    return writer
+
+
+def _render_values(renderers: Sequence[Callable[[str], str]], row: RowText) -> list[str]:
+    return ["null" if value is None else render(value) for render, value in zip(renderers, row, strict=True)]
 
 
 def _is_text(field: Field) -> bool:
     return field.column.kind is Kind.TEXT or (field.column.kind is Kind.ANY and not field.column.is_integer)
 
 
-def string_literal(value: str) -> str:
+def quote_string(value: str) -> str:
+    """Return ``value`` as an SQL string literal."""
     return "'" + value.replace("'", "''") + "'"
 
 
-def number_literal(value: str) -> str:
-    """Without quotes, so that no database makes text of it; whatever else stands there is quoted."""
-    return value if _is_number(value) else string_literal(value)
+def render_number(value: str) -> str:
+    """Return a plain decimal number unquoted, so that it is not stored as text. Any other value is quoted."""
+    return value if _is_number(value) else quote_string(value)

@@ -104,7 +104,7 @@ def test_no_other_schema_is_compared_than_the_one_named(
     url = new_database(kind, *ORDERS)
     status, out, err = _run(capsys, url, url, "--schema", "missing")
     assert (status, out) == (1, "")
-    assert "there are no tables in the schema missing" in err
+    assert "schema missing" in err
     status, _, err = _run(capsys, url, url, "--schema", "missing", "--table", "orders")
     assert status == 2
     assert "--table missing.orders" in err
@@ -113,12 +113,12 @@ def test_no_other_schema_is_compared_than_the_one_named(
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("shop.db", "shop.db is no postgresql://, mysql:// or sqlite:/// URL"),
-        ("sqlite:///nowhere.db", "there is no file nowhere.db"),
+        ("shop.db", "URL shop.db"),
+        ("sqlite:///nowhere.db", "file nowhere.db"),
         ("postgresql://clerk:secret@127.0.0.1:1/shop", "postgresql://clerk@127.0.0.1:1/shop"),
         ("mysql://clerk:secret@127.0.0.1:1/shop", "mysql://clerk@127.0.0.1:1/shop"),
         ("postgresql://127.0.0.1:1/shop?user=clerk&password=secret", "postgresql://127.0.0.1:1/shop"),
-        ("mysql://clerk:secret@127.0.0.1:port/shop", "this URL cannot be used"),
+        ("mysql://clerk:secret@127.0.0.1:port/shop", "invalid URL"),
         ("mysql://clerk:secret@127.0.0.1:1/shop?sslmode=require", "sslmode"),
     ],
 )

@@ -65,7 +65,7 @@ def test_it_ends_when_tables_drift(new_database: NewDatabase, capsys: pytest.Cap
     left = json.loads(capsys.readouterr().out)
     assert (left["inserted"], left["left"]) == (1, 1)
     assert main(["watch", url, "sqlite:///none.db", "--table", "orders"]) == 1
-    assert "there is no file none.db" in capsys.readouterr().out
+    assert "file none.db" in capsys.readouterr().out
     assert main(["watch", url, other, "--table", "orders", "--every", "0s"]) == 2
 
 

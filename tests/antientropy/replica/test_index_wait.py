@@ -35,7 +35,7 @@ class BlockedStore(MemoryRowStore):
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(validation, "_INDEX_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(session, "_NOT_READY_PAUSE_SECONDS", 0.05)
-    monkeypatch.setattr(session, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(session, "REPORT_INTERVAL_SECONDS", 0.0)
 
 
 async def test_coordinator_waits_while_index_build_makes_progress() -> None:
@@ -46,8 +46,8 @@ async def test_coordinator_waits_while_index_build_makes_progress() -> None:
 
         def advance(crossing: Crossing) -> None:
             if crossing.is_request and crossing.method == "Compare":
-                replica.scanned_share += 0.1
-                if replica.scanned_share > 0.95:
+                replica.build_progress += 0.1
+                if replica.build_progress > 0.95:
                     remote.unblocked.set()
 
         nodes.network.faults = advance

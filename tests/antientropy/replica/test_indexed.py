@@ -200,12 +200,12 @@ def test_a_writer_takes_changes_in_when_many_wait(store: Store, monkeypatch: pyt
     monkeypatch.setattr("antientropy.replica.indexed.PENDING_CHANGES_MAX", 10)
     with Replica(store) as replica:
         store.apply(numbered(9))
-        assert replica._pending == 9
+        assert replica._pending_count == 9
         with replica._index_lock:
             store.apply(numbered(3, version=2))
-            assert replica._pending == 15, "never waits"
+            assert replica._pending_count == 15, "never waits"
         store.apply([Row(b"one", 1, b"")])
-        assert replica._pending == 0
+        assert replica._pending_count == 0
         check(replica)
 
 

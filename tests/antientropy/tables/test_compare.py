@@ -16,12 +16,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
-from antientropy.tables import DatabaseError, TableRefusedError, compare, compare_async, comparison, repair
-from antientropy.tables.api import open_pair, pair_of
+from antientropy.tables import DatabaseError, TableRejectedError, compare, compare_async, comparison, repair
+from antientropy.tables.api import create_table_pair, open_databases
 from antientropy.tables.dialects.base import Database, open_database
-from antientropy.tables.difference import Parts
-from antientropy.tables.errors import ReadEndedError
-from antientropy.tables.iblt import Cells
+from antientropy.tables.difference import SegmentLayout
+from antientropy.tables.errors import ReadInterruptedError
+from antientropy.tables.iblt import Iblt
 from antientropy.tables.schema import Selection
 
 NUMBERS = ("create table t (id int primary key, n int)", "insert into t select g, g from generate_series(1, 1000) g")
@@ -31,7 +31,7 @@ def test_rows_without_a_key_are_refused(new_database: NewDatabase) -> None:
     # XOR and count of both are the same.
     first = new_database("postgresql", "create table t (a int, b int)", "insert into t values (1, 1), (1, 1)")
     second = new_database("postgresql", "create table t (a int, b int)", "insert into t values (2, 2), (2, 2)")
-    with pytest.raises(TableRefusedError, match="t has no primary key"):
+    with pytest.raises(TableRejectedError, match="t has no primary key"):
         compare(first, second, table="t")
 
 
@@ -98,7 +98,7 @@ def test_hidden_rows_are_an_error(postgresql: SqlServer) -> None:
 
 def test_child_tables_are_refused(new_database: NewDatabase) -> None:
     urls = [new_database("postgresql", *NUMBERS, "create table child () inherits (t)") for _ in range(2)]
-    with pytest.raises(TableRefusedError, match="child tables"):
+    with pytest.raises(TableRejectedError, match="child tables"):
         compare(*urls, table="t")
 
 
@@ -131,7 +131,7 @@ def test_a_row_without_a_digest_is_not_passed_over(mariadb: SqlServer) -> None:
     ((packet,),) = run_sql(url, "select @@global.max_allowed_packet")
     run_sql(url, "set global max_allowed_packet = 16384")
     try:
-        with pytest.raises(TableRefusedError, match="1 rows are longer than max_allowed_packet"):
+        with pytest.raises(TableRejectedError, match="1 rows are longer than max_allowed_packet"):
             compare(url, url, table="t")
     finally:
         run_sql(url, f"set global max_allowed_packet = {packet}")
@@ -140,7 +140,7 @@ def test_a_row_without_a_digest_is_not_passed_over(mariadb: SqlServer) -> None:
 def test_columns_and_conditions(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS)
     second = new_database("postgresql", *NUMBERS, "update t set n = 0 where id > 990", "alter table t add note text")
-    with pytest.raises(TableRefusedError, match="no column note in the first database; name the columns"):
+    with pytest.raises(TableRejectedError, match=r"note.*first.*--columns"):
         compare(first, second, table="t")
     assert compare(first, second, table="t", columns=["n"], lag_seconds=0).changed == 10
     assert compare(first, second, table="t", columns=["n"], where="id % 5 = 0 -- 10", lag_seconds=0).changed == 2
@@ -151,11 +151,11 @@ def test_columns_and_conditions(new_database: NewDatabase) -> None:
 def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: str) -> None:
     fill = "insert into t select g from generate_series(1, 20000) g"
     url = new_database("postgresql", f"create table t (id {type_} primary key)", fill, "analyze t")
-    with open_pair((url, url)) as databases:
-        selection = pair_of(databases, "t").selections[0]
+    with open_databases((url, url)) as databases:
+        selection = create_table_pair(databases, "t").selections[0]
         for keys in ([5, 6, 7], [5, 70, 900]):
-            condition = databases[0].among(selection, np.array(keys, np.uint64))
-            plan = databases[0].ask(f"explain {databases[0].rows_query(selection, condition)}")
+            condition = databases[0].render_key_filter(selection, np.array(keys, np.uint64))
+            plan = databases[0].execute(f"explain {databases[0].build_elements_query(selection, condition)}")
             assert any("Index" in line for (line,) in plan), plan
 
 
@@ -163,11 +163,11 @@ def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: st
 def test_databases_make_the_same_cells_as_we(new_database: NewDatabase, kind: str) -> None:
     rows = ", ".join(f"({number})" for number in range(-100, 100))
     url = new_database(kind, "create table t (id integer primary key)", f"insert into t values {rows}")
-    with open_pair((url, url)) as databases:
-        database, selection = databases[0], pair_of(databases, "t").selections[0]
+    with open_databases((url, url)) as databases:
+        database, selection = databases[0], create_table_pair(databases, "t").selections[0]
         for size in (5, 5_000):
-            count, cells = database.cells(selection, None, size)
-            expected = Cells.of(database.packed(selection, None), size)
+            count, cells = database.build_iblt(selection, None, size)
+            expected = Iblt.from_elements(database.fetch_elements(selection, None), size)
             assert count == 200
             assert np.array_equal(astuple(cells), astuple(expected))
 
@@ -175,8 +175,8 @@ def test_databases_make_the_same_cells_as_we(new_database: NewDatabase, kind: st
 def test_rows_that_a_replica_gets_a_moment_later_are_no_difference(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS, "update t set n = 0 where id in (1, 2, 3)")
     second = new_database("postgresql", *NUMBERS, "update t set n = 5 where id = 3")
-    with open_pair((first, second)) as databases:
-        pair = pair_of(databases, "t")
+    with open_databases((first, second)) as databases:
+        pair = create_table_pair(databases, "t")
         found = pair.find()
         assert found.changed.tolist() == [1, 2, 3]
         run_sql(second, "update t set n = 0 where id = 1", "update t set n = 7 where id = 3")
@@ -213,9 +213,9 @@ def test_long_reads_go_on_in_halves(new_database: NewDatabase, monkeypatch: pyte
     scan: Callable[..., tuple[int, int]] = sqlite.scan
     read = []
 
-    def short_scan(database: Database, selection: Selection, parts: Parts) -> tuple[int, int]:
+    def short_scan(database: Database, selection: Selection, parts: SegmentLayout) -> tuple[int, int]:
         if parts.span is None or parts.span[1] - parts.span[0] > 300:
-            raise ReadEndedError("canceling statement due to conflict with recovery")
+            raise ReadInterruptedError("canceling statement due to conflict with recovery")
         read.append(parts.span)
         return scan(database, selection, parts)
 
@@ -227,7 +227,7 @@ def test_long_reads_go_on_in_halves(new_database: NewDatabase, monkeypatch: pyte
 
 @pytest.mark.parametrize("key", ["int", "text"])
 def test_a_long_list_comes_in_several(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
-    monkeypatch.setattr(comparison, "ROWS_PER_LIST", 40)
+    monkeypatch.setattr(comparison, "ROWS_PER_LISTING", 40)
     table = f"create table t (id {key} primary key, n int)"
     first = new_database("postgresql", table, NUMBERS[1])
     second = new_database("postgresql", table, NUMBERS[1], "delete from t where n > 990", "update t set n = -n")
@@ -252,7 +252,7 @@ def test_a_scan_with_pauses_finds_the_same(new_database: NewDatabase) -> None:
 
 def test_a_scan_that_cannot_pause_says_so(new_database: NewDatabase) -> None:
     url = new_database("sqlite", "create table t (name text primary key not null)")
-    with pytest.raises(TableRefusedError, match="--throttle"):
+    with pytest.raises(TableRejectedError, match="--throttle"):
         compare(url, url, table="t", throttle=0.5)
 
 
@@ -260,11 +260,11 @@ def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDa
     table = "create table t (id bigint primary key, n int)"
     first, second = (new_database("sqlite", table, f"insert into t values (1, 1), (2, {n})") for n in (1, 2))
     assert compare(first, second, table="t", lag_seconds=0, throttle=0.5).changed == 1
-    with open_pair((first, second)) as databases:
-        pair = pair_of(databases, "t")
+    with open_databases((first, second)) as databases:
+        pair = create_table_pair(databases, "t")
         databases[1].refresh()
         run_sql(second, "insert into t values (1.5, 1)")
-        with pytest.raises(DatabaseError, match="no integer"):
+        with pytest.raises(DatabaseError, match="non-integer"):
             pair.find()
     assert compare(first, second, table="t", lag_seconds=0).only_second == 1
 
@@ -272,7 +272,7 @@ def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDa
 def test_a_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
     url = postgresql.new_database("create role lonely login connection limit 1")
     with open_database(url.replace("//postgres@", "//lonely@")) as database:
-        assert not database.blocks_others()
+        assert not database.is_blocking_others()
 
 
 @pytest.mark.parametrize("writable", [False, True])
@@ -323,7 +323,7 @@ async def test_a_cancelled_comparison_ends_its_queries(new_database: NewDatabase
 
 Rows = dict[tuple[int, str], tuple[str | None, Decimal | None, bytes | None]]
 
-_TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=5)
+_TEXTS = st.render_text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=5)
 _VALUES = st.tuples(st.none() | _TEXTS, st.none() | st.decimals(-999, 999, places=2), st.none() | st.binary(max_size=4))
 _ROWS = st.dictionaries(st.tuples(st.integers(-3, 40), st.sampled_from(["a", "A", "é", "a|b"])), _VALUES, max_size=60)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from antientropy.tables.conflicts import version_of
+from antientropy.tables.conflicts import parse_timestamp_micros
 
 
 @pytest.mark.parametrize(
@@ -22,4 +22,4 @@ from antientropy.tables.conflicts import version_of
     ],
 )
 def test_times_in_all_forms(text: str | None, version: int) -> None:
-    assert version_of(text) == version
+    assert parse_timestamp_micros(text) == version

@@ -7,7 +7,7 @@ import re
 import pytest
 from sql_servers import NewDatabase
 
-from antientropy.tables import TableRefusedError, compare
+from antientropy.tables import TableRejectedError, compare
 
 P, M, S = "postgresql", "mariadb", "sqlite"
 #: The databases, the type of the column in each, and values as SQL. Each pair of values must be equal.
@@ -120,5 +120,5 @@ def test_what_cannot_be_compared_is_refused_by_name(
     new_database: NewDatabase, first: str, first_type: str, second: str, second_type: str
 ) -> None:
     urls = _tables(new_database, (first, first_type, second, second_type, []))
-    with pytest.raises(TableRefusedError, match=r"v is .* which cannot be compared; leave it out with --columns"):
+    with pytest.raises(TableRejectedError, match=r"column v .*--columns"):
         compare(*urls, table="t")
