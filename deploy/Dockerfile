@@ -1,10 +1,10 @@
-# From the checkout: docker build -f deploy/Dockerfile -t gossiper .
+# Build from the repository root: docker build -f deploy/Dockerfile -t gossiper .
 FROM python:3.13-slim
 RUN --mount=type=bind,target=/source pip install --no-cache-dir "/source[probes,tls]" \
     && useradd --uid 1000 kvstore \
     && install --directory --owner kvstore /data
 USER 1000
 VOLUME /data
-# Peers, clients, and the page with /metrics. nodetool works inside: docker exec NAME nodetool status.
+# The ports for peers, clients and the status page with /metrics. To use nodetool: docker exec NAME nodetool status
 EXPOSE 7000 9042 7300
 CMD ["kvstore", "serve", "--help"]

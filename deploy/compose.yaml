@@ -1,9 +1,9 @@
-# Three nodes on one machine, from the checkout: docker compose -f deploy/compose.yaml up
+# Runs three nodes on one machine. From the repository root: docker compose -f deploy/compose.yaml up
 x-node: &node
   image: gossiper
   build: {context: .., dockerfile: deploy/Dockerfile}
   restart: on-failure
-  stop_grace_period: 30s  # it finishes its requests, and tells the others
+  stop_grace_period: 30s  # Time for the node to finish its requests and announce its shutdown.
   healthcheck: {test: [CMD, nodetool, info], interval: 10s, start_period: 60s}
 
 services:

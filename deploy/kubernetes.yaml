@@ -1,12 +1,12 @@
-# Three nodes: kubectl apply -f deploy/kubernetes.yaml. The image is that of deploy/Dockerfile.
+# Runs three nodes from the image that deploy/Dockerfile builds: kubectl apply -f deploy/kubernetes.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: kvstore
   labels: {app: kvstore}
 spec:
-  clusterIP: None  # the name leads to all pods, and each pod has a name below it
-  publishNotReadyAddresses: true  # pods find each other before they are ready
+  clusterIP: None  # The service name resolves to all pods, and each pod gets its own DNS name.
+  publishNotReadyAddresses: true  # Pods must discover each other before they can become ready.
   selector: {app: kvstore}
   ports:
     - {name: peers, port: 7000}
@@ -18,7 +18,7 @@ kind: PodDisruptionBudget
 metadata:
   name: kvstore
 spec:
-  maxUnavailable: 1  # two of three are a majority
+  maxUnavailable: 1  # Keeps a quorum of two out of three nodes.
   selector:
     matchLabels: {app: kvstore}
 ---
@@ -29,7 +29,7 @@ metadata:
 spec:
   serviceName: kvstore
   replicas: 3
-  podManagementPolicy: Parallel  # after a power failure all start together
+  podManagementPolicy: Parallel  # After a full outage, all pods must start together.
   selector:
     matchLabels: {app: kvstore}
   template:
@@ -72,7 +72,7 @@ spec:
             - {name: peers, containerPort: 7000}
             - {name: clients, containerPort: 9042}
             - {name: web, containerPort: 7300}
-          startupProbe:  # a node that was away first gets the rows that it lacks
+          startupProbe:  # A node that was down first fetches the rows that it missed.
             httpGet: {path: /healthz, port: web}
             periodSeconds: 2
             failureThreshold: 300

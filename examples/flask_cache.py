@@ -1,6 +1,6 @@
-"""A cache in each worker: what one of them changes, all forget at once.
+"""Keeps a cache in each worker, and invalidates an entry in all of them when one worker changes it.
 
-Run it with `gunicorn --workers 4 --threads 8 flask_cache:app` in this directory, where gunicorn finds gunicorn.conf.py.
+Run `gunicorn --workers 4 --threads 8 flask_cache:app` in this directory, so that gunicorn finds gunicorn.conf.py.
 """
 
 import os
@@ -12,26 +12,26 @@ from flask import Flask, abort, request
 
 from gossiper import GossipConfig, Gossiper, UserEvent
 
-# Each worker takes the next free port. All of them are seeds, so that the workers find each other.
+# Each worker binds the next free port in this range. The whole range is used as seeds, so the workers find each other.
 PORTS = "127.0.0.1:7200-7219"
-g = Gossiper(GossipConfig.from_env(cluster_name="shop", listen=PORTS, seeds=(PORTS,)))
+gossiper = Gossiper(GossipConfig.from_env(cluster_name="shop", listen=PORTS, seeds=(PORTS,)))
 app = Flask(__name__)
 cache: dict[str, tuple[str, float]] = {}
 
 
 def join() -> None:
-    """Join the other workers. Called once in each, after the last fork."""
-    g.start()
-    threading.Thread(target=forget_what_changes, daemon=True).start()
+    """Join the other workers. Call this once in each worker, after the last fork."""
+    gossiper.start()
+    threading.Thread(target=invalidate_changed_prices, daemon=True).start()
 
 
-def forget_what_changes() -> None:
-    for event in g.events():
+def invalidate_changed_prices() -> None:
+    for event in gossiper.events():
         if isinstance(event, UserEvent) and event.name == "price changed":
             cache.pop(event.payload.decode(), None)
 
 
-def database() -> sqlite3.Connection:
+def connect() -> sqlite3.Connection:
     connection = sqlite3.connect(os.environ.get("PRICES", "prices.db"))
     connection.execute("CREATE TABLE IF NOT EXISTS prices (name TEXT PRIMARY KEY, price TEXT)")
     return connection
@@ -39,24 +39,24 @@ def database() -> sqlite3.Connection:
 
 @app.get("/members")
 def members() -> dict[str, bool]:
-    return {member.endpoint: member.alive for member in g.members()}
+    return {member.endpoint: member.alive for member in gossiper.members()}
 
 
 @app.get("/prices/<name>")
-def show(name: str) -> dict[str, str]:
-    price, until = cache.get(name, ("", 0.0))
-    if time.monotonic() > until:
-        row = database().execute("SELECT price FROM prices WHERE name = ?", [name]).fetchone() or abort(404)
+def get_price(name: str) -> dict[str, str]:
+    price, expires_at = cache.get(name, ("", 0.0))
+    if time.monotonic() > expires_at:
+        row = connect().execute("SELECT price FROM prices WHERE name = ?", [name]).fetchone() or abort(404)
         price = row[0]
-        # A worker that is cut off hears of no change. So nothing is kept for longer than a minute.
+        # A disconnected worker misses invalidations, so entries also expire after a minute.
         cache[name] = price, time.monotonic() + 60
-    return {"price": price, "worker": g.endpoint}
+    return {"price": price, "worker": gossiper.endpoint}
 
 
 @app.put("/prices/<name>")
-def change(name: str) -> dict[str, str]:
+def set_price(name: str) -> dict[str, str]:
     price = request.get_data(as_text=True)
-    with database() as connection:
+    with connect() as connection:
         connection.execute("INSERT OR REPLACE INTO prices VALUES (?, ?)", [name, price])
-    g.broadcast("price changed", name.encode())
-    return {"price": price, "worker": g.endpoint}
+    gossiper.broadcast("price changed", name.encode())
+    return {"price": price, "worker": gossiper.endpoint}

@@ -1,8 +1,8 @@
-"""gunicorn reads this file in the directory where it starts."""
+"""Configures gunicorn, which loads this file from its working directory."""
 
 
 def post_worker_init(_: object) -> None:
-    """After the last fork, with and without --preload."""
+    """Join the cluster. This hook runs after the last fork, with or without --preload."""
     from flask_cache import join
 
     join()

@@ -1,4 +1,4 @@
-"""An inference server that says whether it can take requests. inference_router.py sends them.
+"""Runs an inference server that publishes its health, so that inference_router.py knows whether to send it requests.
 
 GOSSIPER_STATES=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
 """
@@ -13,13 +13,13 @@ from fastapi import Body, FastAPI
 from gossiper import AsyncGossiper, GossipConfig
 
 PORTS = "127.0.0.1:7400-7419"
-g = AsyncGossiper(GossipConfig.from_env(cluster_name="llm", listen=PORTS, seeds=(PORTS,)))
+gossiper = AsyncGossiper(GossipConfig.from_env(cluster_name="llm", listen=PORTS, seeds=(PORTS,)))
 SLOW_SECONDS = 60
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with g:
+    async with gossiper:
         yield
 
 
@@ -27,22 +27,22 @@ app = FastAPI(lifespan=lifespan)
 
 
 def run_model(prompt: str) -> str:
-    """Your model stands here."""
+    """Generate a response. Replace this function with a call to your model."""
     time.sleep(0.01)
     return prompt.upper()
 
 
 @app.post("/generate")
 async def generate(prompt: str = Body()) -> dict[str, str]:
-    work = asyncio.create_task(asyncio.to_thread(run_model, prompt))
-    if not (await asyncio.wait([work], timeout=SLOW_SECONDS))[0]:
-        g.set_health(serving=False, reason="the model hangs")
-        await work
-        g.set_health(serving=True)
-    return {"text": await work, "server": g.endpoint}
+    task = asyncio.create_task(asyncio.to_thread(run_model, prompt))
+    if not (await asyncio.wait([task], timeout=SLOW_SECONDS))[0]:
+        gossiper.set_health(serving=False, reason="the model is hung")
+        await task
+        gossiper.set_health(serving=True)
+    return {"text": await task, "server": gossiper.endpoint}
 
 
 @app.post("/drain")
 async def drain() -> None:
-    """Take nothing new, and finish what has begun. Call it some seconds before you stop the server."""
-    g.set_health(serving=False, reason="draining")
+    """Tell routers to send no new requests. Call this a few seconds before you stop the server."""
+    gossiper.set_health(serving=False, reason="draining")

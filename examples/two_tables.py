@@ -1,4 +1,4 @@
-"""Make `shop.db`, and `copy.db` in which one order differs and one is missing."""
+"""Creates `shop.db` and `copy.db`. In the copy, one order is different and one is missing."""
 
 import sqlite3
 from contextlib import closing

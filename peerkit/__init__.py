@@ -1,4 +1,4 @@
-"""The toolbox: what gossip, repair and the store share, and what knows none of them.
+"""Provides the internal utilities that gossip, repair and the key-value store share. It imports none of them.
 
-Import the modules, not this package: ``from peerkit.rpc.channels import open_channel``.
+Import from the submodules, for example ``from peerkit.rpc.channels import open_channel``.
 """

@@ -1,6 +1,6 @@
-"""What all commands share: options, output, logs, and how they end.
+"""Provides the options, output, logging and error handling that all command-line tools share.
 
-That is an exit status, and for each failure one line on standard error.
+A command that fails prints one line per error to standard error and returns a nonzero exit status.
 """
 
 from __future__ import annotations
@@ -17,34 +17,34 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from peerkit.interrupts import INTERRUPTED
-from peerkit.logs import rfc3339
+from peerkit.interrupts import EXIT_INTERRUPTED
+from peerkit.logs import format_rfc3339
 
-FAILED: Final = 1
-USAGE: Final = 2
-#: Nobody reads the output any more, as in ``nodetool status | head -1``. A shell shows this status for SIGPIPE.
-UNREAD: Final = 141
-#: Changes when a key of the JSON output is renamed or removed, or gets another meaning; additions leave it.
+EXIT_FAILURE: Final = 1
+EXIT_USAGE: Final = 2
+#: The exit status when the output pipe is closed, as in ``nodetool status | head -1``. Shells use it for SIGPIPE.
+EXIT_BROKEN_PIPE: Final = 141
+#: The version of the JSON output. Increment it when a key is renamed, removed or redefined, but not when one is added.
 SCHEMA_VERSION: Final = 1
-#: Of an unknown command and the one that is suggested: 0 nothing in common, 1 equal.
+#: The minimum similarity (0 to 1) between an unknown command and the command that is suggested instead.
 _SIMILARITY_MIN: Final = 0.65
-#: gRPC counts milliseconds in 32 bits.
+#: The longest duration that an option accepts, because gRPC stores milliseconds in 32 bits.
 _SECONDS_MAX: Final = 1_000_000.0
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-_JSON_HELP: Final = "json: one object per line."
+_FORMAT_HELP: Final = "The format to write. With json, each line is one JSON object."
 output_option: Final = click.option(
-    "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help=_JSON_HELP
+    "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help=_FORMAT_HELP
 )
 
 
 def log_options(level: str) -> Callable[[_F], _F]:
-    """``--log-level``, which is ``level`` by default, and ``--log-format``: for :func:`write_logs`."""
+    """Return a decorator that adds ``--log-format`` and ``--log-level`` (default: ``level``) to a command."""
     levels, formats = click.Choice(["debug", "info", "warning", "error"]), click.Choice(["text", "json"])
     options = (
-        click.option("--log-format", type=formats, default="text", show_default=True, help=_JSON_HELP),
-        click.option("--log-level", type=levels, default=level, show_default=True, help="What goes to standard error."),
+        click.option("--log-format", type=formats, default="text", show_default=True, help=_FORMAT_HELP),
+        click.option("--log-level", type=levels, default=level, show_default=True, help="The minimum level to log."),
     )
 
     def decorate(command: _F) -> _F:
@@ -55,137 +55,148 @@ def log_options(level: str) -> Callable[[_F], _F]:
     return decorate
 
 
-def write_logs(level: str, form: str) -> None:
-    """Write the log of this process to standard error, one line for each record."""
-    text = logging.Formatter("%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S")
+def configure_logging(level: str, log_format: str) -> None:
+    """Send the logs of this process to standard error, as text or as JSON lines."""
+    text_formatter = logging.Formatter(
+        "%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S"
+    )
     handler = logging.StreamHandler()
-    handler.setFormatter(_JsonLines() if form == "json" else text)
+    handler.setFormatter(_JsonLinesFormatter() if log_format == "json" else text_formatter)
     logging.basicConfig(handlers=[handler], level=level.upper(), force=True)
-    # At debug level they report every selector and every call.
+    # At debug level, these libraries would log every selector and every RPC.
     for name in ("asyncio", "grpc"):
         logging.getLogger(name).setLevel(max(logging.INFO, logging.root.level))
 
 
-class _JsonLines(logging.Formatter):
+class _JsonLinesFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        fields = {"time": rfc3339(record.created), "level": record.levelname.lower(), "logger": record.name}
+        fields = {"time": format_rfc3339(record.created), "level": record.levelname.lower(), "logger": record.name}
         fields["message"] = record.getMessage()
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
         return json.dumps(fields)
 
 
-def show(output: str, content: Mapping[str, Any], text: str = "") -> None:
-    """Print the answer of a command: ``content`` if ``output`` is json, else ``text`` if there is any."""
+def print_result(output: str, content: Mapping[str, Any], text: str = "") -> None:
+    """Print the result of a command: ``content`` if ``output`` is "json", otherwise ``text`` unless it is empty."""
     if output == "json":
-        click.echo(json_line(content))
+        click.echo(format_json_line(content))
     elif text:
         click.echo(text)
 
 
-def json_line(content: Mapping[str, Any]) -> str:
-    """One object on one line, with ``schema_version`` first; what JSON cannot say (NaN, infinity) is null.
+def format_json_line(content: Mapping[str, Any]) -> str:
+    """Return ``content`` as one line of JSON, with ``schema_version`` first and null for NaN and infinity.
 
-    It is ASCII: whatever a peer has published, it is valid in every encoding, and moves no cursor.
+    The line is pure ASCII, so that a value from a peer is valid in every encoding and cannot control the terminal.
     """
-    return json.dumps(_finite({"schema_version": SCHEMA_VERSION, **content}), allow_nan=False)
+    return json.dumps(_replace_non_finite({"schema_version": SCHEMA_VERSION, **content}), allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _replace_non_finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(item) for item in value]
+        return [_replace_non_finite(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def examples(*lines: str) -> str:
-    """The end of a help page: lines to copy."""
+def format_examples(*lines: str) -> str:
+    """Return a help epilog that lists ``lines`` as example commands."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
 def seconds(text: str) -> float:
-    """The type of an option that says how long something may take.
+    """Parse the value of a duration option. Click derives the option's metavar from the name of this function.
+
+    Returns:
+        The duration in seconds.
 
     Raises:
-        click.BadParameter: it is no such time.
+        click.BadParameter: If ``text`` is not a positive number within the supported range.
     """
     with suppress(ValueError):
         if 0 < float(text) <= _SECONDS_MAX:
             return float(text)
-    raise click.BadParameter(f"{text!r} is not a number of seconds above 0 and up to {_SECONDS_MAX:.0f}")
+    raise click.BadParameter(f"expected a number of seconds above 0 and at most {_SECONDS_MAX:.0f}, got {text!r}")
 
 
 def run_command(
     command: click.Command, name: str, args: Sequence[str] | None = None, *, errors: tuple[type[Exception], ...] = ()
 ) -> int:
-    """Run a click command and return the exit status of the process.
+    """Run a Click command and convert its outcome to an exit status.
 
     Args:
-        command: returns a status, or None for 0.
-        name: as people type it.
-        args: default: those of the process.
-        errors: expected exceptions. The text is the line; ``exit_status`` is the status, or 1. An exception that has
-            ``faults`` is a wrong configuration: each fault is a line, and the status is 2.
-    """
-    completion = f"_{name.upper()}_COMPLETE"
-    if completion in os.environ:
-        from click.shell_completion import shell_complete  # noqa: PLC0415 - only when a shell asks
+        command: The command to run. It returns an exit status, or None for 0.
+        name: The program name that users type.
+        args: The command-line arguments. Defaults to ``sys.argv[1:]``.
+        errors: The exception types to report without a traceback. The exit status is the exception's ``exit_status``
+            attribute, or 1. An exception with a ``problems`` attribute is a configuration error: each problem is
+            printed on its own line, and the status is 2.
 
-        return shell_complete(command, {}, name, completion, os.environ[completion])
+    Returns:
+        The exit status for the process.
+    """
+    completion_variable = f"_{name.upper()}_COMPLETE"
+    if completion_variable in os.environ:
+        from click.shell_completion import shell_complete  # noqa: PLC0415 - only needed for shell completion
+
+        return shell_complete(command, {}, name, completion_variable, os.environ[completion_variable])
     try:
         with command.make_context(name, list(sys.argv[1:] if args is None else args)) as context:
             result = command.invoke(context)
         if sys.stdout is not None:
             sys.stdout.flush()
-    except click.exceptions.Exit as end:
-        return end.exit_code
+    except click.exceptions.Exit as exit_request:
+        return exit_request.exit_code
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message())
         return 0
     except click.UsageError as error:
-        return _fail(name, [_usage_line(name, error)], USAGE)
-    except (click.ClickException, *errors) as error:  # type: ignore[misc]  # a tuple of types
-        faults: list[str] | None = getattr(error, "faults", None)
-        if faults is not None:
-            return _fail(name, faults, USAGE)
-        return _fail(name, [str(error)], getattr(error, "exit_status", FAILED))
+        return _fail(name, [_format_usage_error(name, error)], EXIT_USAGE)
+    except (click.ClickException, *errors) as error:  # type: ignore[misc]  # mypy rejects the unpacked tuple
+        problems: list[str] | None = getattr(error, "problems", None)
+        if problems is not None:
+            return _fail(name, problems, EXIT_USAGE)
+        return _fail(name, [str(error)], getattr(error, "exit_status", EXIT_FAILURE))
     except (KeyboardInterrupt, click.Abort):
-        return _fail(name, ["interrupted"], INTERRUPTED)
+        return _fail(name, ["interrupted"], EXIT_INTERRUPTED)
     except BrokenPipeError:
-        return _fail(name, [], UNREAD)
+        return _fail(name, [], EXIT_BROKEN_PIPE)
     except OSError as error:
-        # Errors of files that the user named have a file name.
-        return _fail(name, [f"{error.filename or 'the output cannot be written'}: {error.strerror or error}"], FAILED)
+        # An error without a file name comes from standard output, not from a file that the user specified.
+        return _fail(name, [f"{error.filename or 'cannot write output'}: {error.strerror or error}"], EXIT_FAILURE)
     return result if isinstance(result, int) else 0
 
 
 def _fail(name: str, lines: Sequence[str], status: int) -> int:
+    """Report the error ``lines`` on standard error and return ``status``."""
     try:
         if sys.stdout is not None:
             sys.stdout.flush()
     except OSError:
-        # Python would try again when it ends, and show a traceback.
+        # Otherwise Python would retry the flush at exit and print a traceback.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    with suppress(OSError):  # standard error may be full as well
+    with suppress(OSError):  # Standard error may be unwritable too.
         for line in lines:
-            if any(isinstance(handler.formatter, _JsonLines) for handler in logging.root.handlers):
+            if any(isinstance(handler.formatter, _JsonLinesFormatter) for handler in logging.root.handlers):
                 logging.getLogger(name).error("%s", line)
             else:
                 click.echo(f"{name}: {line}", err=True)
     return status
 
 
-def _usage_line(name: str, error: click.UsageError) -> str:
+def _format_usage_error(name: str, error: click.UsageError) -> str:
     message = " ".join(error.format_message().split())
     command = name if error.ctx is None else error.ctx.command_path
     return f"{message}{'' if message.endswith(('.', '?')) else '.'} See '{command} --help'."
 
 
 class CommandGroup(click.Group):
-    """Suggests the nearest command for an unknown one, and lists commands in the order in which they were added.
+    """A command group that suggests the closest match for an unknown command, and lists commands in definition order.
 
-    ``never_suggested``: commands that somebody who mistypes another must not be led to.
+    Args:
+        never_suggested: The commands that are too dangerous to suggest to a user who mistyped another one.
     """
 
     def __init__(self, *args: Any, never_suggested: Collection[str] = (), **settings: Any) -> None:
@@ -195,14 +206,14 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """As click does, with a better message."""
+        """Resolve a subcommand as Click does, but suggest the closest match if its name is unknown."""
         if args and self.get_command(ctx, args[0]) is None:
-            near = difflib.get_close_matches(args[0], list(self.commands), n=1, cutoff=_SIMILARITY_MIN)
-            hint = f"; did you mean {near[0]!r}?" if near and near[0] not in self._never_suggested else "."
+            matches = difflib.get_close_matches(args[0], list(self.commands), n=1, cutoff=_SIMILARITY_MIN)
+            hint = f"; did you mean {matches[0]!r}?" if matches and matches[0] not in self._never_suggested else "."
             raise click.UsageError(f"{args[0]!r} is not a command of {ctx.command_path}{hint}", ctx)
         return super().resolve_command(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The names."""
+        """Return the command names in the order in which they were added."""
         del ctx
         return list(self.commands)

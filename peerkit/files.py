@@ -1,4 +1,4 @@
-"""Files that are replaced whole, and files that one process at a time has locked."""
+"""Provides atomic file replacement, durable writes and exclusive file locks."""
 
 from __future__ import annotations
 
@@ -14,37 +14,39 @@ if TYPE_CHECKING:
 
 
 def replace_file(path: Path, *parts: bytes) -> None:
-    """Write ``parts`` beside the file, make them durable, and rename. A crash leaves the old content or the new one.
+    """Atomically replace a file with the concatenation of ``parts``.
+
+    The data is written to a temporary file, synced and renamed, so a crash leaves either the old or the new content.
 
     Raises:
-        OSError: the file is as it was.
+        OSError: If a step fails. The file is unchanged unless only the final directory sync failed.
     """
-    beside = path.with_name(f"{path.name}.tmp")
+    temp_path = path.with_name(f"{path.name}.tmp")
     try:
-        with beside.open("wb") as file:
+        with temp_path.open("wb") as file:
             file.writelines(parts)
             file.flush()
             sync_file(file.fileno())
-        beside.replace(path)
+        temp_path.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
-            beside.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
 
 
 def read_file(path: Path) -> bytes:
-    """All of a file. A pipe that somebody has put in its place is empty; it would block for ever."""
+    """Return the contents of a file. A named pipe at ``path`` reads as empty instead of blocking forever."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         return file.read()
 
 
 def sync_file(descriptor: int) -> None:
-    """Make what was written durable. On macOS ``fsync`` leaves it in the memory of the disk."""
-    full = getattr(fcntl, "F_FULLFSYNC", None)
-    with contextlib.suppress(OSError):  # not every disk knows it
-        if full is not None:
-            fcntl.fcntl(descriptor, full)
+    """Flush a file to stable storage. On macOS, a plain ``fsync`` leaves the data in the drive's cache."""
+    full_fsync = getattr(fcntl, "F_FULLFSYNC", None)
+    with contextlib.suppress(OSError):  # Not every file system supports F_FULLFSYNC.
+        if full_fsync is not None:
+            fcntl.fcntl(descriptor, full_fsync)
             return
     os.fsync(descriptor)
 
@@ -59,15 +61,18 @@ def sync_directory(directory: Path) -> None:
 
 
 def lock_file(path: Path) -> FileLock:
-    """Lock a file, which is made if it is missing, until ``release`` or the end of this process.
+    """Acquire an exclusive lock on a file without waiting, and create the file if necessary.
 
-    A process that it forks does not have the lock.
+    The lock is held until it is released or the process exits. A forked child does not inherit it.
+
+    Returns:
+        The acquired lock.
 
     Raises:
-        BlockingIOError: another owner has it.
-        OSError: the file cannot be opened or locked.
+        BlockingIOError: If the lock is already held.
+        OSError: If the file cannot be opened or locked.
     """
-    from filelock import FileLock, Timeout  # noqa: PLC0415 - many members have no files
+    from filelock import FileLock, Timeout  # noqa: PLC0415 - many nodes have no data directory
 
     lock = FileLock(path, timeout=0, thread_local=False)
     try:

@@ -1,7 +1,7 @@
-"""A small HTTP listener for people and for tools that watch a node: any WSGI application, in threads of its own.
+"""Provides a small threaded HTTP server that runs a WSGI application, for status pages and monitoring tools.
 
-It is not for a crowd and not for the internet. Pages of other sites cannot read it, not even through a name of theirs
-that leads here (DNS rebinding): it answers only who calls it by its address or by the name of this machine.
+The server is not meant for heavy load or for the public internet. It rejects cross-site requests. To prevent DNS
+rebinding, it also requires the ``Host`` header to be an IP address or a name of this machine.
 """
 
 from __future__ import annotations
@@ -18,46 +18,48 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from peerkit.logs import get_logger
-from peerkit.rpc.channels import is_loopback, listen_error
+from peerkit.rpc.channels import is_loopback, make_listen_error
 
 logger = get_logger(__name__)
 
-#: Requests at once; a live page is one for as long as it is open. More are closed at once.
+#: The maximum number of concurrent requests, including open live pages. Further connections are closed immediately.
 REQUESTS_MAX: Final = 32
-#: For each read from and write to a client.
-CLIENT_SECONDS_MAX: Final = 10.0
+#: The timeout for each read from or write to a client.
+CLIENT_TIMEOUT_SECONDS: Final = 10.0
 
 
-def _is_foreign(environ: WSGIEnvironment, host: str) -> bool:
-    """Whether a page of another site asks, or might; ``host``: where this listens."""
+def _is_cross_site(environ: WSGIEnvironment, host: str) -> bool:
+    """Return True if a request may come from a page of another site. ``host`` is the address that we listen on."""
     if environ.get("HTTP_SEC_FETCH_SITE", "none") not in {"none", "same-origin"}:
-        return environ.get("HTTP_SEC_FETCH_MODE") != "navigate"  # a link may lead here
-    named = str(environ.get("HTTP_HOST", "")).lower()
-    named = named if named.endswith("]") else named.rpartition(":")[0] or named
-    if is_loopback(host) or is_loopback(named):
-        return not is_loopback(named)
-    # Nobody can buy a name without a dot.
-    return "." in named.strip("0123456789.") and named not in {host.lower(), _own_name()}
+        return environ.get("HTTP_SEC_FETCH_MODE") != "navigate"  # Following a link to this server is allowed.
+    requested_host = str(environ.get("HTTP_HOST", "")).lower()
+    requested_host = (
+        requested_host if requested_host.endswith("]") else requested_host.rpartition(":")[0] or requested_host
+    )
+    if is_loopback(host) or is_loopback(requested_host):
+        return not is_loopback(requested_host)
+    # An attacker cannot register a domain name that has no dot.
+    return "." in requested_host.strip("0123456789.") and requested_host not in {host.lower(), _get_local_fqdn()}
 
 
 @cache
-def _own_name() -> str:
+def _get_local_fqdn() -> str:
     return socket.getfqdn().lower()
 
 
-def answer(start_response: StartResponse, status: str, kind: str, body: bytes | str) -> Iterable[bytes]:
-    """Answer with a whole text, which no browser keeps, frames or takes for something else."""
+def respond(start_response: StartResponse, status: str, content_type: str, body: bytes | str) -> Iterable[bytes]:
+    """Start a response with headers that forbid caching, framing and MIME sniffing, and return its body."""
     data = body.encode() if isinstance(body, str) else body
-    headers = [("Content-Type", kind), ("Content-Length", str(len(data)))]
-    start_response(status, [*headers, *SAFE_HEADERS])
+    headers = [("Content-Type", content_type), ("Content-Length", str(len(data)))]
+    start_response(status, [*headers, *SECURITY_HEADERS])
     return [data]
 
 
-SAFE_HEADERS: Final = (
+SECURITY_HEADERS: Final = (
     ("Cache-Control", "no-store"),
     ("X-Content-Type-Options", "nosniff"),
     ("X-Frame-Options", "DENY"),
-    # A page is one file, and may load nothing.
+    # Each page is a single self-contained file, so it may not load other resources.
     (
         "Content-Security-Policy",
         "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:",
@@ -66,14 +68,14 @@ SAFE_HEADERS: Final = (
 
 
 class WebListener:
-    """Serves ``application`` from now until ``close``.
+    """An HTTP server that serves a WSGI application from its construction until :meth:`close`.
 
     Args:
-        application: called in many threads.
-        address: ``host:port``, or a port of this machine alone; port 0 takes a free one.
+        application: The WSGI application. It is called from several threads.
+        address: The ``host:port`` to listen on. A bare port listens on 127.0.0.1, and port 0 picks a free port.
 
     Raises:
-        ListenError: the port is in use, or the address is not of this machine.
+        ListenError: If the port is in use or the address does not belong to this machine.
     """
 
     def __init__(self, application: WSGIApplication, address: str) -> None:
@@ -82,30 +84,34 @@ class WebListener:
         try:
             self._server = _HttpServer((host.strip("[]"), int(port)), _Handler)
         except OSError as error:
-            raise listen_error(address, error.errno) from error
+            raise make_listen_error(address, error.errno) from error
         if not is_loopback(host):
-            logger.warning("the page at %s can be read from other machines, without a password", address)
-        self._server.set_app(_guarded(application, host))
+            logger.warning("the status page at %s is reachable from other machines without a password", address)
+        self._server.set_app(_guard(application, host))
         self.address: Final = f"{host}:{self._server.server_port}"
-        """With the real port."""
+        """The ``host:port`` that the server is bound to."""
         threading.Thread(target=self._server.serve_forever, name="web", daemon=True).start()
 
     def close(self) -> None:
-        """Take no more requests. Those under way end by themselves, or with the process."""
+        """Stop accepting requests. Requests in progress run until they finish or the process exits."""
         self._server.shutdown()
         self._server.server_close()
 
 
-def _guarded(application: WSGIApplication, host: str) -> WSGIApplication:
+def _guard(application: WSGIApplication, host: str) -> WSGIApplication:
+    """Wrap ``application`` so that it rejects cross-site requests and logs unhandled exceptions."""
+
     def serve(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        if _is_foreign(environ, host):
-            names = "127.0.0.1 or localhost" if is_loopback(host) else f"its address or {_own_name()}"
-            return answer(start_response, "403 Forbidden", "text/plain", f"open this page as {names}\n")
+        if _is_cross_site(environ, host):
+            names = "127.0.0.1 or localhost" if is_loopback(host) else f"the node's IP address or {_get_local_fqdn()}"
+            message = f"cross-site request or unknown host name; open this page at {names}\n"
+            return respond(start_response, "403 Forbidden", "text/plain", message)
         try:
             return application(environ, start_response)
         except Exception:
-            logger.exception("the page %s failed", environ.get("PATH_INFO"))
-            return answer(start_response, "500 Internal Server Error", "text/plain", "see the log of the node\n")
+            logger.exception("failed to serve the page %s", environ.get("PATH_INFO"))
+            message = "internal error; see the node's log for details\n"
+            return respond(start_response, "500 Internal Server Error", "text/plain", message)
 
     return serve
 
@@ -116,11 +122,11 @@ class _HttpServer(ThreadingMixIn, WSGIServer):
 
     def __init__(self, address: tuple[str, int], handler: Callable[..., WSGIRequestHandler]) -> None:
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        self._places = threading.Semaphore(REQUESTS_MAX)
+        self._request_slots = threading.Semaphore(REQUESTS_MAX)
         super().__init__(address, handler)
 
     def server_bind(self) -> None:
-        """Without the question for the full name of this host, which can take seconds."""
+        """Bind the socket, but skip the base class's lookup of the fully qualified name, which can take seconds."""
         if self.allow_reuse_address:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.socket.bind(self.server_address)
@@ -128,7 +134,7 @@ class _HttpServer(ThreadingMixIn, WSGIServer):
         self.setup_environ()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._places.acquire(blocking=False):
+        if self._request_slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
@@ -137,14 +143,14 @@ class _HttpServer(ThreadingMixIn, WSGIServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._places.release()
+            self._request_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002 - named by the base class
-        logger.debug("a request of %s broke off: %r", client_address, sys.exception())
+        logger.debug("the request from %s was aborted: %r", client_address, sys.exception())
 
 
 class _Handler(WSGIRequestHandler):
-    timeout = CLIENT_SECONDS_MAX
+    timeout = CLIENT_TIMEOUT_SECONDS
 
     def get_stderr(self) -> Any:
         return _ErrorLog()
@@ -154,7 +160,7 @@ class _Handler(WSGIRequestHandler):
 
 
 class _ErrorLog(io.StringIO):
-    """Takes the tracebacks of answers that broke off, mostly as the client has gone."""
+    """A stream that logs the tracebacks of aborted responses at debug level. Usually the client disconnected."""
 
     def write(self, text: str) -> int:
         logger.debug("%s", text.rstrip())

@@ -1,53 +1,60 @@
-"""Ctrl-C ends a command with one line and status 130 at any moment, also while the command is being imported.
+"""Makes Ctrl-C exit a command with a one-line message and status 130 at any time, even during imports.
 
-Importing takes most of the time of a short command, and an interrupt there would show a traceback of other people's
-modules. So the ``__main__`` of a command imports this module first, and everything else inside of :func:`run_quietly`.
+Imports take up most of the run time of a short command, and an interrupt there would print a traceback through
+third-party modules. A command's ``__main__`` therefore imports only this module, and :func:`run_quietly` imports the
+rest.
 """
 
 from __future__ import annotations
 
 import os
 
-TYPE_CHECKING = False  # as in typing, which takes longer to import than this module
+TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this module.
 if TYPE_CHECKING:
     from collections.abc import Callable
     from signal import SIGINT, default_int_handler, getsignal, signal
     from types import FrameType
 else:
-    # The module `signal` is made of this one, and spends milliseconds on enumerations of its numbers.
+    # The `signal` module wraps this one, and spends several milliseconds building its enums.
     from _signal import SIGINT, default_int_handler, getsignal, signal
 
-#: The exit status that a shell gives to a command that Ctrl-C ended.
-INTERRUPTED = 130
+#: The exit status that shells report for a command that was interrupted by Ctrl-C.
+EXIT_INTERRUPTED = 130
 
 
 def run_quietly(name: str, module: str) -> int:
-    """Import ``module``, call its function ``main`` and return the exit status.
+    """Import ``module`` and call its ``main`` function, without printing a traceback on Ctrl-C.
 
-    While that function runs, an interrupt is the usual ``KeyboardInterrupt``.
+    While ``main`` runs, Ctrl-C raises ``KeyboardInterrupt`` as usual.
 
     Args:
-        name: of the command, for the line on standard error.
-        module: takes long to import.
+        name: The command name, used as the prefix of the message on standard error.
+        module: The dotted name of the module to import.
+
+    Returns:
+        The exit status that ``main`` returned.
+
+    Raises:
+        KeyboardInterrupt: Only if a custom SIGINT handler raises it. Otherwise an interrupt exits the process.
     """
 
-    def leave(_number: int = SIGINT, _frame: FrameType | None = None) -> None:
+    def exit_interrupted(_number: int = SIGINT, _frame: FrameType | None = None) -> None:
         os.write(2, f"{name}: interrupted\n".encode())
-        os._exit(INTERRUPTED)
+        os._exit(EXIT_INTERRUPTED)
 
-    def load() -> Callable[[], int]:
+    def load_main() -> Callable[[], int]:
         return __import__(module, fromlist=["main"]).main  # type: ignore[no-any-return]
 
-    if getsignal(SIGINT) is not default_int_handler:  # ignored, as for a job in the background of a script
-        return load()()
-    signal(SIGINT, leave)
+    if getsignal(SIGINT) is not default_int_handler:  # For example, a script's background jobs ignore SIGINT.
+        return load_main()()
+    signal(SIGINT, exit_interrupted)
     try:
-        command = load()
+        command = load_main()
         try:
             signal(SIGINT, default_int_handler)
             return command()
         finally:
-            signal(SIGINT, leave)
+            signal(SIGINT, exit_interrupted)
     except KeyboardInterrupt:
-        leave()
+        exit_interrupted()
         raise

@@ -1,7 +1,7 @@
-"""Loggers for what others say: no text of theirs can forge a line, and what repeats for ever is written once a minute.
+"""Provides logging that is safe for input from peers: it escapes control characters and limits repeated messages.
 
-A peer with a wrong setting sends it again every second. The first refusal is logged; the next line, a minute later,
-says how many were left out.
+A misconfigured peer sends the same invalid message every second. The first rejection is logged. The next log line
+follows a minute later, and reports how many were suppressed.
 """
 
 from __future__ import annotations
@@ -15,34 +15,34 @@ from datetime import UTC, datetime
 from numbers import Number
 from typing import Final
 
-#: Between two lines about the same thing.
+#: The minimum time between two log lines with the same key.
 LOG_INTERVAL_SECONDS: Final = 60.0
-#: Keys remembered, about 300 bytes each.
+#: The maximum number of keys that a limiter tracks. Each uses about 300 bytes.
 LOG_KEYS_MAX: Final = 1_000
 
 
-def printable(text: str) -> str:
-    """``text`` without anything that begins a line or moves a terminal's cursor: it may come from another node."""
+def escape_unprintable(text: str) -> str:
+    """Return ``text`` with unprintable characters escaped, so that it cannot forge log lines or control a terminal."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
 
 
 def get_logger(name: str) -> logging.Logger:
-    """The logger of that name. What its lines are filled with is made :func:`printable`."""
+    """Return the named logger, with a filter that applies :func:`escape_unprintable` to message arguments."""
     logger = logging.getLogger(name)
-    logger.addFilter(_escape)
+    logger.addFilter(_escape_args)
     return logger
 
 
-def _escape(record: logging.LogRecord) -> bool:
+def _escape_args(record: logging.LogRecord) -> bool:
     if isinstance(record.args, tuple):
-        record.args = tuple(arg if isinstance(arg, Number) else printable(str(arg)) for arg in record.args)
+        record.args = tuple(arg if isinstance(arg, Number) else escape_unprintable(str(arg)) for arg in record.args)
     return True
 
 
-def rfc3339(seconds: float) -> str | None:
-    """Seconds since the epoch as ``2026-01-02T03:04:05.678Z``, in UTC; None for what is no date, and for 0."""
+def format_rfc3339(seconds: float) -> str | None:
+    """Format a Unix time in UTC, as in ``2026-01-02T03:04:05.678Z``. Return None if it is 0 or out of range."""
     try:
         moment = datetime.fromtimestamp(seconds or math.nan, tz=UTC)
     except (OverflowError, ValueError, OSError):
@@ -51,10 +51,12 @@ def rfc3339(seconds: float) -> str | None:
 
 
 class LogLimiter:
-    """At most one line per key in ``interval_seconds``, and at most ``keys_max`` lines in that time in all.
+    """A rate limiter for log lines.
 
     Args:
-        clock: seconds of any monotonic clock.
+        clock: A monotonic clock that returns seconds.
+        interval_seconds: The minimum time between two lines with the same key.
+        keys_max: The maximum number of lines per interval, across all keys.
     """
 
     def __init__(
@@ -67,29 +69,29 @@ class LogLimiter:
         self._clock = clock
         self._interval_seconds = interval_seconds
         self._keys_max = keys_max
-        #: When the last line of each key was written, and how many were left out since; the oldest line first.
-        self._written: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
+        #: The time of each key's last line and the number of lines suppressed since then, oldest first.
+        self._last_logged: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
 
-    def permit(self, key: Hashable) -> int | None:
-        """None if the line has to be left out; else the number of lines left out since the last one."""
+    def acquire(self, key: Hashable) -> int | None:
+        """Return the number of lines suppressed since the last one for ``key``, or None to suppress this one too."""
         now = self._clock()
-        written_at, left_out = self._written.get(key, (None, 0))
-        if written_at is not None and now - written_at < self._interval_seconds:
-            self._written[key] = (written_at, left_out + 1)
+        logged_at, suppressed_count = self._last_logged.get(key, (None, 0))
+        if logged_at is not None and now - logged_at < self._interval_seconds:
+            self._last_logged[key] = (logged_at, suppressed_count + 1)
             return None
-        if written_at is None and len(self._written) >= self._keys_max:
-            oldest = next(iter(self._written))
-            if now - self._written[oldest][0] < self._interval_seconds:
+        if logged_at is None and len(self._last_logged) >= self._keys_max:
+            oldest = next(iter(self._last_logged))
+            if now - self._last_logged[oldest][0] < self._interval_seconds:
                 return None
-            del self._written[oldest]
-        self._written[key] = (now, 0)
-        self._written.move_to_end(key)
-        return left_out
+            del self._last_logged[oldest]
+        self._last_logged[key] = (now, 0)
+        self._last_logged.move_to_end(key)
+        return suppressed_count
 
     def log(self, logger: logging.Logger, level: int, key: Hashable, message: str, *args: object) -> None:
-        """Write a line if its key permits it, with the number of lines left out since the last one."""
-        left_out = self.permit(key)
-        if left_out:
-            logger.log(level, "%s (%d more since the last such line)", message % args, left_out)
-        elif left_out == 0:
+        """Log a message unless ``key`` is rate limited, and report how many messages were suppressed before it."""
+        suppressed_count = self.acquire(key)
+        if suppressed_count:
+            logger.log(level, "%s (%d similar messages suppressed)", message % args, suppressed_count)
+        elif suppressed_count == 0:
             logger.log(level, message, *args)

@@ -1,7 +1,7 @@
-"""Counters and gauges of one node, named as in Prometheus: ``gossiper_rounds_total``, ``gossiper_channels``.
+"""Provides the counters and gauges of one node, with Prometheus names such as ``gossiper_rounds_total``.
 
-The values are plain numbers, so that counting costs nothing. A program that exposes metrics with ``prometheus_client``
-registers them with its own::
+Values are stored as plain numbers, so updates are cheap. An application that uses ``prometheus_client`` can export
+them by registering the collection::
 
     prometheus_client.REGISTRY.register(gossiper.metrics)
 """
@@ -17,42 +17,43 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
-"""Pairs of name and value, ordered by name."""
+"""The labels of a series, as (name, value) pairs sorted by name."""
 
 
 class Sample(NamedTuple):
-    """One value at this moment."""
+    """The current value of one series."""
 
     name: str
     value: float
     labels: Labels = ()
 
     def __str__(self) -> str:
-        """Name and labels as Prometheus writes them."""
+        """Return the name and labels in the Prometheus text format."""
         if not self.labels:
             return self.name
-        return self.name + "{" + ",".join(f'{key}="{_escaped(value)}"' for key, value in self.labels) + "}"
+        return self.name + "{" + ",".join(f'{key}="{_escape_label_value(value)}"' for key, value in self.labels) + "}"
 
 
 class Metrics:
-    """A series begins with its first value, and is never dropped: labels must not come from peers.
+    """A thread-safe collection of counters and gauges.
 
-    May be used in any thread.
+    A series is created on first use and is never removed, so label values must not come from peers.
 
     Args:
-        texts: what each metric means, by its name with its labels, as in ``gossiper_refused_total{reason}``.
+        descriptions: The help text of each metric, keyed by its name and label names, as in
+            ``gossiper_refused_total{reason}``.
     """
 
-    def __init__(self, texts: Mapping[str, str] = MappingProxyType({})) -> None:
-        self._texts = dict(texts)
+    def __init__(self, descriptions: Mapping[str, str] = MappingProxyType({})) -> None:
+        self._descriptions = dict(descriptions)
         self._lock = threading.Lock()
         self._values: dict[tuple[str, Labels], float] = {}
         self._sources: list[Callable[[], Iterable[Sample]]] = []
 
     def increment(self, name: str, amount: float = 1, **labels: str) -> None:
-        """Add ``amount``, which is not negative, to a counter."""
+        """Add ``amount``, which must not be negative, to a counter."""
         if amount < 0:
-            raise ValueError(f"{name}: a counter cannot go down by {-amount}")
+            raise ValueError(f"cannot increment counter {name} by {amount}: the amount must not be negative")
         series = (name, tuple(sorted(labels.items())))
         with self._lock:
             self._values[series] = self._values.get(series, 0) + amount
@@ -63,14 +64,14 @@ class Metrics:
             self._values[name, tuple(sorted(labels.items()))] = value
 
     def value(self, name: str, **labels: str) -> float:
-        """The value of a series; 0 if it has none."""
+        """Return the value of a series, or 0 if it has never been set."""
         return self._values.get((name, tuple(sorted(labels.items()))), 0)
 
     def add_source(
-        self, source: Callable[[], Iterable[Sample]], texts: Mapping[str, str] = MappingProxyType({})
+        self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = MappingProxyType({})
     ) -> Callable[[], None]:
-        """Ask ``source`` for more samples each time; returns the function that removes it again."""
-        self._texts |= texts
+        """Register a callback that supplies extra samples on each collection. Return a function that removes it."""
+        self._descriptions |= descriptions
         self._sources.append(source)
 
         def remove() -> None:
@@ -80,7 +81,7 @@ class Metrics:
         return remove
 
     def samples(self) -> Iterator[Sample]:
-        """Everything."""
+        """Yield the current sample of every series, including those from registered sources."""
         with self._lock:
             values = list(self._values.items())
         for (name, labels), value in values:
@@ -89,25 +90,25 @@ class Metrics:
             yield from source()
 
     def snapshot(self) -> list[tuple[str, float]]:
-        """Everything as (name with labels, value), ordered by name."""
+        """Return all series as (name with labels, value) pairs, sorted by name."""
         return sorted((str(sample), float(sample.value)) for sample in self.samples())
 
     def collect(self) -> Iterator[Metric]:
-        """For ``prometheus_client``, which calls this method of registered collectors.
+        """Yield one metric family per name. ``prometheus_client`` calls this method on registered collectors.
 
-        Counters that have not counted yet are 0, so that graphs and alerts find them.
+        Counters that have never been incremented are reported as 0, so that graphs and alerts can find them.
         """
-        from prometheus_client import Metric  # noqa: PLC0415 - only who registers this needs it
+        from prometheus_client import Metric  # noqa: PLC0415 - only needed when metrics are exported
 
-        texts = {name.partition("{")[0]: text for name, text in self._texts.items()}
+        descriptions = {name.partition("{")[0]: text for name, text in self._descriptions.items()}
         families = {
             name: Metric(name.removesuffix("_total"), text, "counter")
-            for name, text in texts.items()
+            for name, text in descriptions.items()
             if name.endswith("_total")
         }
         for name, value, labels in self.samples():
             kind = "counter" if name.endswith("_total") else "gauge"
-            family = families.setdefault(name, Metric(name.removesuffix("_total"), texts.get(name, name), kind))
+            family = families.setdefault(name, Metric(name.removesuffix("_total"), descriptions.get(name, name), kind))
             family.add_sample(name, dict(labels), value)
         for name, family in families.items():
             if not family.samples:
@@ -115,5 +116,5 @@ class Metrics:
             yield family
 
 
-def _escaped(value: str) -> str:
+def _escape_label_value(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

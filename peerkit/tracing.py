@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry, for a process that has set it up: by itself, or started with ``opentelemetry-instrument``."""
+"""Creates OpenTelemetry spans if the process has configured it, in code or with ``opentelemetry-instrument``."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from typing import Any
 
 
 def span(
-    name: str, *, caller: Iterable[tuple[str, str | bytes]] | None = None, **attributes: Any
+    name: str, *, caller_metadata: Iterable[tuple[str, str | bytes]] | None = None, **attributes: Any
 ) -> AbstractContextManager[Any]:
-    """What happens within it is one span; an exception that leaves it makes it one that failed.
+    """Trace a block of code as one span. An exception that propagates from the block marks the span as failed.
 
     Args:
-        name: What is done.
-        caller: Metadata of the request that is answered: the span belongs to the trace that they name.
-        attributes: Of the span.
+        name: The name of the operation.
+        caller_metadata: The gRPC metadata of the request being handled. The span joins the trace that it identifies.
+        attributes: The attributes to set on the span.
 
     Returns:
-        A context manager that gives the span, or None.
+        A context manager that yields the span, or yields None if OpenTelemetry is not in use.
     """
-    if "opentelemetry.sdk.trace" not in sys.modules:  # to import it takes 100 ms
+    if "opentelemetry.sdk.trace" not in sys.modules:  # Importing OpenTelemetry would take 100 ms.
         return nullcontext()
-    from opentelemetry import propagate, trace  # noqa: PLC0415 - an extra
+    from opentelemetry import propagate, trace  # noqa: PLC0415 - optional dependency
 
     return trace.get_tracer("gossiper").start_as_current_span(
         name,
-        context=None if caller is None else propagate.extract(dict(caller)),
-        kind=trace.SpanKind.INTERNAL if caller is None else trace.SpanKind.SERVER,
+        context=None if caller_metadata is None else propagate.extract(dict(caller_metadata)),
+        kind=trace.SpanKind.INTERNAL if caller_metadata is None else trace.SpanKind.SERVER,
         attributes=attributes,
     )

@@ -1,1 +1,1 @@
-"""Helpers of the developers; not installed."""
+"""Contains the development scripts. They are not installed with the package."""

@@ -1,7 +1,8 @@
-"""Run the checks of the project; ``make test`` and ``make check`` call this.
+"""Runs the project's checks for ``make test`` and ``make check``.
 
-Usage: ``python -m scripts.check [--tests] [-- PYTEST ARGUMENT ...]``. The static checks all run, so that every fault is
-seen at once; the tests run only if none was found, and then the last line printed is pytest's summary.
+Usage: ``python -m scripts.check [--tests] [-- PYTEST ARGUMENT ...]``. Every static check runs even if an earlier one
+fails, so that all errors are reported together. The tests run only if all static checks pass, and the last line of
+output is then pytest's summary.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 WORKERS = 3
-"""Test processes side by side: one more than the smallest machine of the checks has cores, as some tests wait."""
+"""The number of test processes. It is one more than the cores of the smallest CI machine, because some tests idle."""
 
 
-def static_checks() -> list[tuple[str, list[str]]]:
-    """Title and command of each check that runs no code of the project."""
+def list_static_checks() -> list[tuple[str, list[str]]]:
+    """Return the title and the command of each static check."""
     python = [sys.executable, "-m"]
     return [
         ("lint", [*python, "ruff", "check", "--quiet"]),
@@ -32,23 +33,23 @@ def static_checks() -> list[tuple[str, list[str]]]:
 
 
 def run_static_checks() -> list[str]:
-    """Run them one after the other; print the output of those that fail and return their titles."""
-    failed = []
-    for title, command in static_checks():
-        begun = time.monotonic()
+    """Run the static checks in order, print the output of those that fail, and return their titles."""
+    failed_titles = []
+    for title, command in list_static_checks():
+        started_at = time.monotonic()
         result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
         verdict = "ok" if result.returncode == 0 else "FAILED"
-        print(f"{title:<17} {verdict:<6} {time.monotonic() - begun:5.1f} s", flush=True)
+        print(f"{title:<17} {verdict:<6} {time.monotonic() - started_at:5.1f} s", flush=True)
         if result.returncode != 0:
-            failed.append(title)
+            failed_titles.append(title)
             print(result.stdout + result.stderr, flush=True)
-    return failed
+    return failed_titles
 
 
 def install_servers() -> None:
-    """PostgreSQL and MariaDB for the tests of tables, where Debian's packages can be had; else those are skipped."""
-    found = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd")]
-    if all(found) or os.geteuid() != 0 or shutil.which("apt-get") is None:
+    """Install PostgreSQL and MariaDB if apt-get is usable. Without them, their table tests are skipped."""
+    server_paths = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd")]
+    if all(server_paths) or os.geteuid() != 0 or shutil.which("apt-get") is None:
         return
     print("installing postgresql and mariadb-server for the tests", flush=True)
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
@@ -57,28 +58,28 @@ def install_servers() -> None:
 
 
 def run_tests(arguments: list[str]) -> int:
-    """Run pytest; return its exit status."""
-    # pytest-benchmark cannot measure beside other workers and says so with a warning; warnings are errors here.
-    # A file stays with one worker, so that what is expensive (the wheel, a cluster) is set up once.
-    # Files begin in the order of tests/conftest.py, not those with most tests first.
-    spread = ["-n", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder"]
-    command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", *spread]
-    # gRPC writes what it finds remarkable past pytest, possibly behind the summary line.
+    """Run pytest and return its exit status."""
+    # pytest-benchmark is disabled because it warns when tests run in parallel, and warnings are errors here.
+    # Each file runs on one worker, so that expensive fixtures (the wheel, a cluster) are set up only once.
+    # Files start in the order that tests/conftest.py defines, instead of the largest first.
+    parallel_options = ["-n", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder"]
+    command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", *parallel_options]
+    # gRPC's own log lines bypass pytest, and could otherwise appear after the summary line.
     environment = {"GRPC_VERBOSITY": "ERROR", **os.environ}
-    # Set in many containers. The tests start hundreds of processes, and each would compile all modules anew.
+    # Many containers set this variable. The tests start hundreds of processes, and each would recompile every module.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     return subprocess.run([*command, *arguments], cwd=ROOT, check=False, env=environment).returncode
 
 
 def main() -> int:
-    """Entry point; the exit status is 0 only if everything passed."""
+    """Run the checks, and return 0 only if all of them passed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tests", action="store_true", help="run the tests, too")
-    parser.add_argument("arguments", nargs="*", help="passed on to pytest")
+    parser.add_argument("--tests", action="store_true", help="also run the tests")
+    parser.add_argument("arguments", nargs="*", help="arguments to pass to pytest")
     options = parser.parse_args()
-    failed = run_static_checks()
-    if failed:
-        print(f"failed: {', '.join(failed)}", file=sys.stderr)
+    failed_titles = run_static_checks()
+    if failed_titles:
+        print(f"failed: {', '.join(failed_titles)}", file=sys.stderr)
         return 1
     if not options.tests:
         return 0

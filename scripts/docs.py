@@ -1,7 +1,7 @@
-"""Build the documentation site: ``make docs`` puts it into ``build/site``, to be opened there or copied to a server.
+"""Builds the documentation site for ``make docs``. Open the result in ``build/site``, or copy it to a web server.
 
-Its pages are the Markdown files of the repository, and a reference that is made from the code. Where a page links to
-another file, the site has a page with its text. A link that leads nowhere ends the build.
+The site consists of the repository's Markdown files and a reference that is generated from the code. Every other file
+that a page links to gets a page that shows its contents. A broken link fails the build.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+import textwrap
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, fields
 from importlib import import_module
 from pathlib import Path
@@ -29,50 +30,62 @@ from gossiper_tools.nodetool.main import nodetool
 ROOT: Final = Path(__file__).resolve().parent.parent
 BUILD: Final = ROOT / "build"
 PAGES: Final = BUILD / "docs"
-PICTURES: Final = {".svg", ".png"}
+IMAGE_SUFFIXES: Final = {".svg", ".png"}
 LANGUAGES: Final = {"": "docker", ".yml": "yaml", ".py": "python"}
 
-#: Settings have a page of their own.
+#: The configuration classes, which have a separate page, and the introduction to each.
 SETTINGS: Final = {
-    "gossiper.GossipConfig": "In Python, or in the file of `gossiper run --config`. Where a program uses "
-    "`GossipConfig.from_env`, also as variables: `GOSSIPER_LISTEN` is `listen`.",
-    "gossiper_tools.kvstore.KvStoreConfig": "Options of `kvstore serve` (`--data-dir`), or keys of its file (`data_dir`).",
-    "antientropy.RepairConfig": "In Python. `kvstore` chooses them by itself.",
+    "gossiper.GossipConfig": "Set these in Python, or in the file passed to `gossiper run --config`. A program that "
+    "uses `GossipConfig.from_env` also reads environment variables: `GOSSIPER_LISTEN` sets `listen`.",
+    "gossiper_tools.kvstore.KvStoreConfig": "Set these as options of `kvstore serve` (`--data-dir`), or as keys in its "
+    "configuration file (`data_dir`).",
+    "antientropy.RepairConfig": "Set these in Python. `kvstore` chooses its own values.",
 }
-NAMES: Final = {
+#: The modules that each page of the API reference covers.
+API_PAGES: Final = {
     "gossiper": ["gossiper", "gossiper.testing"],
     "antientropy": ["antientropy.tables", "antientropy", "antientropy.testing"],
     "kvstore": ["gossiper_tools.kvstore"],
 }
+#: A section of a Google-style docstring: its title, and its indented body, which may contain blank lines.
+SECTION: Final = re.compile(r"(?m)^([A-Z][\w ]+):\n((?:\n* {4}.*(?:\n|\Z))+)")
+#: A doctest example, which extends from its first prompt to the next blank line.
+DOCTEST: Final = re.compile(r"(?m)^(>>> .*(?:\n.+)*)")
+#: The sections that consist of ``name: description`` entries.
+LIST_SECTIONS: Final = {"Args", "Attributes", "Raises"}
 
 
-# -- the Markdown of the repository ------------------------------------------------------------------------------------
+# -- the repository's Markdown files -----------------------------------------------------------------------------------
 
 
-def place(path: Path) -> Path:
-    """Where the site has a file of the repository."""
-    inside = path.relative_to(ROOT)
-    if inside.parts == ("README.md",):
+def get_site_path(path: Path) -> Path:
+    """Return the location in the site's sources of a file in the repository."""
+    relative_path = path.relative_to(ROOT)
+    if relative_path.parts == ("README.md",):
         return PAGES / "index.md"
-    if inside.parts[0] == "docs":
-        inside = Path(*inside.parts[1:])
-    elif len(inside.parts) == 1:
-        inside = "project" / inside
-    return PAGES / (inside if inside.suffix in {".md", *PICTURES} else inside.with_name(f"{inside.name}.md"))
+    if relative_path.parts[0] == "docs":
+        relative_path = Path(*relative_path.parts[1:])
+    elif len(relative_path.parts) == 1:
+        relative_path = "project" / relative_path
+    return PAGES / (
+        relative_path
+        if relative_path.suffix in {".md", *IMAGE_SUFFIXES}
+        else relative_path.with_name(f"{relative_path.name}.md")
+    )
 
 
 def copy_pages() -> None:
-    """Copy all pages, and what they link to."""
-    waiting = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
-    done = set()
-    while waiting:
-        path = waiting.pop()
-        if path in done:
+    """Copy all pages and the files that they link to, and rewrite the links."""
+    pending = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
+    visited = set()
+    while pending:
+        path = pending.pop()
+        if path in visited:
             continue
-        done.add(path)
-        target = place(path)
+        visited.add(path)
+        target = get_site_path(path)
         target.parent.mkdir(parents=True, exist_ok=True)
-        if path.suffix in PICTURES:
+        if path.suffix in IMAGE_SUFFIXES:
             shutil.copy(path, target)
             continue
 
@@ -81,17 +94,17 @@ def copy_pages() -> None:
                 return link[0]
             linked = (path.parent / link[1]).resolve()
             if not linked.exists():
-                raise SystemExit(f"{path.relative_to(ROOT)}: there is no {link[1]}")
-            waiting.append(linked)
-            return f"]({os.path.relpath(place(linked), target.parent)}{link[2] or ''})"
+                raise SystemExit(f"{path.relative_to(ROOT)}: broken link to {link[1]}")
+            pending.append(linked)
+            return f"]({os.path.relpath(get_site_path(linked), target.parent)}{link[2] or ''})"
 
-        target.write_text(re.sub(r"\]\(([^)#\s]+)(#[^)]*)?\)", relocate, page_of(path)))
+        target.write_text(re.sub(r"\]\(([^)#\s]+)(#[^)]*)?\)", relocate, render_page(path)))
 
 
-def page_of(path: Path) -> str:
-    """The Markdown that shows a file or a directory."""
+def render_page(path: Path) -> str:
+    """Return the Markdown page for a file or a directory."""
     if path.suffix == ".md":
-        return path.read_text().replace("```console\n", "```sh\n")  # without prompts "console" would be grey
+        return path.read_text().replace("```console\n", "```sh\n")  # Without prompts, "console" is not highlighted.
     title = f"# {path.relative_to(ROOT)}\n\n"
     if path.is_dir():
         return title + "".join(
@@ -103,55 +116,88 @@ def page_of(path: Path) -> str:
 # -- the reference -----------------------------------------------------------------------------------------------------
 
 
-def commands(command: click.Command, context: click.Context) -> Iterator[str]:
-    """The help of a command and of those below it."""
+def render_help(command: click.Command, context: click.Context) -> Iterator[str]:
+    """Yield the help text of a command and of all its subcommands, as Markdown."""
     yield f"{'###' if context.parent else '##'} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
-            below = command.get_command(context, name)
-            if below is not None and not below.hidden and name != "help":
-                yield from commands(below, click.Context(below, info_name=name, parent=context))
+            subcommand = command.get_command(context, name)
+            if subcommand is not None and not subcommand.hidden and name != "help":
+                yield from render_help(subcommand, click.Context(subcommand, info_name=name, parent=context))
 
 
-def markdown(docstring: str) -> str:
-    """A docstring as Markdown: its names, and its sections as lists."""
-    text = re.sub(r":\w+:`~?(?:[\w.]+\.)?([\w]+)`", r"`\1`", docstring).replace("``", "`")
-
-    def section(found: re.Match[str]) -> str:
-        entries = re.sub(r"\n {8,}", " ", found[2])
-        return f"**{found[1]}**\n\n" + re.sub(
-            r"(?m)^ {4}(?:([\w, *]+): )?", lambda e: f"- `{e[1]}`: " if e[1] else "", entries
-        )
-
-    return re.sub(r"(?m)^([A-Z][\w ]+):\n((?: {4}.*(?:\n|\Z))+)", section, text)
+def render_prose(text: str) -> str:
+    """Convert reStructuredText roles and literals to Markdown, and doctest examples to code blocks."""
+    parts = DOCTEST.split(text)
+    parts[::2] = [
+        re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", part).replace("``", "`").replace("::\n", ":\n")
+        for part in parts[::2]
+    ]
+    parts[1::2] = [f"\n```pycon\n{example}\n```\n" for example in parts[1::2]]
+    return "".join(parts)
 
 
-def described(item: Any) -> Iterator[str]:
-    """A class with its members, or a function."""
-    name, text = item.name, markdown(item.docstring.value) if item.docstring else ""
+def parse_entries(section_body: str) -> list[tuple[str, str]]:
+    """Return the (name, description) pairs in the body of a section such as ``Args``."""
+    lines = re.sub(r"\n+ +", " ", textwrap.dedent(section_body)).splitlines()
+    return [(name, description.strip()) for name, _, description in (line.partition(":") for line in lines if line)]
+
+
+def render_docstring(item: Any, defaults: Mapping[str, str] | None = None) -> str:
+    """Return the docstring of ``item`` as Markdown. ``defaults`` has the default values to add to its entries."""
+
+    def render_entry(name: str, description: str) -> str:
+        if defaults and name in defaults and "default" not in description.lower():
+            description += f" Default: `{defaults[name]}`."
+        return f"- `{name}`: {description}\n"
+
+    def render_section(section: re.Match[str]) -> str:
+        title, body = section.groups()
+        if title in LIST_SECTIONS:
+            return f"**{title}**\n\n" + "".join(render_entry(*entry) for entry in parse_entries(body))
+        if title in {"Returns", "Yields", "Example", "Examples", "Note", "Warning"}:
+            return f"**{title}**\n\n{textwrap.dedent(body)}"
+        return section[0]
+
+    return render_prose(SECTION.sub(render_section, item.docstring.value)) if item.docstring else ""
+
+
+def render_api(item: Any) -> Iterator[str]:
+    """Yield the Markdown reference of a function, or of a class and its public members."""
+    name = item.name
     yield f"### {name}\n"
     if item.is_function:
-        yield f"```python\n{signature(item)}\n```\n"
-    yield text + "\n"
+        yield f"```python\n{format_signature(item)}\n```\n"
     if not item.is_class:
+        yield render_docstring(item) + "\n"
         return
     members = [member.final_target if member.is_alias else member for member in item.all_members.values()]
-    shown = [member for member in members if not member.name.startswith("_")]
-    if values := [member for member in shown if member.is_attribute]:
-        yield "| attribute | what |\n|---|---|"
-        for value in values:
-            about = markdown(value.docstring.value) if value.docstring else ""
-            default = f" Default: `{value.value}`." if value.value and "property" not in value.labels else ""
-            yield f"| `{value.name}` | {' '.join((about + default).split()).replace('|', chr(92) + '|')} |"
+    public_members = [member for member in members if not member.name.startswith("_")]
+    attributes = [member for member in public_members if member.is_attribute]
+    # Only a value in the class body is a default. A value assigned in __init__ is usually just the argument.
+    defaults = {
+        attribute.name: str(attribute.value)
+        for attribute in attributes
+        if attribute.value and "class-attribute" in attribute.labels and not str(attribute.value).startswith("field(")
+    }
+    yield render_docstring(item, defaults) + "\n"
+    sections = SECTION.findall(item.docstring.value if item.docstring else "")
+    listed_names = {entry[0] for title, body in sections if title in LIST_SECTIONS for entry in parse_entries(body)}
+    if rows := [attribute for attribute in attributes if attribute.docstring or attribute.name not in listed_names]:
+        yield "| attribute | description |\n|---|---|"
+        for attribute in rows:
+            default = f" Default: `{defaults[attribute.name]}`." if attribute.name in defaults else ""
+            description = " ".join((render_docstring(attribute) + default).split()).replace("|", "\\|")
+            yield f"| `{attribute.name}` | {description} |"
         yield ""
-    for method in shown:
+    for method in public_members:
         if method.is_function:
-            about = markdown(method.docstring.value) if method.docstring else ""
-            yield f"#### {name}.{method.name}\n\n```python\n{signature(method)}\n```\n\n{about}\n"
+            yield f"#### {name}.{method.name}\n\n```python\n{format_signature(method)}\n```\n"
+            yield render_docstring(method) + "\n"
 
 
-def signature(function: Any) -> str:
-    """How a function is called, in one line, or with a line for each argument."""
+def format_signature(function: Any) -> str:
+    """Return the signature of a function, on one line if it fits and otherwise with one argument per line."""
     line = f"{'async ' if 'async' in function.labels else ''}def {function.signature()}"
     if len(line) <= 88:
         return line
@@ -161,31 +207,31 @@ def signature(function: Any) -> str:
 
 
 def write_commands(folder: Path) -> None:
-    """The help of all commands."""
+    """Write the page with the help texts of all commands."""
     lines = ["# Commands\n"]
     for tool in (kvstore, nodetool, gossiper, antientropy):
-        lines += commands(tool, click.Context(tool, info_name=tool.name))
+        lines += render_help(tool, click.Context(tool, info_name=tool.name))
     (folder / "commands.md").write_text("\n".join(lines))
 
 
 def write_settings(folder: Path, find: Callable[[str], Any]) -> None:
-    """The settings of gossip, of a node of kvstore, and of repairs."""
+    """Write the page with the settings for gossip, kvstore nodes and repair."""
     lines = ["# Settings"]
-    for path, where in SETTINGS.items():
-        lines += [f"\n## {path.rpartition('.')[2]}\n", where, ""]
+    for path, introduction in SETTINGS.items():
+        lines += [f"\n## {path.rpartition('.')[2]}\n", introduction, ""]
         if path != "gossiper_tools.kvstore.KvStoreConfig":
-            lines += [line for line in described(find(path)) if not line.startswith("###")]
+            lines += [line for line in render_api(find(path)) if not line.startswith("###")]
             continue
-        lines += ["| setting | default | what |", "|---|---|---|"]
+        lines += ["| setting | default | description |", "|---|---|---|"]
         for field in fields(KvStoreConfig):
             default = "" if field.default in (MISSING, None, ()) else f"`{field.default}`"
             lines.append(f"| `{field.name}` | {default} | {field.metadata['help']} |")
     (folder / "settings.md").write_text("\n".join(lines) + "\n")
 
 
-def write_names(folder: Path, find: Callable[[str], Any]) -> None:
-    """The public names of each package, errors last."""
-    for package, modules in NAMES.items():
+def write_api_pages(folder: Path, find: Callable[[str], Any]) -> None:
+    """Write the API reference of each package, with its exceptions last."""
+    for package, modules in API_PAGES.items():
         lines = [f"# Python: {package}\n"]
         for module in modules:
             lines.append(f"## {module}\n\n`from {module} import ...`\n")
@@ -193,12 +239,12 @@ def write_names(folder: Path, find: Callable[[str], Any]) -> None:
                 if f"{module}.{name}" in SETTINGS:
                     lines.append(f"### {name}\n\nSee [settings](settings.md#{name.lower()}).\n")
                 else:
-                    lines += described(find(f"{module}.{name}"))
+                    lines += render_api(find(f"{module}.{name}"))
         (folder / f"{package}.md").write_text("\n".join(lines) + "\n")
 
 
 def write_reference() -> None:
-    """Commands, settings and names, from the code."""
+    """Generate the reference pages for commands, settings and the Python API."""
     loader = griffe.GriffeLoader(search_paths=[str(ROOT)])
     packages = {name: loader.load(name) for name in ("gossiper", "antientropy", "gossiper_tools", "peerkit")}
     loader.resolve_aliases()
@@ -212,11 +258,11 @@ def write_reference() -> None:
     folder.mkdir()
     write_commands(folder)
     write_settings(folder, find)
-    write_names(folder, find)
+    write_api_pages(folder, find)
 
 
 def main() -> int:
-    """Entry point; the exit status is that of the generator, which takes warnings for errors."""
+    """Build the site, and return the exit status of the site generator, which treats warnings as errors."""
     for folder in (PAGES, BUILD / "site"):
         shutil.rmtree(folder, ignore_errors=True)
     copy_pages()

@@ -1,4 +1,4 @@
-"""Draw ``docs/tables.svg``: what the commands of ``docs/tables.md`` show. ``python -m scripts.picture`` does it."""
+"""Renders the output of the commands in ``docs/tables.md`` as ``docs/tables.svg``: ``python -m scripts.picture``."""
 
 from __future__ import annotations
 
@@ -18,48 +18,48 @@ from rich.console import Console
 from rich.text import Text
 
 DOCS: Final = Path(__file__).resolve().parent.parent / "docs"
-#: Without fonts, which a browser would load from elsewhere.
+#: Rich's SVG template without its web fonts, which a browser would load from another site.
 SVG_FORMAT: Final = re.sub(r"@font-face \{\{.*?\}\}", "", CONSOLE_SVG_FORMAT, flags=re.DOTALL)
 
 
-def commands() -> list[str]:
-    """Those of the page after the installation."""
+def read_commands() -> list[str]:
+    """Return the commands in ``docs/tables.md``, except for the installation."""
     blocks = re.findall(r"```console\n(.*?)```", (DOCS / "tables.md").read_text(), re.DOTALL)
     return [line for block in blocks for line in block.splitlines() if not line.startswith("pip ")]
 
 
 def run(directory: Path) -> list[tuple[str, str]]:
-    """Run them in one shell on a terminal of 80 columns; each with what it shows.
+    """Run the page's commands in one shell on an 80-column terminal, and return each command with its output.
 
-    ``directory`` is empty, or has programs that are to be used instead of the installed ones.
+    ``directory`` is the working directory. It is either empty or contains programs that override the installed ones.
     """
     (directory / "examples").symlink_to(DOCS.parent / "examples")
-    lines = commands()
+    lines = read_commands()
     path = f"{directory}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-    ours, theirs = pty.openpty()
+    master_fd, terminal_fd = pty.openpty()
     shell = subprocess.Popen(
         ["sh", "-c", "\n".join(f"printf '\\0'\n{line}" for line in lines)],
         cwd=directory,
-        env={**os.environ, "PATH": path, "COLUMNS": "80", "TERM": "dumb"},  # a dumb terminal gets no moving bar
+        env={**os.environ, "PATH": path, "COLUMNS": "80", "TERM": "dumb"},  # A dumb terminal gets no progress bar.
         stdin=subprocess.DEVNULL,
-        stdout=theirs,
-        stderr=theirs,
+        stdout=terminal_fd,
+        stderr=terminal_fd,
     )
-    os.close(theirs)
-    shown = b""
-    with suppress(OSError), shell:  # reading fails when the shell has ended
-        while part := os.read(ours, 1 << 16):
-            shown += part
-    os.close(ours)
-    return list(zip(lines, shown.decode().replace("\r\n", "\n").split("\0")[1:], strict=True))
+    os.close(terminal_fd)
+    output = b""
+    with suppress(OSError), shell:  # Reading fails once the shell has exited.
+        while chunk := os.read(master_fd, 1 << 16):
+            output += chunk
+    os.close(master_fd)
+    return list(zip(lines, output.decode().replace("\r\n", "\n").split("\0")[1:], strict=True))
 
 
 def main() -> int:
-    """Entry point."""
+    """Run the commands and write the SVG file."""
     console = Console(record=True, width=80, file=StringIO(), highlight=False)
     with tempfile.TemporaryDirectory() as directory:
         for command, output in run(Path(directory)):
-            # The SQL of a repair is wider than a picture.
+            # Skip the command that prints the SQL of a repair, which is too wide for the image.
             if command.startswith("antientropy") and not command.endswith("--source A"):
                 console.print(Text(f"$ {command}", "bold"))
                 console.print(Text.from_ansi(output))

@@ -1,18 +1,18 @@
 #!/bin/sh
-# Create .venv and install the package into it (editable): `sh scripts/setup.sh runtime|dev`. Needs Python >= 3.11 with
-# venv, nothing else. When .venv already holds what is asked for, nothing is installed and the network is not touched.
+# Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh runtime|dev`.
+# It requires only Python >= 3.11 with venv. If .venv is already up to date, it installs nothing and uses no network.
 set -eu
 cd "$(dirname "$0")/.."
 
 level=${1:?usage: setup.sh runtime|dev}
 python=.venv/bin/python
-# Present while an installation is under way: whatever was interrupted is thrown away and made anew.
-unfinished=.venv/.unfinished
-# What the stamps promise: these dependencies, in this directory (scripts in .venv/bin carry its path).
-wanted="$(cksum < pyproject.toml) $(pwd)"
+# This marker exists during an installation. If it is left behind by an interrupted one, .venv is rebuilt.
+unfinished_marker=.venv/.unfinished
+# The stamp identifies the dependencies and this directory, whose path is embedded in the scripts in .venv/bin.
+expected_stamp="$(cksum < pyproject.toml) $(pwd)"
 
-holds() {
-    [ -f ".venv/.installed-$1" ] && [ "$(cat ".venv/.installed-$1")" = "$wanted" ]
+is_installed() {
+    [ -f ".venv/.installed-$1" ] && [ "$(cat ".venv/.installed-$1")" = "$expected_stamp" ]
 }
 
 find_python() {
@@ -23,46 +23,46 @@ find_python() {
         if ! "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
             found="$found $candidate is $version;"
         elif ! "$candidate" -c 'import ensurepip, venv' 2> /dev/null; then
-            found="$found $candidate is $version but has no venv (Debian, Ubuntu: the package python$version-venv);"
+            found="$found $candidate is $version but has no venv (on Debian or Ubuntu, install python$version-venv);"
         else
             return 0
         fi
     done
-    echo "setup: needs Python 3.11 or newer with venv; found:${found:- no Python at all}" >&2
+    echo "setup: Python 3.11 or newer with venv is required; found:${found:- no Python}" >&2
     exit 1
 }
 
-if [ ! -e "$unfinished" ] && "$python" -c '' 2> /dev/null; then
-    if holds dev || { [ "$level" = runtime ] && holds runtime; }; then
+if [ ! -e "$unfinished_marker" ] && "$python" -c '' 2> /dev/null; then
+    if is_installed dev || { [ "$level" = runtime ] && is_installed runtime; }; then
         exit 0
     fi
 fi
-if [ -e "$unfinished" ] || ! "$python" -m pip --version > /dev/null 2>&1; then
+if [ -e "$unfinished_marker" ] || ! "$python" -m pip --version > /dev/null 2>&1; then
     find_python
     echo "setup: creating .venv with $candidate ($version)"
     rm -rf .venv
     mkdir .venv
-    : > "$unfinished"
+    : > "$unfinished_marker"
     "$candidate" -m venv .venv
 else
-    : > "$unfinished"
+    : > "$unfinished_marker"
 fi
 
 pip() {
     "$python" -m pip --quiet --disable-pip-version-check "$@" || {
-        echo "setup: pip could not install (see above); is there a network? Run the same command again." >&2
+        echo "setup: pip failed (see above); check the network connection and run the same command again" >&2
         exit 1
     }
 }
 
 if [ "$level" = dev ]; then
-    echo "setup: installing the package, what it needs and the tools of the checks into .venv (1 to 2 minutes, only the first time)"
-    pip install --upgrade "pip>=25.1" # the first that knows --group
+    echo "setup: installing the package, its dependencies and the development tools into .venv (1 to 2 minutes, first run only)"
+    pip install --upgrade "pip>=25.1" # The first version that supports --group.
     pip install --editable . --group dev
 else
-    echo "setup: installing the package and what it needs into .venv (1 to 2 minutes, only the first time)"
+    echo "setup: installing the package and its dependencies into .venv (1 to 2 minutes, first run only)"
     pip install --editable .
 fi
 rm -f .venv/.installed-*
-echo "$wanted" > ".venv/.installed-$level"
-rm -f "$unfinished"
+echo "$expected_stamp" > ".venv/.installed-$level"
+rm -f "$unfinished_marker"

@@ -1,1 +1,1 @@
-"""Ways to reach a peer: gRPC, and an in-process twin."""
+"""Provides the transports that carry gossip between peers: gRPC, and an in-memory one for tests."""

@@ -1,7 +1,7 @@
-"""The transport over gRPC (``grpc.aio``): one listener, one long-lived channel per peer.
+"""Implements the gossip transport over ``grpc.aio``, with one listener and one long-lived channel per peer.
 
-Bytes go through unchanged, so that whatever a peer sends is checked and counted in one place. A process never forks
-after it has used gRPC (a limit of grpcio).
+gRPC passes the raw bytes through, so that everything a peer sends is validated and counted in one place. Because of a
+limitation of grpcio, a process must not fork after it has used gRPC.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from gossiper.core.endpoints import endpoints_of
 from gossiper.core.messages import GossipDigestAck2Reply, Reply, Request
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
-from gossiper.transport.base import PASSING_REASONS, Handler, MessageCoder
+from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
-from peerkit.rpc.admission import host_of
+from peerkit.rpc.admission import get_peer_host
 from peerkit.rpc.channels import (
-    CONNECTION_AGE,
+    CONNECTION_AGE_OPTIONS,
     ListenError,
     PortInUseError,
     listen,
@@ -36,15 +36,15 @@ from peerkit.rpc.channels import (
     open_channel,
     stop_server,
 )
-from peerkit.tls.credentials import NODE, Tls, identity_of
+from peerkit.tls.credentials import NODE, Tls, get_caller_identity
 
-#: Smaller messages gain less than 200 bytes by gzip. gRPC sends one as it is when gzip makes it longer.
+#: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSED_BYTES_MIN: Final = 512
-#: gRPC puts the details of a status into HTTP/2 trailers, which are limited to 8 KiB.
+#: The maximum length of status details, which gRPC sends in HTTP/2 trailers that are limited to 8 KiB.
 _DETAIL_CHARACTERS_MAX: Final = 300
 
 _SERVICE: Final = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].full_name
-#: Method name of each kind of request.
+#: The gRPC method for each kind of request.
 _METHODS: Final = {
     "syn": "Exchange",
     "ack2": "Deliver",
@@ -52,21 +52,22 @@ _METHODS: Final = {
     "indirect_echo_request": "IndirectEcho",
 }
 
-#: Idle connections are closed after two minutes. At the default interval, one of 32 partners has not been met for that
-#: long with a probability of 2 %, for one minute with 15 %.
+#: The time after which an idle connection is closed. With 32 partners and the default interval, the probability of no
+#: exchange with a given partner is 2% for two minutes, but 15% for one minute.
 CONNECTION_IDLE_MS: Final = 120_000
 _SERVER_OPTIONS: Final = {
     "max_connection_idle_ms": CONNECTION_IDLE_MS,
-    **CONNECTION_AGE,
-    # Not below 100: a first burst arrives before the peer knows the setting. The number of calls is what sheds load.
+    **CONNECTION_AGE_OPTIONS,
+    # Keep this at 100 or more, because the first burst arrives before the peer learns the setting.
+    # Load is shed by the limit on concurrent calls instead.
     "max_concurrent_streams": 256,
 }
 
-#: While this node is cut off, calls look so often whether it still is.
-_CUT_OFF_SECONDS: Final = 0.25
+#: How often an incoming call checks whether a simulated network outage has ended.
+_CUT_OFF_POLL_SECONDS: Final = 0.25
 
-#: The status of a refusal; every other reason is INVALID_ARGUMENT.
-_STATUS_OF_REASON: Final = {
+#: The gRPC status for each rejection reason. All other reasons map to INVALID_ARGUMENT.
+_STATUS_BY_REASON: Final = {
     "cluster_mismatch": grpc.StatusCode.FAILED_PRECONDITION,
     "protocol_version": grpc.StatusCode.FAILED_PRECONDITION,
     "not_running": grpc.StatusCode.FAILED_PRECONDITION,
@@ -74,8 +75,8 @@ _STATUS_OF_REASON: Final = {
     "wrong_sender": grpc.StatusCode.PERMISSION_DENIED,
     "too_large": grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
-#: The same message would be refused again; after any other status it may be sent again.
-_REFUSALS: Final = {
+#: The statuses that mean the peer rejected the message and would reject it again. Others allow a retry.
+_REJECTION_STATUSES: Final = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.OUT_OF_RANGE,
@@ -87,31 +88,31 @@ _REFUSALS: Final = {
 }
 
 
-if TYPE_CHECKING:  # generic in the stubs only
+if TYPE_CHECKING:  # These classes are generic only in the type stubs.
     _Context = grpc.aio.ServicerContext[bytes, bytes]
     _Call = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerChannel:
     credentials: grpc.ChannelCredentials | None
     channel: grpc.aio.Channel
     calls: dict[str, _Call]
-    under_way: int = 0
-    watch: asyncio.Task[None] | None = None
-    """Waits for the end of the connection."""
+    active_calls: int = 0
+    watcher: asyncio.Task[None] | None = None
+    """The task that waits for the connection to close."""
 
 
 class GrpcTransport:
-    """A :class:`~gossiper.transport.base.Transport` over gRPC. It starts once, inside a running event loop.
+    """A :class:`~gossiper.transport.base.Transport` over gRPC. It can be started once, in a running event loop.
 
     Args:
-        listen: As in ``GossipConfig``. A host name is bound at all of its addresses.
-        metrics: The counters of the node.
-        services: Each is called with the server before it starts, to add an application's own services to it.
-        tls: For encrypted connections; only nodes of the cluster may call.
-        on_ended: Told the peer when a connection to it ends that this node has not closed.
-        channels_max: Beyond it, the channels that were not used for longest are closed.
+        listen: The address to listen on, as in ``GossipConfig.listen``. A host name is bound on all of its addresses.
+        metrics: The node's metrics.
+        services: Functions that add the application's own services. Each receives the server before it starts.
+        tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
+        on_connection_lost: A callback that receives a peer's endpoint when its connection closes unexpectedly.
+        channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
-        on_ended: Callable[[str], None] = lambda _peer: None,
+        on_connection_lost: Callable[[str], None] = lambda _peer: None,
         channels_max: int = limits.CHANNELS_MAX,
     ) -> None:
         self._listen = listen
@@ -129,21 +130,21 @@ class GrpcTransport:
         self._coder = MessageCoder(metrics)
         self._services = tuple(services)
         self._tls = tls
-        self._on_ended = on_ended
-        self._watches: set[asyncio.Task[None]] = set()
+        self._on_connection_lost = on_connection_lost
+        self._watchers: set[asyncio.Task[None]] = set()
         self._channels_max = channels_max
         self._server: grpc.aio.Server | None = None
-        self._peers: OrderedDict[str, _Peer] = OrderedDict()
+        self._peers: OrderedDict[str, _PeerChannel] = OrderedDict()
         self.cut_off = False
-        """For demonstrations: nothing goes out and nothing is answered, as if the network were broken."""
+        """Whether to simulate a network outage for demos, so that nothing is sent and no request gets a reply."""
         self._running = False
-        self._stopping = asyncio.Lock()
+        self._stop_lock = asyncio.Lock()
 
     async def start(self, handler: Handler) -> str:
-        """See ``Transport.start``."""
+        """Start the gRPC server, and return the endpoint that it is bound to."""
         if self._server is not None:
-            raise LocalStateError("a transport starts once; make a new one")
-        _keep_poller()
+            raise LocalStateError("this transport has already been started; create a new one")
+        _keep_poller_alive()
         server = self._server = new_server(
             calls_max=limits.INBOUND_RPCS_MAX,
             tls=self._tls,
@@ -151,12 +152,12 @@ class GrpcTransport:
             on_malformed=lambda _method: self._metrics.increment("gossiper_refused_total", reason="malformed"),
             **_SERVER_OPTIONS,
         )
-        methods = {method: self._method(handler, kind) for kind, method in _METHODS.items()}
+        methods = {method: self._make_method_handler(handler, kind) for kind, method in _METHODS.items()}
         try:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, methods),))
             for service in self._services:
                 service(server)
-            bound = await self._bind(server)
+            bound_endpoint = await self._bind(server)
             await server.start()
         except ListenError as error:
             await stop_server(server, 0.0)
@@ -165,193 +166,199 @@ class GrpcTransport:
             await stop_server(server, 0.0)
             raise
         self._running = True
-        return bound
+        return bound_endpoint
 
     async def _bind(self, server: grpc.aio.Server) -> str:
-        """Bind the first free endpoint of ``listen``.
+        """Bind the first free endpoint in the ``listen`` setting.
+
+        Returns:
+            The endpoint that was bound.
 
         Raises:
-            ListenError: there is none.
+            ListenError: If all ports are in use or the address cannot be bound.
         """
         for endpoint in endpoints_of(self._listen):
             try:
                 return await listen(server, endpoint, self._tls)
             except PortInUseError as error:
-                in_use = error
-        raise ListenError(f"{in_use}, or for several processes a range of ports, such as 7000-7019")
+                in_use_error = error
+        raise ListenError(f"{in_use_error}; to run several processes, specify a range of ports, such as 7000-7019")
 
     async def stop(self, grace_seconds: float) -> None:
-        """See ``Transport.stop``. New calls from peers are told UNAVAILABLE from the beginning of the grace on.
+        """Stop the server and close all channels, giving calls in progress ``grace_seconds`` to finish.
 
-        One that arrives in that very moment can get no answer, and end at its caller's deadline (grpcio 1.86, one in
-        some hundred).
+        New calls fail with UNAVAILABLE as soon as the grace period starts. A call that arrives at exactly that moment
+        may get no response and run into its deadline (one in a few hundred with grpcio 1.86).
         """
         self._running = False
-        async with self._stopping:
-            ends = [entry.channel.close(grace_seconds) for entry in self._peers.values()]
+        async with self._stop_lock:
+            shutdowns = [entry.channel.close(grace_seconds) for entry in self._peers.values()]
             if self._server is not None:
-                ends.append(stop_server(self._server, grace_seconds))
-            await asyncio.gather(*ends)
-            # A closed channel keeps its connection for as long as anything refers to one of its calls.
-            for watch in self._watches:
-                watch.cancel()
-            await asyncio.gather(*self._watches, return_exceptions=True)
+                shutdowns.append(stop_server(self._server, grace_seconds))
+            await asyncio.gather(*shutdowns)
+            # A closed channel keeps its connection open as long as anything references one of its calls.
+            for watcher in self._watchers:
+                watcher.cancel()
+            await asyncio.gather(*self._watchers, return_exceptions=True)
             self._peers.clear()
             self._metrics.set("gossiper_channels", 0)
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
-        """As the Protocol says. When another node answers than the one that was meant, its channel is closed."""
+        """Send ``request`` to ``peer`` and return the reply. Close the channel if a different node replied."""
         reply = await self._coder.send(peer, request, lambda kind, data: self._call(peer, kind, data, timeout_seconds))
         if not isinstance(reply, GossipDigestAck2Reply) and reply.sender.endpoint != peer:
             await self.disconnect(peer)
         return reply
 
     async def disconnect(self, peer: str) -> None:
-        """Close the channel of a peer when its calls have ended. The next call looks up its name again."""
+        """Close the channel to ``peer`` once its calls have finished. The next call resolves the host name again."""
         entry = self._peers.pop(peer, None)
         self._metrics.set("gossiper_channels", len(self._peers))
-        if entry is not None and not entry.under_way:
+        if entry is not None and not entry.active_calls:
             await entry.channel.close()
 
     async def _call(self, peer: str, kind: str, data: bytes, timeout_seconds: float) -> bytes:
         credentials = None if self._tls is None else await self._tls.credentials_for(peer)
-        known = self._peers.get(peer)
-        if known is not None and known.credentials is not credentials:
+        existing_entry = self._peers.get(peer)
+        if existing_entry is not None and existing_entry.credentials is not credentials:
             await self.disconnect(peer)
         if not self._running:
             raise TransportError("this node is not running", reason="unavailable", retriable=False)
         if self.cut_off:
             await asyncio.sleep(timeout_seconds)
-            raise TransportError(f"{peer}: no answer in time", reason="deadline", retriable=True)
-        entry = self._peer(peer, credentials)
-        entry.under_way += 1
+            raise TransportError(f"the request to {peer} timed out", reason="deadline", retriable=True)
+        entry = self._get_channel(peer, credentials)
+        entry.active_calls += 1
         try:
-            answer = await entry.calls[kind](data, timeout=timeout_seconds, compression=_compression(data))
+            reply_data = await entry.calls[kind](data, timeout=timeout_seconds, compression=_choose_compression(data))
         except grpc.aio.AioRpcError as error:
-            # Not after a deadline: a slow connection may be there for the next call.
-            failed = error.code() is grpc.StatusCode.UNAVAILABLE
-            if (failed or error.code() in _REFUSALS) and self._peers.get(peer) is entry:
-                # Perhaps its address belongs to another node now. And a channel without a connection tries again and
-                # again, also when nobody calls that peer any more.
+            # Keep the channel after a timeout, because a slow connection may be ready in time for the next call.
+            is_unavailable = error.code() is grpc.StatusCode.UNAVAILABLE
+            if (is_unavailable or error.code() in _REJECTION_STATUSES) and self._peers.get(peer) is entry:
+                # The address may belong to another node now. Also, a disconnected channel keeps trying to reconnect,
+                # even if the peer is never called again.
                 del self._peers[peer]
                 self._metrics.set("gossiper_channels", len(self._peers))
             details = error.details() or ""
-            if failed and self._tls is not None:
+            if is_unavailable and self._tls is not None:
                 details = await asyncio.to_thread(self._tls.explain_failure, peer) or details
-            raise _failure(peer, error.code(), details) from None
+            raise _make_transport_error(peer, error.code(), details) from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if self._running or (task is not None and task.cancelling()):
                 raise
-            # Nobody cancelled the caller: stop() closed the channel below it.
-            raise TransportError(f"{peer}: this node stopped", reason="unavailable", retriable=False) from None
+            # The caller was not cancelled. Instead, stop() closed the channel during the call.
+            detail = f"this node stopped during a request to {peer}"
+            raise TransportError(detail, reason="unavailable", retriable=False) from None
         else:
-            if entry.watch is None or entry.watch.done():
-                entry.watch = asyncio.create_task(self._watch(peer, entry), name=f"connection to {peer}")
-                self._watches.add(entry.watch)
-                entry.watch.add_done_callback(self._watches.discard)
-            return answer
+            if entry.watcher is None or entry.watcher.done():
+                entry.watcher = asyncio.create_task(self._watch_connection(peer, entry), name=f"connection to {peer}")
+                self._watchers.add(entry.watcher)
+                entry.watcher.add_done_callback(self._watchers.discard)
+            return reply_data
         finally:
-            entry.under_way -= 1
-            if not entry.under_way and self._peers.get(peer) is not entry:
+            entry.active_calls -= 1
+            if not entry.active_calls and self._peers.get(peer) is not entry:
                 await entry.channel.close()
             await self._close_surplus()
 
-    async def _watch(self, peer: str, entry: _Peer) -> None:
-        """Tell when a connection ends."""
-        with suppress(grpc.aio.UsageError):  # the channel is closed
+    async def _watch_connection(self, peer: str, entry: _PeerChannel) -> None:
+        """Wait for the connection to close, and report it unless this node closed it."""
+        with suppress(grpc.aio.UsageError):  # The channel is already closed.
             await entry.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
         if self._running and self._peers.get(peer) is entry:
-            self._on_ended(peer)
+            self._on_connection_lost(peer)
 
-    def _peer(self, peer: str, credentials: grpc.ChannelCredentials | None) -> _Peer:
-        """The channel of a peer, as the one used last."""
+    def _get_channel(self, peer: str, credentials: grpc.ChannelCredentials | None) -> _PeerChannel:
+        """Return the channel to ``peer``, opening it if necessary, and mark it as the most recently used."""
         entry = self._peers.get(peer)
         if entry is None:
             channel = open_channel(peer, credentials)
             calls: dict[str, _Call] = {
                 kind: channel.unary_unary(f"/{_SERVICE}/{method}") for kind, method in _METHODS.items()
             }
-            entry = self._peers[peer] = _Peer(credentials, channel, calls)
+            entry = self._peers[peer] = _PeerChannel(credentials, channel, calls)
             self._metrics.set("gossiper_channels", len(self._peers))
         self._peers.move_to_end(peer)
         return entry
 
     async def _close_surplus(self) -> None:
-        """Close the channels that were not used for longest and carry no call."""
+        """Close the least recently used idle channels that exceed the channel limit."""
         surplus = len(self._peers) - self._channels_max
         if surplus <= 0:
             return
-        idle = [peer for peer, entry in self._peers.items() if not entry.under_way][:surplus]
-        closing = [self._peers.pop(peer).channel for peer in idle]
+        idle_peers = [peer for peer, entry in self._peers.items() if not entry.active_calls][:surplus]
+        surplus_channels = [self._peers.pop(peer).channel for peer in idle_peers]
         self._metrics.set("gossiper_channels", len(self._peers))
-        for channel in closing:
+        for channel in surplus_channels:
             await channel.close()
 
     # -- receiving ---------------------------------------------------------------------------------------------------
 
-    def _method(self, handler: Handler, kind: str) -> grpc.RpcMethodHandler[bytes, bytes]:
-        """The handler of one method."""
+    def _make_method_handler(self, handler: Handler, kind: str) -> grpc.RpcMethodHandler[bytes, bytes]:
+        """Return the gRPC handler for one kind of request."""
 
         async def serve(data: bytes, context: _Context) -> bytes:
-            while self.cut_off:  # noqa: ASYNC110 - the caller gives up long before an event would come
-                await asyncio.sleep(_CUT_OFF_SECONDS)
-            caller = identity_of(context)
-            peer = host_of(context.peer()) if caller is None else f"{host_of(context.peer())} ({caller.name})"
+            while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
+                await asyncio.sleep(_CUT_OFF_POLL_SECONDS)
+            caller = get_caller_identity(context)
+            peer = (
+                get_peer_host(context.peer()) if caller is None else f"{get_peer_host(context.peer())} ({caller.name})"
+            )
             try:
-                answer = self._coder.answer(handler, kind, data, peer, caller)
+                reply_data = self._coder.handle_request(handler, kind, data, peer, caller)
             except PeerProtocolError as error:
-                await context.abort(*_status_of(error))
+                await context.abort(*_get_status(error))
             except TransportError as error:
                 status = grpc.StatusCode.RESOURCE_EXHAUSTED if error.reason == "too_large" else grpc.StatusCode.INTERNAL
                 await context.abort(status, f"{error.reason}: {error}")
-            compression = _compression(answer)
+            compression = _choose_compression(reply_data)
             if compression is not grpc.Compression.NoCompression:
                 context.set_compression(compression)
-                # It takes effect with metadata that are sent by hand only, https://github.com/grpc/grpc/issues/34690.
+                # Compression only applies if initial metadata is sent explicitly: https://github.com/grpc/grpc/issues/34690
                 await context.send_initial_metadata(())
-            return answer
+            return reply_data
 
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(serve)
         return method
 
 
 @functools.cache
-def _keep_poller() -> None:
-    """Have gRPC keep its poller as long as this process lives.
+def _keep_poller_alive() -> None:
+    """Keep gRPC's poller alive for the lifetime of this process.
 
-    It would end it with the last channel, in the thread that frees that, while event loops of other threads still use
-    it: the process crashes.
+    Otherwise gRPC shuts the poller down in whichever thread frees the last channel. The process then crashes if event
+    loops in other threads are still using it.
     """
     grpc.aio.init_grpc_aio()
 
 
-def _compression(data: bytes) -> grpc.Compression:
+def _choose_compression(data: bytes) -> grpc.Compression:
     return grpc.Compression.Gzip if len(data) >= COMPRESSED_BYTES_MIN else grpc.Compression.NoCompression
 
 
-def _status_of(error: PeerProtocolError) -> tuple[grpc.StatusCode, str]:
-    """The status and its details that tell a peer of a refusal."""
-    status = _STATUS_OF_REASON.get(error.reason, grpc.StatusCode.INVALID_ARGUMENT)
+def _get_status(error: PeerProtocolError) -> tuple[grpc.StatusCode, str]:
+    """Return the gRPC status and details that report a rejection to the peer."""
+    status = _STATUS_BY_REASON.get(error.reason, grpc.StatusCode.INVALID_ARGUMENT)
     return status, str(error)[:_DETAIL_CHARACTERS_MAX]
 
 
-def _failure(peer: str, status: grpc.StatusCode, details: str) -> TransportError:
-    """The error of a call that ended with ``status``."""
+def _make_transport_error(peer: str, status: grpc.StatusCode, details: str) -> TransportError:
+    """Return the ``TransportError`` for a call that failed with ``status``."""
     reason = "deadline" if status is grpc.StatusCode.DEADLINE_EXCEEDED else "unavailable"
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and (
         details.startswith("too_large:") or "larger than max" in details
     ):
         reason = "too_large"
-    elif status in _REFUSALS:
+    elif status in _REJECTION_STATUSES:
         reason = "wrong_receiver" if details.startswith("wrong_receiver:") else "refused"
     elif status is grpc.StatusCode.UNAVAILABLE and os.strerror(errno.ECONNREFUSED) in details:
-        # Never an old error: the channel is closed after it. A host with too much to do lets connections wait instead.
+        # The error is never stale, because we close the channel after it. An overloaded host does not cause it
+        # either, because it queues connections instead of refusing them.
         reason = CONNECTION_REFUSED
-    passes = reason in {"deadline", "unavailable", CONNECTION_REFUSED}
-    retriable = passes or details.partition(":")[0] in PASSING_REASONS
-    return TransportError(
-        f"{peer} {'refused' if status in _REFUSALS else status.name}: {details}", reason=reason, retriable=retriable
-    )
+    is_transient = reason in {"deadline", "unavailable", CONNECTION_REFUSED}
+    retriable = is_transient or details.partition(":")[0] in TRANSIENT_REASONS
+    outcome = "rejected the request" if status in _REJECTION_STATUSES else status.name
+    return TransportError(f"{peer} {outcome}: {details}", reason=reason, retriable=retriable)

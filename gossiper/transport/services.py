@@ -1,7 +1,7 @@
-"""Services of the application, on the listener of its member.
+"""Serves the application's own gRPC services on the node's gossip port.
 
-The server belongs to the event loop of the protocol. It only moves the bytes of these calls: the event loop of the
-application parses them and does the work. While that loop stands still, its calls wait, and leave room for gossip.
+The server runs in the gossip event loop, which only relays the bytes of these calls. The application's event loop
+parses and handles them. If that loop stalls, its calls wait, but gossip continues.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from peerkit.rpc.safe_parse import parser_of
+from peerkit.rpc.safe_parse import get_request_parser
 
-#: What of the context of a call waits for the network.
-_WAITING: Final = frozenset({"abort", "write", "send_initial_metadata"})
-#: What of it needs no network and can be used in another thread, also when the call has ended.
-_AT_ONCE: Final = frozenset(
+#: The context methods that perform network I/O, and must therefore run in the server's event loop.
+_ASYNC_METHODS: Final = frozenset({"abort", "write", "send_initial_metadata"})
+#: The context methods that perform no I/O. They are safe to call from another thread, even after the call has finished.
+_THREAD_SAFE_METHODS: Final = frozenset(
     {
         *("code", "details", "invocation_metadata", "time_remaining", "trailing_metadata"),
         *("disable_next_message_compression", "set_code", "set_compression", "set_details", "set_trailing_metadata"),
@@ -27,11 +27,11 @@ _AT_ONCE: Final = frozenset(
 
 
 class ApplicationServer:
-    """The part of a server that generated code uses. It has not started yet.
+    """A stand-in for a gRPC server that has not been started, with the methods that generated code calls.
 
     Args:
-        server: The server of the member.
-        loop: The event loop in which the services are to work.
+        server: The node's gRPC server.
+        loop: The application's event loop, in which the handlers run.
     """
 
     def __init__(self, server: grpc.aio.Server, loop: asyncio.AbstractEventLoop) -> None:
@@ -39,22 +39,26 @@ class ApplicationServer:
         self._loop = loop
 
     def add_registered_method_handlers(self, *_: object) -> None:
-        """Ignored: generated code adds the same methods as generic ones."""
+        """Do nothing, because generated code also registers the same methods as generic handlers."""
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Add services."""
-        self._server.add_generic_rpc_handlers(tuple(_Service(handler, self._relayed) for handler in handlers))
+        """Register services whose handlers run in the application's event loop."""
+        self._server.add_generic_rpc_handlers(
+            tuple(_RelayedService(handler, self._wrap_method) for handler in handlers)
+        )
 
-    def _relayed(self, method: Any) -> Any:
-        """A method that takes and gives bytes here, and has ``method`` work in the application."""
+    def _wrap_method(self, method: Any) -> Any:
+        """Return a handler that exchanges raw bytes in the server's loop and runs ``method`` in the application's."""
 
         async def serve(request: Any, context: Any) -> bytes | None:
-            relayed = _Context(context, asyncio.get_running_loop(), request if method.request_streaming else None)
+            relayed_context = _RelayedContext(
+                context, asyncio.get_running_loop(), request if method.request_streaming else None
+            )
             try:
-                response: bytes | None = await _run_in(self._loop, _answer(method, request, relayed))
+                response: bytes | None = await _run_in_loop(self._loop, _handle_call(method, request, relayed_context))
                 return response
             finally:
-                relayed.ended = True
+                relayed_context.is_finished = True
 
         async def serve_stream(request: Any, context: Any) -> None:
             response = await serve(request, context)
@@ -62,34 +66,34 @@ class ApplicationServer:
                 await context.write(response)
 
         if method.unary_unary is not None:
-            return grpc.unary_unary_rpc_method_handler(serve)  # a stream costs more CPU
+            return grpc.unary_unary_rpc_method_handler(serve)  # A streaming handler would use more CPU.
         if method.unary_stream is not None:
             return grpc.unary_stream_rpc_method_handler(serve_stream)
         return grpc.stream_stream_rpc_method_handler(serve_stream)
 
 
-class _Service(grpc.GenericRpcHandler):
-    """A service whose methods are relayed."""
+class _RelayedService(grpc.GenericRpcHandler):
+    """A wrapper around a service that relays its calls to the application's event loop."""
 
-    def __init__(self, service: Any, relayed: Callable[[Any], Any]) -> None:
+    def __init__(self, service: Any, wrap_method: Callable[[Any], Any]) -> None:
         self._service = service
-        self._relayed = relayed
+        self._wrap_method = wrap_method
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """The method that is called; None when it is not of this service."""
+        """Return the relaying handler for the requested method, or None if it belongs to another service."""
         method = self._service.service(handler_call_details)
-        return None if method is None else self._relayed(method)
+        return None if method is None else self._wrap_method(method)
 
 
-class _Context:
-    """The context of a call, for another event loop than that of its server.
+class _RelayedContext:
+    """A proxy that makes a call's context usable from the application's event loop.
 
-    The application learns late that a call was cancelled. By then gRPC has freed it, and would crash if it was used.
+    The application learns of a cancellation late. By then gRPC has freed the call, and using it would cause a crash.
     """
 
     def __init__(self, context: Any, loop: asyncio.AbstractEventLoop, requests: Any) -> None:
-        self.ended = False
-        """Changed and read in the event loop of the server."""
+        self.is_finished = False
+        """Whether the call has finished. Only the server's event loop accesses this attribute."""
         self._context = context
         self._loop = loop
         self._requests = requests
@@ -97,50 +101,52 @@ class _Context:
         self._peer_identities: list[bytes] | None = context.peer_identities()
 
     def peer(self) -> str:
-        """The address of the caller."""
+        """Return the address of the caller."""
         return self._peer
 
     def peer_identities(self) -> list[bytes] | None:
-        """For ``peerkit.tls.credentials.identity_of``."""
+        """Return the names in the caller's certificate, or None without TLS."""
         return self._peer_identities
 
     def __getattr__(self, name: str) -> Any:
-        if name in _WAITING:
-            return lambda *args, **options: self._wait(lambda: getattr(self._context, name)(*args, **options))
-        if name in _AT_ONCE:
+        if name in _ASYNC_METHODS:
+            return lambda *args, **options: self._run_in_server_loop(
+                lambda: getattr(self._context, name)(*args, **options)
+            )
+        if name in _THREAD_SAFE_METHODS:
             return getattr(self._context, name)
-        raise AttributeError(f"services on the listener of a member have no context.{name}", name=name, obj=self)
+        raise AttributeError(f"context.{name} is not supported for services on the gossip port", name=name, obj=self)
 
     async def read(self) -> Any:
-        """The next message of a stream, or EOF."""
-        return await self._wait(lambda: anext(self._requests, grpc.aio.EOF))
+        """Return the next message of the request stream, or EOF."""
+        return await self._run_in_server_loop(lambda: anext(self._requests, grpc.aio.EOF))
 
-    async def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
-        async def use() -> Any:
-            if self.ended:
+    async def _run_in_server_loop(self, operation: Callable[[], Awaitable[Any]]) -> Any:
+        async def run_unless_finished() -> Any:
+            if self.is_finished:
                 raise asyncio.CancelledError
-            return await work()
+            return await operation()
 
-        return await _run_in(self._loop, use())
+        return await _run_in_loop(self._loop, run_unless_finished())
 
 
-async def _answer(method: Any, data: Any, context: _Context) -> bytes | None:
-    """Have the application answer one call; None: it has written its answers itself."""
-    parse, serialize = parser_of(method), method.response_serializer or bytes
+async def _handle_call(method: Any, data: Any, context: _RelayedContext) -> bytes | None:
+    """Run the application's handler. Return the serialized response, or None if the responses were streamed."""
+    parse, serialize = get_request_parser(method), method.response_serializer or bytes
 
     async def requests() -> AsyncIterator[Any]:
         while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
 
-    work = method.unary_unary or method.unary_stream or method.stream_unary or method.stream_stream
-    answer = work(requests() if method.request_streaming else parse(data), context)
+    handler = method.unary_unary or method.unary_stream or method.stream_unary or method.stream_stream
+    result = handler(requests() if method.request_streaming else parse(data), context)
     if not method.response_streaming:
-        response: bytes = serialize(await answer)
+        response: bytes = serialize(await result)
         return response
-    async for response in answer:
+    async for response in result:
         await context.write(serialize(response))
     return None
 
 
-async def _run_in(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+async def _run_in_loop(loop: asyncio.AbstractEventLoop, operation: Coroutine[Any, Any, Any]) -> Any:
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(operation, loop))

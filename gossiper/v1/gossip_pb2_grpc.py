@@ -60,29 +60,29 @@ class GossipServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
-        """SYN -> ACK. The receiver takes newer heartbeats straight from the SYN.
+        """Sends a SYN and returns the ACK. The responder applies newer heartbeats directly from the SYN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Deliver(self, request, context):
-        """ACK2, and every unsolicited push. The answer says whether it was news.
+        """Delivers an ACK2 or an unsolicited push. The reply reports whether the receiver learned anything new.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Echo(self, request, context):
-        """A direct sign of life. A node that has announced its shutdown does not answer.
+        """Probes the receiver directly. A node that has announced its shutdown does not reply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IndirectEcho(self, request, context):
-        """Asks the receiver to send an ECHO to somebody else (SWIM's ping-req). It is answered at once; a sign of life, if there
-        is one, follows as an ACK2 with the heartbeat that the receiver was told.
+        """Asks the receiver to probe another endpoint (SWIM's ping-req). The receiver replies immediately. If the probe
+        succeeds, it then sends an ACK2 with the heartbeat that it received.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

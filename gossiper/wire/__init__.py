@@ -1,1 +1,1 @@
-"""Protobuf bytes <-> the core's messages, and all validation of what peers say."""
+"""Converts between protobuf bytes and the core's messages, and validates everything that peers send."""

@@ -1,10 +1,11 @@
-"""A column of small numbers as few bits, without a loop over its entries.
+"""Packs a column of small integers into few bits, using only vectorized operations.
 
-Each symbol is replaced by its rank (the most frequent one is 0), and a rank is a Rice code: its low ``rice`` bits as
-they are, in bit planes of their own, and the rest in unary, as many zeros and a one. For columns whose frequencies fall
-roughly by half from one symbol to the next, as those of heartbeats do, that lies within a few per cent of the entropy;
-and both directions are a few operations on whole columns, which no arithmetic coder is. Source: Rice, "Some Practical
-Universal Noiseless Coding Techniques" (1979).
+Each symbol is replaced by its frequency rank, where 0 is the most frequent, and each rank is stored as a Rice code. The
+low ``rice`` bits go into separate bit planes, and the remaining value is written in unary, as that many zeros and a
+one. If each symbol is about half as frequent as the previous one, as with heartbeats, the result is within a few
+percent of the entropy. Unlike arithmetic coding, both directions need only a few operations on entire columns.
+
+Source: Rice, "Some Practical Universal Noiseless Coding Techniques" (1979).
 """
 
 from __future__ import annotations
@@ -15,34 +16,34 @@ import numpy as np
 
 from gossiper.core.messages import Symbols
 
-#: Low bits that a rank may have: beyond, one byte per entry is no longer.
+#: The maximum Rice parameter. With more low bits, one plain byte per entry would be about as compact.
 RICE_MAX: Final = 4
-_SYMBOLS: Final = 256
-#: Bits of each rank, for each number of low bits.
-_COSTS: Final = np.stack([(np.arange(_SYMBOLS) >> rice) + 1 + rice for rice in range(RICE_MAX + 1)])
-_RANKS: Final = np.arange(_SYMBOLS, dtype=np.int64)
+_SYMBOL_COUNT: Final = 256
+#: The code length in bits, indexed by Rice parameter and rank.
+_CODE_BITS: Final = np.stack([(np.arange(_SYMBOL_COUNT) >> rice) + 1 + rice for rice in range(RICE_MAX + 1)])
+_RANKS: Final = np.arange(_SYMBOL_COUNT, dtype=np.int64)
 
 
 def pack(symbols: Symbols) -> tuple[bytes, int, bytes]:
-    """(alphabet, rice, bits) of a column with at least one entry; see ``CompactDigests`` in the proto file."""
-    counts = np.bincount(symbols, minlength=_SYMBOLS)
-    present = counts.nonzero()[0]
-    frequencies = counts[present]
+    """Encode a non-empty column as (alphabet, rice, bits). ``CompactDigests`` in gossip.proto defines the format."""
+    counts = np.bincount(symbols, minlength=_SYMBOL_COUNT)
+    used_symbols = counts.nonzero()[0]
+    frequencies = counts[used_symbols]
     order = (-frequencies).argsort(kind="stable")
-    alphabet = present[order].astype(np.uint8)
+    alphabet = used_symbols[order].astype(np.uint8)
     size = len(alphabet)
     if size == 1:
         return alphabet.tobytes(), 0, b""
-    costs = _COSTS[:, :size].dot(frequencies[order]).tolist()
-    total = min(costs)
-    rice = costs.index(total)
-    if total + 8 * size >= 8 * len(symbols):
+    costs = _CODE_BITS[:, :size].dot(frequencies[order]).tolist()
+    total_bits = min(costs)
+    rice = costs.index(total_bits)
+    if total_bits + 8 * size >= 8 * len(symbols):
         return b"", 0, symbols.tobytes()
-    rank_of = np.empty(_SYMBOLS, dtype=np.int64)
+    rank_of = np.empty(_SYMBOL_COUNT, dtype=np.int64)
     rank_of[alphabet] = _RANKS[:size]
     ranks = rank_of.take(symbols)
     count = len(symbols)
-    stream = np.zeros(total, dtype=np.uint8)
+    stream = np.zeros(total_bits, dtype=np.uint8)
     if rice:
         for plane in range(rice):
             stream[plane * count : (plane + 1) * count] = ranks >> plane & 1
@@ -54,38 +55,40 @@ def pack(symbols: Symbols) -> tuple[bytes, int, bytes]:
 
 
 def unpack(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
-    """The column of ``count`` symbols (at least one).
+    """Return the column of ``count`` symbols that :func:`pack` encoded. ``count`` must be at least 1.
+
+    Any valid encoding is accepted, not only the one that :func:`pack` would choose.
 
     Raises:
-        ValueError: these are not the bytes of such a column. (``pack`` gives a column one form of several possible.)
+        ValueError: If the arguments are not a valid encoding of ``count`` symbols.
     """
     if not alphabet:
         if rice or len(bits) != count:
-            raise ValueError(f"{len(bits)} bytes for {count} symbols")
+            raise ValueError(f"expected {count} raw bytes and rice=0, got {len(bits)} bytes and rice={rice}")
         return np.frombuffer(bits, dtype=np.uint8)
     symbols = np.frombuffer(alphabet, dtype=np.uint8)
     size = len(symbols)
     if len(set(alphabet)) != size:
-        raise ValueError("a symbol stands twice in the alphabet")
+        raise ValueError("the alphabet contains a symbol twice")
     if size == 1:
         if rice or bits:
-            raise ValueError("bits for a column of one symbol")
+            raise ValueError("a column with an alphabet of one symbol must have no bits and rice=0")
         return np.repeat(symbols, count)
     if rice > RICE_MAX or len(bits) > count:
-        raise ValueError(f"{len(bits)} bytes with {rice} low bits for {count} symbols")
+        raise ValueError(f"expected at most {count} bytes and rice<={RICE_MAX}, got {len(bits)} bytes and rice={rice}")
     stream = np.unpackbits(np.frombuffer(bits, dtype=np.uint8))
-    # As booleans, the ones are found twice as fast.
-    ends = stream[rice * count :].view(np.bool_).nonzero()[0]
-    if len(ends) != count or len(stream) - rice * count - int(ends[-1]) > 8:
-        raise ValueError(f"the bits of {count} symbols do not end where they should")
-    ranks = ends.copy()
-    ranks[1:] -= ends[:-1]
+    # nonzero() is twice as fast on booleans.
+    terminators = stream[rice * count :].view(np.bool_).nonzero()[0]
+    if len(terminators) != count or len(stream) - rice * count - int(terminators[-1]) > 8:
+        raise ValueError(f"the bit stream does not end after exactly {count} symbols")
+    ranks = terminators.copy()
+    ranks[1:] -= terminators[:-1]
     ranks[1:] -= 1
     if rice:
         ranks <<= rice
         for plane in range(rice):
             ranks += stream[plane * count : (plane + 1) * count].astype(np.int64) << plane
     if int(ranks.max()) >= size:
-        raise ValueError(f"rank {int(ranks.max())} in an alphabet of {size}")
+        raise ValueError(f"rank {int(ranks.max())} is out of range for an alphabet of {size} symbols")
     column: Symbols = symbols[ranks]
     return column

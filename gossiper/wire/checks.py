@@ -1,4 +1,4 @@
-"""Checks of single fields of a peer's message. A field that fails refuses the whole message."""
+"""Validates individual fields of a peer's message. One invalid field causes the entire message to be rejected."""
 
 from __future__ import annotations
 
@@ -10,52 +10,56 @@ from gossiper.core import application_states
 from gossiper.core.endpoints import ENDPOINT_LENGTH_MAX, canonical_endpoint
 from gossiper.errors import PeerProtocolError
 
-#: How much of a peer's text is repeated in an error.
+#: The maximum number of characters of a peer's string that an error message quotes.
 _QUOTE_CHARACTERS_MAX: Final = 64
 
-#: Remembered, as keys are the same few in every state.
+#: A cached key check, because the same few keys occur in every endpoint state.
 is_key = lru_cache(maxsize=4096)(application_states.is_key)
 
 
-def refuse(reason: str, detail: str) -> NoReturn:
-    """Raise PeerProtocolError."""
+def reject(reason: str, detail: str) -> NoReturn:
+    """Reject the message by raising a ``PeerProtocolError`` with the given reason code."""
     raise PeerProtocolError(reason, detail)
 
 
-def quoted(text: str) -> str:
-    """A peer's text for an error: printable and short."""
-    shown = text[:_QUOTE_CHARACTERS_MAX]
-    return ascii(shown) + ("..." if len(text) > len(shown) else "")
+def quote(text: str) -> str:
+    """Return a peer's string quoted, escaped and truncated for use in an error message."""
+    excerpt = text[:_QUOTE_CHARACTERS_MAX]
+    return ascii(excerpt) + ("..." if len(text) > len(excerpt) else "")
 
 
-def number(name: str, value: int, reason: str = "invalid_field") -> int:
-    """Check that ``value`` fits a column, and return it."""
+def check_number(name: str, value: int, reason: str = "invalid_field") -> int:
+    """Return ``value`` if it is in the range of the int64 columns, and reject the message otherwise."""
     if not 0 <= value < limits.INTEGER_MAX:
-        refuse(reason, f"{name} is {value}, must be below 2**62")
+        reject(reason, f"{name} is {value}, must be below 2**62")
     return value
 
 
 def check_size(name: str, size_bytes: int, size_bytes_max: int) -> None:
-    """Check a size against its limit."""
+    """Reject the message if ``size_bytes`` exceeds ``size_bytes_max``."""
     if size_bytes > size_bytes_max:
-        refuse("too_large", f"{name} has {size_bytes} bytes, the limit is {size_bytes_max}")
+        reject("too_large", f"{name} has {size_bytes} bytes, but the limit is {size_bytes_max}")
 
 
 @lru_cache(maxsize=limits.ENDPOINTS_MAX)
-def endpoint_in(text: str) -> str:
-    """Check that ``text`` is a canonical endpoint with a port, and return it.
+def check_endpoint(text: str) -> str:
+    """Return ``text`` if it is a canonical endpoint with a nonzero port.
 
-    Remembered, as every message names the same endpoints again; so all messages share one copy of each.
+    The result is cached, because the same endpoints occur in every message. All messages thus share one string for
+    each endpoint.
+
+    Raises:
+        PeerProtocolError: If ``text`` is not such an endpoint.
     """
     if len(text) > ENDPOINT_LENGTH_MAX:
-        refuse("invalid_field", f"endpoint {quoted(text)} is longer than {ENDPOINT_LENGTH_MAX} characters")
+        reject("invalid_field", f"endpoint {quote(text)} is longer than {ENDPOINT_LENGTH_MAX} characters")
     try:
         canonical = canonical_endpoint(text)
     except ValueError as error:
-        reason = quoted(str(error).rpartition(": ")[2])  # without the peer's text, which is quoted already
-        raise PeerProtocolError("invalid_field", f"endpoint {quoted(text)}: {reason}") from None
+        reason = quote(str(error).rpartition(": ")[2])  # Drop the peer's string, which is quoted separately.
+        raise PeerProtocolError("invalid_field", f"endpoint {quote(text)}: {reason}") from None
     if canonical != text:
-        refuse("invalid_field", f"endpoint {quoted(text)} is not in canonical form, {quoted(canonical)}")
+        reject("invalid_field", f"endpoint {quote(text)} is not in canonical form, expected {quote(canonical)}")
     if canonical.endswith(":0"):
-        refuse("invalid_field", f"endpoint {quoted(text)} names no port")
+        reject("invalid_field", f"endpoint {quote(text)} must have a nonzero port")
     return canonical

@@ -1,16 +1,16 @@
-"""Protobuf bytes <-> the core's messages, and every check of a peer's message that needs no local state.
+"""Encodes and decodes the core's messages as protobuf, and performs all validation that needs no local state.
 
-What a decoder returns keeps these promises:
+Every decoded message satisfies these invariants:
 
-* endpoints are canonical, name a port, and occur once in each list; numbers are in [0, ``limits.INTEGER_MAX``);
-* no value was published after the heartbeat of its state: ``tick_of(version) <= heartbeat``, for ``states_version``
-  and ``gc_version`` too;
-* keys have the form of a key and occur once; every value is newer than ``from_version``; a tombstone has no text;
-* nothing exceeds a limit of ``gossiper.limits``.
+* Endpoints are canonical, have a port, and occur at most once per list. Numbers are in [0, ``limits.INTEGER_MAX``).
+* No value was published after the heartbeat of its state: ``tick_of(version) <= heartbeat``. The same holds for
+  ``states_version`` and ``gc_version``.
+* Keys are valid and unique, every value is newer than ``from_version``, and a tombstone has an empty value.
+* Nothing exceeds a limit in ``gossiper.limits``.
 
-A message that breaks one of them is refused whole: every decoder raises :class:`~gossiper.errors.PeerProtocolError`.
-Unknown fields are ignored, so that a later version can add some. The engine checks the rest: the cluster name, clocks,
-and what it knows of an endpoint.
+If a message violates any of them, the decoder rejects all of it by raising :class:`~gossiper.errors.PeerProtocolError`.
+Unknown fields are ignored, so that later versions can add fields. The engine performs the remaining checks, which
+involve the cluster name, clocks and its existing state of an endpoint.
 """
 
 from __future__ import annotations
@@ -48,12 +48,17 @@ from gossiper.core.messages import (
 from gossiper.core.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.checks import check_size, endpoint_in, is_key, number, quoted, refuse
-from gossiper.wire.compact import answer_in, answer_out, digests_in, digests_out
-from gossiper.wire.user_events import query_answer_out, query_answers_in, user_event_out, user_events_in
+from gossiper.wire.checks import check_endpoint, check_number, check_size, is_key, quote, reject
+from gossiper.wire.compact import (
+    decode_compact_digests,
+    decode_compact_reply,
+    encode_compact_digests,
+    encode_compact_reply,
+)
+from gossiper.wire.user_events import decode_query_replies, decode_user_events, encode_query_reply, encode_user_event
 from peerkit.rpc.safe_parse import parse
 
-#: The label of each message in metrics and logs.
+#: The label of each message type in metrics and logs.
 KINDS: Final[dict[type[Message], str]] = {
     GossipDigestSyn: "syn",
     GossipDigestAck: "ack",
@@ -66,10 +71,10 @@ KINDS: Final[dict[type[Message], str]] = {
 }
 
 
-def form_of(message: Message) -> str:
-    """Its form in metrics: ``compact`` for digests in columns and the answers to them, else ``plain``."""
-    columns = isinstance(message, GossipDigestSyn | GossipDigestAck) and message.compact is not None
-    return "compact" if columns else "plain"
+def get_form_label(message: Message) -> str:
+    """Return the ``form`` label for metrics: ``compact`` for a SYN or ACK with compact columns, otherwise ``plain``."""
+    is_compact = isinstance(message, GossipDigestSyn | GossipDigestAck) and message.compact is not None
+    return "compact" if is_compact else "plain"
 
 
 _P = TypeVar("_P", bound=ProtobufMessage)
@@ -79,64 +84,64 @@ _P = TypeVar("_P", bound=ProtobufMessage)
 
 
 def encode(message: Message) -> bytes:
-    """The protobuf form of ``message``, the same bytes each time. It is not checked.
+    """Return the deterministic protobuf encoding of ``message``, without validating it.
 
     Raises:
-        ValueError: a number or text that protobuf cannot hold, such as a negative number.
+        ValueError: If protobuf cannot represent a value, such as a negative number in an unsigned field.
     """
     wire: ProtobufMessage
     match message:
         case GossipDigestSyn():
             wire = gossip_pb2.GossipDigestSyn(
-                sender=_sender_out(message.sender), as_of_ms=message.as_of_ms, receiver=message.receiver
+                sender=_encode_sender(message.sender), as_of_ms=message.as_of_ms, receiver=message.receiver
             )
             _add_digests(wire.digests, message.digests)
             if message.compact is not None:
-                wire.compact.CopyFrom(digests_out(message.compact, message.as_of_ms))
+                wire.compact.CopyFrom(encode_compact_digests(message.compact, message.as_of_ms))
         case GossipDigestAck():
             wire = gossip_pb2.GossipDigestAck(
-                sender=_sender_out(message.sender),
+                sender=_encode_sender(message.sender),
                 as_of_ms=message.as_of_ms,
-                states=map(_state_out, message.states),
+                states=map(_encode_state, message.states),
                 deferred=message.deferred,
             )
             _add_digests(wire.requests, message.requests)
             _add_digests(wire.heartbeats, message.heartbeats)
             if message.compact is not None:
-                wire.compact.CopyFrom(answer_out(message.compact))
+                wire.compact.CopyFrom(encode_compact_reply(message.compact))
         case GossipDigestAck2():
             wire = gossip_pb2.GossipDigestAck2(
-                sender=_sender_out(message.sender),
-                states=map(_state_out, message.states),
+                sender=_encode_sender(message.sender),
+                states=map(_encode_state, message.states),
                 hops=message.hops,
-                suspicions=map(_suspicion_out, message.suspicions),
-                user_events=map(user_event_out, message.user_events),
-                answers=map(query_answer_out, message.answers),
+                suspicions=map(_encode_suspicion, message.suspicions),
+                user_events=map(encode_user_event, message.user_events),
+                answers=map(encode_query_reply, message.answers),
                 receiver=message.receiver,
             )
         case GossipDigestAck2Reply():
             wire = gossip_pb2.GossipDigestAck2Reply(news=message.news)
         case _:
-            wire = _echo_out(message)
+            wire = _encode_echo(message)
     return wire.SerializeToString(deterministic=True)
 
 
-def _add_digests(wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], columns: DigestColumns) -> None:
-    if not len(columns):
+def _add_digests(wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], digest_columns: DigestColumns) -> None:
+    if not len(digest_columns):
         return
     for endpoint, generation, heartbeat, states_version in zip(
-        columns.endpoints,
-        columns.generations.tolist(),
-        columns.heartbeats.tolist(),
-        columns.states_versions.tolist(),
+        digest_columns.endpoints,
+        digest_columns.generations.tolist(),
+        digest_columns.heartbeats.tolist(),
+        digest_columns.states_versions.tolist(),
         strict=True,
     ):
-        # In place this takes half the time of making a message and adding it.
+        # Constructing the digest in place is twice as fast as creating it and then appending it.
         wire.add(endpoint=endpoint, generation=generation, heartbeat=heartbeat, states_version=states_version)
 
 
-def _echo_out(message: EchoRequest | EchoReply | IndirectEchoRequest | IndirectEchoReply) -> ProtobufMessage:
-    sender = _sender_out(message.sender)
+def _encode_echo(message: EchoRequest | EchoReply | IndirectEchoRequest | IndirectEchoReply) -> ProtobufMessage:
+    sender = _encode_sender(message.sender)
     match message:
         case EchoRequest():
             return gossip_pb2.EchoRequest(sender=sender, generation=message.generation)
@@ -153,8 +158,8 @@ def _echo_out(message: EchoRequest | EchoReply | IndirectEchoRequest | IndirectE
 
 
 @lru_cache(maxsize=limits.ENDPOINTS_MAX)
-def _sender_out(sender: Sender) -> gossip_pb2.Sender:
-    """Remembered: a node says the same of itself in every message. It is copied into the message, never changed."""
+def _encode_sender(sender: Sender) -> gossip_pb2.Sender:
+    """Convert a sender to protobuf. Caching is safe, because the result is copied into messages and never modified."""
     return gossip_pb2.Sender(
         cluster_name=sender.cluster_name,
         protocol_version=sender.protocol_version,
@@ -163,8 +168,8 @@ def _sender_out(sender: Sender) -> gossip_pb2.Sender:
     )
 
 
-def _state_out(state: EndpointState) -> gossip_pb2.EndpointState:
-    make = gossip_pb2.Value
+def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
+    make_value = gossip_pb2.Value
     return gossip_pb2.EndpointState(
         endpoint=state.endpoint,
         generation=state.generation,
@@ -175,13 +180,13 @@ def _state_out(state: EndpointState) -> gossip_pb2.EndpointState:
         gc_version=state.gc_version,
         reset=state.reset,
         values=(
-            make(key=k, version=v.version, value=v.value, deleted=v.deleted, expires_at_ms=v.expires_at_ms)
+            make_value(key=k, version=v.version, value=v.value, deleted=v.deleted, expires_at_ms=v.expires_at_ms)
             for k, v in state.values
         ),
     )
 
 
-def _suspicion_out(suspicion: Suspicion) -> gossip_pb2.Suspicion:
+def _encode_suspicion(suspicion: Suspicion) -> gossip_pb2.Suspicion:
     return gossip_pb2.Suspicion(
         endpoint=suspicion.endpoint,
         generation=suspicion.generation,
@@ -196,26 +201,28 @@ def _suspicion_out(suspicion: Suspicion) -> gossip_pb2.Suspicion:
 def decode_syn(data: bytes) -> GossipDigestSyn:
     """Decode a SYN."""
     wire = _parse(gossip_pb2.GossipDigestSyn, data)
-    sender = _sender_in(wire)
-    as_of_ms = number("as_of_ms", wire.as_of_ms)
-    compact = digests_in(wire.compact, as_of_ms) if wire.HasField("compact") else None
-    digests = _digests_in("digests", wire.digests)
-    return GossipDigestSyn(sender, as_of_ms, digests, compact, receiver=_receiver_in(wire))
+    sender = _decode_sender(wire)
+    as_of_ms = check_number("as_of_ms", wire.as_of_ms)
+    compact = decode_compact_digests(wire.compact, as_of_ms) if wire.HasField("compact") else None
+    digests = _decode_digests("digests", wire.digests)
+    return GossipDigestSyn(sender, as_of_ms, digests, compact, receiver=_decode_receiver(wire))
 
 
-def decode_ack(data: bytes, asked: CompactDigests | None = None) -> GossipDigestAck:
-    """Decode the answer to a SYN; ``asked`` are the compact digests of that SYN, if it had some."""
+def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> GossipDigestAck:
+    """Decode an ACK. ``syn_digests`` are the compact digests of the corresponding SYN, if it had any."""
     wire = _parse(gossip_pb2.GossipDigestAck, data)
-    if wire.HasField("compact") and asked is None:
-        refuse("malformed", "an answer to columns that were not sent")
+    if wire.HasField("compact") and syn_digests is None:
+        reject("malformed", "got a compact ACK in reply to a SYN that was not compact")
     return GossipDigestAck(
-        _sender_in(wire),
-        number("as_of_ms", wire.as_of_ms),
-        _digests_in("requests", wire.requests),
-        _digests_in("heartbeats", wire.heartbeats),
-        _states_in(wire.states),
+        _decode_sender(wire),
+        check_number("as_of_ms", wire.as_of_ms),
+        _decode_digests("requests", wire.requests),
+        _decode_digests("heartbeats", wire.heartbeats),
+        _decode_states(wire.states),
         wire.deferred,
-        answer_in(wire.compact, asked) if asked is not None and wire.HasField("compact") else None,
+        decode_compact_reply(wire.compact, syn_digests)
+        if syn_digests is not None and wire.HasField("compact")
+        else None,
     )
 
 
@@ -223,35 +230,35 @@ def decode_ack2(data: bytes) -> GossipDigestAck2:
     """Decode an ACK2 or a push."""
     wire = _parse(gossip_pb2.GossipDigestAck2, data)
     if wire.hops > limits.HOPS_MAX:
-        refuse("invalid_field", f"hops is {wire.hops}, at most {limits.HOPS_MAX}")
+        reject("invalid_field", f"hops must be at most {limits.HOPS_MAX}, got {wire.hops}")
     if wire.user_events and not wire.hops:
-        refuse("invalid_field", "user events travel in rumours only")
-    sender = _sender_in(wire)
+        reject("invalid_field", "user events are only allowed in rumours, but hops is 0")
+    sender = _decode_sender(wire)
     return GossipDigestAck2(
         sender,
-        _states_in(wire.states),
+        _decode_states(wire.states),
         wire.hops,
-        _suspicions_in(wire.suspicions),
-        user_events_in(wire.user_events),
-        query_answers_in(sender.endpoint, wire.answers),
-        _receiver_in(wire),
+        _decode_suspicions(wire.suspicions),
+        decode_user_events(wire.user_events),
+        decode_query_replies(sender.endpoint, wire.answers),
+        _decode_receiver(wire),
     )
 
 
 def decode_echo_request(data: bytes) -> EchoRequest:
-    """Decode the question whether this node is alive."""
+    """Decode an ECHO request, which probes this node."""
     wire = _parse(gossip_pb2.EchoRequest, data)
-    return EchoRequest(_sender_in(wire), number("generation", wire.generation, "invalid_generation"))
+    return EchoRequest(_decode_sender(wire), check_number("generation", wire.generation, "invalid_generation"))
 
 
 def decode_indirect_echo_request(data: bytes) -> IndirectEchoRequest:
-    """Decode a request to ask another endpoint whether it is alive."""
+    """Decode a request to probe another endpoint on the sender's behalf."""
     wire = _parse(gossip_pb2.IndirectEchoRequest, data)
-    generation = number("generation", wire.generation, "invalid_generation")
-    return IndirectEchoRequest(_sender_in(wire), endpoint_in(wire.endpoint), generation)
+    generation = check_number("generation", wire.generation, "invalid_generation")
+    return IndirectEchoRequest(_decode_sender(wire), check_endpoint(wire.endpoint), generation)
 
 
-#: The decoder of each kind of request.
+#: The decoder for each kind of request.
 DECODERS: Final[dict[str, Callable[[bytes], Request]]] = {
     "syn": decode_syn,
     "ack2": decode_ack2,
@@ -261,37 +268,41 @@ DECODERS: Final[dict[str, Callable[[bytes], Request]]] = {
 
 
 def decode_reply_to(request: Request, data: bytes) -> Reply:
-    """Decode the answer to ``request``."""
+    """Decode the reply to ``request``."""
     match request:
         case GossipDigestSyn():
             return decode_ack(data, request.compact)
         case GossipDigestAck2():
             news = _parse(gossip_pb2.GossipDigestAck2Reply, data).news
             if news > limits.ENDPOINTS_MAX:
-                refuse("invalid_field", f"news is {news}, at most {limits.ENDPOINTS_MAX} endpoint states fit a message")
+                reject(
+                    "invalid_field", f"the number of updated states must be at most {limits.ENDPOINTS_MAX}, got {news}"
+                )
             return GossipDigestAck2Reply(news)
         case EchoRequest():
             echo = _parse(gossip_pb2.EchoReply, data)
-            heartbeat = number("heartbeat", echo.heartbeat, "invalid_heartbeat")
-            age_ms = number("heartbeat_age_ms", echo.heartbeat_age_ms, "invalid_heartbeat")
-            return EchoReply(_sender_in(echo), heartbeat, age_ms)
+            heartbeat = check_number("heartbeat", echo.heartbeat, "invalid_heartbeat")
+            age_ms = check_number("heartbeat_age_ms", echo.heartbeat_age_ms, "invalid_heartbeat")
+            return EchoReply(_decode_sender(echo), heartbeat, age_ms)
         case IndirectEchoRequest():
-            return IndirectEchoReply(_sender_in(_parse(gossip_pb2.IndirectEchoReply, data)))
+            return IndirectEchoReply(_decode_sender(_parse(gossip_pb2.IndirectEchoReply, data)))
 
 
 # --------------------------------------------------------------------------------------------------------- checks
 
 
-def _parse(kind: type[_P], data: bytes) -> _P:
+def _parse(message_type: type[_P], data: bytes) -> _P:
     if len(data) > limits.MESSAGE_BYTES_MAX:
-        refuse("too_large", f"{len(data)} bytes, the limit is {limits.MESSAGE_BYTES_MAX}")
+        reject("too_large", f"the message has {len(data)} bytes, but the limit is {limits.MESSAGE_BYTES_MAX}")
     try:
-        return parse(kind, data)
+        return parse(message_type, data)
     except DecodeError:
-        raise PeerProtocolError("malformed", f"{len(data)} bytes are not a {kind.DESCRIPTOR.name}") from None
+        raise PeerProtocolError(
+            "malformed", f"cannot parse {len(data)} bytes as {message_type.DESCRIPTOR.name}"
+        ) from None
 
 
-_WithSender = (
+_MessageWithSender = (
     gossip_pb2.GossipDigestSyn
     | gossip_pb2.GossipDigestAck
     | gossip_pb2.GossipDigestAck2
@@ -302,105 +313,111 @@ _WithSender = (
 )
 
 
-def _sender_in(message: _WithSender) -> Sender:
+def _decode_sender(message: _MessageWithSender) -> Sender:
     if not message.HasField("sender"):
-        refuse("malformed", "no sender")
+        reject("malformed", "the message has no sender")
     wire = message.sender
     name = wire.cluster_name
     if not 1 <= len(name.encode()) <= limits.CLUSTER_NAME_BYTES_MAX:
-        refuse("invalid_field", f"cluster name must have 1 to {limits.CLUSTER_NAME_BYTES_MAX} bytes")
+        reject("invalid_field", f"cluster name must have 1 to {limits.CLUSTER_NAME_BYTES_MAX} bytes")
     if wire.protocol_version < 1:
-        refuse("protocol_version", "no protocol version")
-    generation = number("generation of the sender", wire.generation, "invalid_generation")
-    return Sender(name, wire.protocol_version, endpoint_in(wire.endpoint), generation)
+        reject("protocol_version", "the message has no protocol version")
+    generation = check_number("generation of the sender", wire.generation, "invalid_generation")
+    return Sender(name, wire.protocol_version, check_endpoint(wire.endpoint), generation)
 
 
-def _receiver_in(message: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck2) -> str:
+def _decode_receiver(message: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck2) -> str:
     check_size("the host id of the receiver", len(message.receiver.encode()), limits.VALUE_BYTES_MAX)
     return message.receiver
 
 
-def _endpoints(what: str, wire: Sequence[gossip_pb2.GossipDigest | gossip_pb2.EndpointState]) -> tuple[str, ...]:
-    most = limits.STATES_PER_MESSAGE_MAX if what == "states" else limits.ENDPOINTS_MAX
-    if len(wire) > most:
-        refuse("too_large", f"{len(wire)} {what}, the limit is {most}")
-    endpoints = tuple([endpoint_in(item.endpoint) for item in wire])
+def _decode_endpoints(
+    field_name: str, wire: Sequence[gossip_pb2.GossipDigest | gossip_pb2.EndpointState]
+) -> tuple[str, ...]:
+    count_max = limits.STATES_PER_MESSAGE_MAX if field_name == "states" else limits.ENDPOINTS_MAX
+    if len(wire) > count_max:
+        reject("too_large", f"got {len(wire)} {field_name}, but the limit is {count_max}")
+    endpoints = tuple([check_endpoint(item.endpoint) for item in wire])
     if len(set(endpoints)) != len(endpoints):
-        refuse("invalid_field", f"an endpoint occurs twice in {what}")
+        reject("invalid_field", f"an endpoint occurs twice in {field_name}")
     return endpoints
 
 
-def _column(what: str, values: Sequence[int], endpoints: tuple[str, ...], reason: str) -> Int64Column:
-    """uint64 from the wire, as int64, once all of them are known to fit."""
+def _decode_column(field_name: str, values: Sequence[int], endpoints: tuple[str, ...], reason: str) -> Int64Column:
+    """Check that all uint64 ``values`` are below ``limits.INTEGER_MAX``, and return them as an int64 column."""
     column = np.array(values, dtype=np.uint64)
-    wrong = column >= limits.INTEGER_MAX
-    if wrong.any():
-        row = int(wrong.argmax())
-        refuse(reason, f"{what} of {endpoints[row]} is {column[row]}, must be below 2**62")
+    out_of_range = column >= limits.INTEGER_MAX
+    if out_of_range.any():
+        index = int(out_of_range.argmax())
+        reject(reason, f"{field_name} of {endpoints[index]} must be below 2**62, got {column[index]}")
     return column.astype(np.int64)
 
 
-def _digests_in(what: str, wire: Sequence[gossip_pb2.GossipDigest]) -> DigestColumns:
+def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) -> DigestColumns:
     if not wire:
         return DigestColumns.empty()
-    endpoints = _endpoints(what, wire)
-    rows = list(wire)  # once: every step through a repeated field makes new objects
-    generations = _column("generation", [digest.generation for digest in rows], endpoints, "invalid_generation")
-    heartbeats = _column("heartbeat", [digest.heartbeat for digest in rows], endpoints, "invalid_heartbeat")
-    versions = _column("states_version", [digest.states_version for digest in rows], endpoints, "invalid_field")
-    ahead = (versions >> COUNTER_BITS) > heartbeats
-    if ahead.any():
-        row = int(ahead.argmax())
-        refuse(
+    endpoints = _decode_endpoints(field_name, wire)
+    digests = list(wire)  # Iterate only once, because each pass over a repeated field creates new objects.
+    generations = _decode_column(
+        "generation", [digest.generation for digest in digests], endpoints, "invalid_generation"
+    )
+    heartbeats = _decode_column("heartbeat", [digest.heartbeat for digest in digests], endpoints, "invalid_heartbeat")
+    versions = _decode_column(
+        "states_version", [digest.states_version for digest in digests], endpoints, "invalid_field"
+    )
+    is_ahead = (versions >> COUNTER_BITS) > heartbeats
+    if is_ahead.any():
+        index = int(is_ahead.argmax())
+        reject(
             "invalid_field",
-            f"states_version {versions[row]} of {endpoints[row]} is later than its heartbeat {heartbeats[row]}",
+            f"states_version {versions[index]} of {endpoints[index]} is later than its heartbeat {heartbeats[index]}",
         )
     return DigestColumns(endpoints, generations, heartbeats, versions)
 
 
-def _suspicions_in(wire: Sequence[gossip_pb2.Suspicion]) -> tuple[Suspicion, ...]:
+def _decode_suspicions(wire: Sequence[gossip_pb2.Suspicion]) -> tuple[Suspicion, ...]:
     if len(wire) > limits.SUSPICIONS_PER_MESSAGE_MAX:
-        refuse("too_large", f"{len(wire)} suspicions, the limit is {limits.SUSPICIONS_PER_MESSAGE_MAX}")
+        reject("too_large", f"got {len(wire)} suspicions, but the limit is {limits.SUSPICIONS_PER_MESSAGE_MAX}")
     return tuple(
         Suspicion(
-            endpoint_in(suspicion.endpoint),
-            number("generation of a suspicion", suspicion.generation, "invalid_generation"),
-            number("heartbeat of a suspicion", suspicion.heartbeat, "invalid_heartbeat"),
-            endpoint_in(suspicion.observer),
+            check_endpoint(suspicion.endpoint),
+            check_number("generation of a suspicion", suspicion.generation, "invalid_generation"),
+            check_number("heartbeat of a suspicion", suspicion.heartbeat, "invalid_heartbeat"),
+            check_endpoint(suspicion.observer),
         )
         for suspicion in wire
     )
 
 
-def _states_in(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointState, ...]:
-    endpoints = _endpoints("states", wire)
-    return tuple(_state_in(endpoint, state) for endpoint, state in zip(endpoints, wire, strict=True))
+def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointState, ...]:
+    endpoints = _decode_endpoints("states", wire)
+    return tuple(_decode_state(endpoint, state) for endpoint, state in zip(endpoints, wire, strict=True))
 
 
-def _state_in(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
+def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
     generation, heartbeat = wire.generation, wire.heartbeat
     if not 1 <= generation < limits.INTEGER_MAX:
-        refuse("invalid_generation", f"generation of {endpoint} is {generation}, must be 1 to 2**62 - 1")
+        reject("invalid_generation", f"generation of {endpoint} must be 1 to 2**62 - 1, got {generation}")
     if heartbeat >= limits.INTEGER_MAX:
-        refuse("invalid_heartbeat", f"heartbeat of {endpoint} is {heartbeat}, must be below 2**62")
+        reject("invalid_heartbeat", f"heartbeat of {endpoint} must be below 2**62, got {heartbeat}")
     if not limits.INTERVAL_MS_MIN <= wire.interval_ms <= limits.INTERVAL_MS_MAX:
-        refuse(
+        reject(
             "invalid_field",
-            f"interval_ms of {endpoint} is {wire.interval_ms}, must be "
-            f"{limits.INTERVAL_MS_MIN} to {limits.INTERVAL_MS_MAX}",
+            f"interval_ms of {endpoint} must be {limits.INTERVAL_MS_MIN} to {limits.INTERVAL_MS_MAX}, "
+            f"got {wire.interval_ms}",
         )
     # The first version that cannot have been published yet.
     version_end = min((heartbeat + 1) << COUNTER_BITS, limits.INTEGER_MAX)
     states_version, gc_version, from_version = wire.states_version, wire.gc_version, wire.from_version
-    for what, version in (("states_version", states_version), ("gc_version", gc_version)):
+    for field_name, version in (("states_version", states_version), ("gc_version", gc_version)):
         if version >= version_end:
-            refuse("invalid_field", f"{what} {version} of {endpoint} is later than its heartbeat {heartbeat}")
+            reject("invalid_field", f"{field_name} {version} of {endpoint} is later than its heartbeat {heartbeat}")
     if from_version > states_version:
-        refuse(
-            "invalid_field", f"from_version {from_version} of {endpoint} is beyond its states_version {states_version}"
+        reject(
+            "invalid_field", f"from_version {from_version} of {endpoint} exceeds its states_version {states_version}"
         )
     if wire.reset and from_version != 0:
-        refuse("invalid_field", f"the whole state of {endpoint} begins at version {from_version}, not at 0")
+        reject("invalid_field", f"the full state of {endpoint} must have from_version 0, got {from_version}")
     return EndpointState(
         endpoint=endpoint,
         generation=generation,
@@ -408,44 +425,46 @@ def _state_in(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
         heartbeat=heartbeat,
         from_version=from_version,
         states_version=states_version,
-        values=_values_in(endpoint, wire.values, from_version, version_end),
+        values=_decode_values(endpoint, wire.values, from_version, version_end),
         gc_version=gc_version,
         reset=wire.reset,
     )
 
 
-def _values_in(
+def _decode_values(
     endpoint: str, wire: Sequence[gossip_pb2.Value], from_version: int, version_end: int
 ) -> tuple[tuple[str, VersionedValue], ...]:
     if len(wire) > limits.STATES_PER_ENDPOINT_MAX:
-        refuse("too_large", f"{len(wire)} values of {endpoint}, the limit is {limits.STATES_PER_ENDPOINT_MAX}")
+        reject("too_large", f"{endpoint} has {len(wire)} values, but the limit is {limits.STATES_PER_ENDPOINT_MAX}")
     values: dict[str, VersionedValue] = {}
     total_bytes = 0
     for item in wire:
         key, value, version = item.key, item.value, item.version
         if len(key) > limits.KEY_BYTES_MAX:
-            refuse("too_large", f"key {quoted(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
+            reject("too_large", f"key {quote(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
         if not is_key(key):
-            refuse("invalid_field", f"{quoted(key)} of {endpoint} is not a key")
+            reject("invalid_field", f"invalid key {quote(key)} in the state of {endpoint}")
         if key in values:
-            refuse("invalid_field", f"key {key} of {endpoint} occurs twice")
+            reject("invalid_field", f"key {key} of {endpoint} occurs twice")
         value_bytes = len(value) if value.isascii() else len(value.encode())
         if value_bytes > limits.VALUE_BYTES_MAX:
-            refuse("too_large", f"{key} of {endpoint} has {value_bytes} bytes, the limit is {limits.VALUE_BYTES_MAX}")
+            reject(
+                "too_large", f"{key} of {endpoint} has {value_bytes} bytes, but the limit is {limits.VALUE_BYTES_MAX}"
+            )
         if item.deleted and value:
-            refuse("invalid_field", f"{key} of {endpoint} is deleted and has a value")
+            reject("invalid_field", f"{key} of {endpoint} is deleted but still has a value")
         if not from_version < version < version_end:
-            refuse(
+            reject(
                 "invalid_field",
-                f"version {version} of {key} of {endpoint} is not after {from_version} and before {version_end}",
+                f"version of {key} of {endpoint} must be above {from_version} and below {version_end}, got {version}",
             )
         total_bytes += len(key) + value_bytes
         values[key] = VersionedValue(
-            version, value, item.deleted, number("expires_at_ms", item.expires_at_ms, "invalid_field")
+            version, value, item.deleted, check_number("expires_at_ms", item.expires_at_ms, "invalid_field")
         )
     if total_bytes > limits.ENDPOINT_STATES_BYTES_MAX:
-        refuse(
+        reject(
             "too_large",
-            f"the states of {endpoint} have {total_bytes} bytes, the limit is {limits.ENDPOINT_STATES_BYTES_MAX}",
+            f"the states of {endpoint} have {total_bytes} bytes, but the limit is {limits.ENDPOINT_STATES_BYTES_MAX}",
         )
     return tuple(values.items())

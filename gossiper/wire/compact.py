@@ -1,7 +1,7 @@
-"""Compact digests and answers <-> protobuf, and every check of them that needs no local state.
+"""Encodes and decodes compact digests and their replies, and performs all validation that needs no local state.
 
-What the decoders return keeps the promises of ``CompactDigests`` and ``CompactAnswer`` in ``gossiper.core.messages``:
-columns have the lengths they should, indices ascend and lie in the roster, numbers are in [0, ``limits.INTEGER_MAX``).
+Decoded values satisfy the invariants of ``CompactDigests`` and ``CompactAnswer`` in ``gossiper.core.messages``: columns
+have the expected lengths, indices are ascending and within the roster, and numbers are in [0, ``limits.INTEGER_MAX``).
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from gossiper.wire.bitpack import pack, unpack
 
 _HASH_BYTES: Final = 16
 _NO_SYMBOLS: Final = np.zeros(0, dtype=np.uint8)
-_NOTHING: Final = np.zeros(0, dtype=np.int64)
-#: Differences are taken of numbers below 2**62: their sum must stay in an int64.
+_EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
+#: The bound on the magnitude of ``base``. It is combined with numbers below 2**62, and the result must fit in an int64.
 _BASE_MAX: Final = 1 << 61
 
 
-def digests_out(compact: CompactDigests, as_of_ms: int) -> gossip_pb2.CompactDigests:
-    """The protobuf form of the columns of a SYN."""
+def encode_compact_digests(compact: CompactDigests, as_of_ms: int) -> gossip_pb2.CompactDigests:
+    """Convert the compact digests of a SYN to protobuf."""
     wire = gossip_pb2.CompactDigests(
         cut_before_ms=as_of_ms - compact.cut_ms,
         count=compact.count,
@@ -40,44 +40,44 @@ def digests_out(compact: CompactDigests, as_of_ms: int) -> gossip_pb2.CompactDig
     if len(compact.escapes):
         wire.escapes.extend(compact.escapes.tolist())
     if len(compact.recent_index):
-        wire.recent_gaps.extend(_gaps(compact.recent_index))
+        wire.recent_gaps.extend(_encode_gaps(compact.recent_index))
         wire.recent_offsets.extend(compact.recent_offsets.tolist())
     return wire
 
 
-def answer_out(compact: CompactAnswer) -> gossip_pb2.CompactAnswer:
-    """The protobuf form of the columns of an ACK."""
+def encode_compact_reply(compact: CompactAnswer) -> gossip_pb2.CompactAnswer:
+    """Convert the compact part of an ACK to protobuf."""
     wire = gossip_pb2.CompactAnswer(differs=compact.differs)
     if len(compact.symbols):
         wire.alphabet, wire.rice, wire.bits = pack(compact.symbols)
         if len(compact.escapes):
             wire.escapes.extend(compact.escapes.tolist())
     if len(compact.request_index):
-        wire.request_gaps.extend(_gaps(compact.request_index))
+        wire.request_gaps.extend(_encode_gaps(compact.request_index))
         wire.request_versions.extend(compact.request_versions.tolist())
     if len(compact.behind_heartbeats):
         wire.behind_heartbeats.extend(compact.behind_heartbeats.tolist())
     return wire
 
 
-def digests_in(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> CompactDigests:
-    """The columns of a SYN.
+def decode_compact_digests(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> CompactDigests:
+    """Return the validated compact digests of a SYN.
 
     Raises:
-        PeerProtocolError: they are not what ``CompactDigests`` promises.
+        PeerProtocolError: If they violate an invariant of ``CompactDigests``.
     """
     count = wire.count
     if not 1 <= count <= limits.ENDPOINTS_MAX:
-        _refuse(f"a roster of {count} entries")
+        _reject(f"a roster must have 1 to {limits.ENDPOINTS_MAX} entries, got {count}")
     if len(wire.roster_hash) != _HASH_BYTES:
-        _refuse(f"a roster hash of {len(wire.roster_hash)} bytes")
+        _reject(f"the roster hash must have {_HASH_BYTES} bytes, got {len(wire.roster_hash)}")
     if not -_BASE_MAX < wire.base < _BASE_MAX:
-        _refuse("base is beyond 2**61")
+        _reject(f"base must be between -2**61 and 2**61, got {wire.base}")
     if wire.cut_before_ms > as_of_ms:
-        _refuse("the cut lies before the epoch")
-    symbols = _symbols(wire.alphabet, wire.rice, wire.bits, count)
-    escapes = _escapes(symbols, wire.escapes)
-    index, offsets = _listed(wire.recent_gaps, wire.recent_offsets, count)
+        _reject(f"cut_before_ms is {wire.cut_before_ms}, which puts the cut before the Unix epoch")
+    symbols = _decode_symbols(wire.alphabet, wire.rice, wire.bits, count)
+    escapes = _decode_escapes(symbols, wire.escapes)
+    index, offsets = _decode_indexed_versions(wire.recent_gaps, wire.recent_offsets, count)
     return CompactDigests(
         cut_ms=as_of_ms - wire.cut_before_ms,
         count=count,
@@ -93,70 +93,72 @@ def digests_in(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> CompactDigests
     )
 
 
-def answer_in(wire: gossip_pb2.CompactAnswer, asked: CompactDigests) -> CompactAnswer:
-    """The columns of the ACK to a SYN with ``asked``.
+def decode_compact_reply(wire: gossip_pb2.CompactAnswer, syn_digests: CompactDigests) -> CompactAnswer:
+    """Return the validated compact part of the ACK to a SYN that contained ``syn_digests``.
 
     Raises:
-        PeerProtocolError: they are not what ``CompactAnswer`` promises.
+        PeerProtocolError: If it violates an invariant of ``CompactAnswer``.
     """
     symbols = _NO_SYMBOLS
     if wire.alphabet or wire.bits:
-        symbols = _symbols(wire.alphabet, wire.rice, wire.bits, asked.count)
-    index, versions = _listed(wire.request_gaps, wire.request_versions, asked.count)
-    if len(wire.behind_heartbeats) > asked.count:
-        _refuse(f"{len(wire.behind_heartbeats)} heartbeats behind in a roster of {asked.count}")
-    behind = _numbers("behind_heartbeats", wire.behind_heartbeats)
-    return CompactAnswer(symbols, _escapes(symbols, wire.escapes), index, versions, behind, wire.differs)
+        symbols = _decode_symbols(wire.alphabet, wire.rice, wire.bits, syn_digests.count)
+    index, versions = _decode_indexed_versions(wire.request_gaps, wire.request_versions, syn_digests.count)
+    if len(wire.behind_heartbeats) > syn_digests.count:
+        _reject(f"got {len(wire.behind_heartbeats)} behind_heartbeats for a roster of {syn_digests.count} entries")
+    behind = _decode_numbers("behind_heartbeats", wire.behind_heartbeats)
+    return CompactAnswer(symbols, _decode_escapes(symbols, wire.escapes), index, versions, behind, wire.differs)
 
 
-def _gaps(index: Int64Column) -> list[int]:
+def _encode_gaps(index: Int64Column) -> list[int]:
     gaps = index.copy()
     gaps[1:] -= index[:-1] + 1
-    listed: list[int] = gaps.tolist()
-    return listed
+    gap_list: list[int] = gaps.tolist()
+    return gap_list
 
 
-def _listed(gaps: Sequence[int], versions: Sequence[int], count: int) -> tuple[Int64Column, Int64Column]:
-    """Indices and the states_version of each."""
+def _decode_indexed_versions(
+    gaps: Sequence[int], versions: Sequence[int], count: int
+) -> tuple[Int64Column, Int64Column]:
+    """Decode a gap-encoded list of roster indices, and the states_version that belongs to each."""
     if len(gaps) != len(versions):
-        _refuse(f"{len(gaps)} indices for {len(versions)} states_versions")
-    return _index(gaps, count), _numbers("states_versions", versions)
+        _reject(f"expected one states_version per index, got {len(gaps)} indices and {len(versions)} versions")
+    return _decode_gaps(gaps, count), _decode_numbers("states_versions", versions)
 
 
-def _index(gaps: Sequence[int], count: int) -> Int64Column:
+def _decode_gaps(gaps: Sequence[int], count: int) -> Int64Column:
     if not gaps:
-        return _NOTHING
+        return _EMPTY_COLUMN
     if len(gaps) > count:
-        _refuse(f"{len(gaps)} indices in a roster of {count}")
-    # Each gap has 32 bits, and there are at most 100,000: the sum fits.
+        _reject(f"got {len(gaps)} indices for a roster of {count} entries")
+    # Each gap has 32 bits and there are at most 100,000 of them, so the sum cannot overflow.
     index: Int64Column = np.cumsum(np.array(gaps, dtype=np.int64) + 1) - 1
     if int(index[-1]) >= count:
-        _refuse(f"index {int(index[-1])} in a roster of {count}")
+        _reject(f"index {int(index[-1])} is out of range for a roster of {count} entries")
     return index
 
 
-def _numbers(what: str, values: Sequence[int]) -> Int64Column:
+def _decode_numbers(field_name: str, values: Sequence[int]) -> Int64Column:
     if not values:
-        return _NOTHING
+        return _EMPTY_COLUMN
     column = np.array(values, dtype=np.uint64)
     if int(column.max()) >= limits.INTEGER_MAX:
-        _refuse(f"{what} holds {int(column.max())}, must be below 2**62")
+        _reject(f"{field_name} must be below 2**62, got {int(column.max())}")
     return column.astype(np.int64)
 
 
-def _symbols(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
+def _decode_symbols(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
     try:
         return unpack(alphabet, rice, bits, count)
     except ValueError as error:
-        raise PeerProtocolError("malformed", f"compact column: {error}") from None
+        raise PeerProtocolError("malformed", f"invalid compact column: {error}") from None
 
 
-def _escapes(symbols: Symbols, wire: Sequence[int]) -> Int64Column:
-    wanted = len(symbols) - int(np.count_nonzero(symbols))
-    if len(wire) != wanted:
-        _refuse(f"{len(wire)} escapes for {wanted} symbols that need one")
-    return _numbers("escapes", wire)
+def _decode_escapes(symbols: Symbols, wire: Sequence[int]) -> Int64Column:
+    expected_count = len(symbols) - int(np.count_nonzero(symbols))
+    if len(wire) != expected_count:
+        _reject(f"expected {expected_count} escapes, got {len(wire)}")
+    return _decode_numbers("escapes", wire)
 
 
-def _refuse(detail: str) -> NoReturn:
-    raise PeerProtocolError("malformed", f"compact digests: {detail}")
+def _reject(detail: str) -> NoReturn:
+    raise PeerProtocolError("malformed", f"invalid compact digests: {detail}")

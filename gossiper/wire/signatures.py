@@ -1,7 +1,7 @@
-"""What members sign, and who may sign what: the core's ``Signatures`` with the certificates of TLS.
+"""Implements the core's ``Signatures`` protocol with TLS certificates, and decides who may sign which state.
 
-A member signs its own state. A removal is signed by the member that an operator has asked, and holds the order of that
-operator; see ``peerkit.tls.signatures.sign_order``.
+A member signs its own state. A removal is signed by the member that received the operator's request, and includes the
+operator's signed order (see ``peerkit.tls.signatures.sign_order``).
 """
 
 from __future__ import annotations
@@ -13,63 +13,80 @@ from gossiper.core.application_states import PROOF_KEYS, ApplicationState
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.messages import EndpointState, VersionedValue
 from peerkit.tls.credentials import NODE, Tls
-from peerkit.tls.signatures import SignatureError, certificate_of, order_in, sign, signer
+from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_order, verify_signature
 
 
 class StateSignatures:
-    """Signs with the certificate in ``tls``. While others may have no TLS yet, everything is believed.
+    """A signer and verifier of endpoint states. While TLS is optional, every state passes verification.
+
+    Args:
+        tls: The credentials to sign with and the CAs to verify against.
 
     Raises:
-        SignatureError: others would not believe this node.
+        SignatureError: If peers would reject this node's signatures.
     """
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        signer(tls, *sign(tls, b""), b"")
+        verify_signature(tls, *sign(tls, b""), b"")
 
     @property
     def certificate(self) -> str:
-        """See ``Signatures``."""
-        return certificate_of(self._tls)
+        """This node's current certificate, in the base64 form in which it is published."""
+        return get_certificate(self._tls)
 
-    def sign(self, whole: EndpointState) -> EndpointState:
-        """See ``Signatures``."""
-        certificate, signature = sign(self._tls, _text(whole))
-        values, version = dict(whole.values), whole.states_version
-        if whole.get(ApplicationState.CERTIFICATE) != certificate:
+    def sign(self, full_state: EndpointState) -> EndpointState:
+        """Return the full state with this node's signature added, and its certificate if that has changed."""
+        certificate, signature = sign(self._tls, _serialize_for_signing(full_state))
+        values, version = dict(full_state.values), full_state.states_version
+        if full_state.get(ApplicationState.CERTIFICATE) != certificate:
             values[ApplicationState.CERTIFICATE] = VersionedValue(version, certificate)
         values[ApplicationState.SIGNATURE] = VersionedValue(version, signature)
-        return replace(whole, values=tuple(values.items()))
+        return replace(full_state, values=tuple(values.items()))
 
-    def fault(self, whole: EndpointState) -> str:
-        """See ``Signatures``."""
+    def fault(self, full_state: EndpointState) -> str:
+        """Return the reason why a full state is not properly signed, or "" if it is."""
         if self._tls.optional:
             return ""
-        said = {key: value.value for key, value in whole.values}
-        removed_by = said.get("REMOVED_BY")
+        values = {key: value.value for key, value in full_state.values}
+        removed_by = values.get("REMOVED_BY")
         try:
-            who = signer(self._tls, said.get("CERTIFICATE", ""), said.get("SIGNATURE", ""), _text(whole))
-            if who.role != NODE or who.name != (removed_by or said.get("HOST_ID")):
-                return f"{who} has signed it"
+            signer = verify_signature(
+                self._tls,
+                values.get("CERTIFICATE", ""),
+                values.get("SIGNATURE", ""),
+                _serialize_for_signing(full_state),
+            )
+            if signer.role != NODE or signer.name != (removed_by or values.get("HOST_ID")):
+                return f"the state was signed by {signer}, which is not the expected node"
             if removed_by is None:
-                return "" if parse_endpoint(whole.endpoint)[0] in who.hosts else f"{who} is elsewhere"
-            order, until = order_in(self._tls, said.get("ORDER", ""))
-            what, _, subject = order.partition(" ")
-            if what == "assassinate":
-                is_meant = canonical_endpoint(subject) == whole.endpoint
+                is_own_host = parse_endpoint(full_state.endpoint)[0] in signer.hosts
+                return "" if is_own_host else f"the certificate of {signer} is not valid for {full_state.endpoint}"
+            order, generation_max = verify_order(self._tls, values.get("ORDER", ""))
+            action, _, subject = order.partition(" ")
+            if action == "assassinate":
+                is_target = canonical_endpoint(subject) == full_state.endpoint
             else:
-                is_meant = what == "remove" and said.get("HOST_ID", "").startswith(subject)
+                is_target = action == "remove" and values.get("HOST_ID", "").startswith(subject)
         except (SignatureError, ValueError) as error:
             return str(error)
-        return "" if is_meant and whole.generation <= until else f"the operator has signed {order!r} until {until}"
+        if is_target and full_state.generation <= generation_max:
+            return ""
+        return f"the operator's order {order!r} for generations up to {generation_max} does not cover this state"
 
 
-def _text(whole: EndpointState) -> bytes:
-    """What is signed. Deletions are left out, as everybody forgets them in time."""
+def _serialize_for_signing(full_state: EndpointState) -> bytes:
+    """Return the bytes that a signature covers. Tombstones are excluded, because every node eventually purges them."""
     values = {
         key: (value.version, value.value, value.expires_at_ms)
-        for key, value in whole.values
+        for key, value in full_state.values
         if not value.deleted and key not in PROOF_KEYS
     }
-    named = whole.endpoint, whole.generation, whole.interval_ms, whole.states_version, values
-    return json.dumps(named, sort_keys=True).encode()
+    signed_fields = (
+        full_state.endpoint,
+        full_state.generation,
+        full_state.interval_ms,
+        full_state.states_version,
+        values,
+    )
+    return json.dumps(signed_fields, sort_keys=True).encode()

@@ -1,4 +1,4 @@
-"""User events, queries and answers <-> protobuf, and every check of them that needs no local state."""
+"""Encodes and decodes user events, queries and their replies, and performs all validation that needs no local state."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Final
 from gossiper import limits
 from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.checks import check_size, endpoint_in, is_key, number, quoted, refuse
+from gossiper.wire.checks import check_endpoint, check_number, check_size, is_key, quote, reject
 
-#: 35,000 years; as seconds in a float they keep their milliseconds.
+#: The longest accepted silence, about 35,000 years. A float of seconds keeps millisecond precision up to this value.
 _SILENCE_MS_MAX: Final = 2**50
-_LIVENESS: Final = {liveness.value: liveness for liveness in Liveness}
+_LIVENESS_BY_NAME: Final = {liveness.value: liveness for liveness in Liveness}
 
 
-def user_event_out(event: UserEvent | Query) -> gossip_pb2.UserEvent:
-    """The protobuf form of a user event or a query."""
+def encode_user_event(event: UserEvent | Query) -> gossip_pb2.UserEvent:
+    """Convert a user event or a query to protobuf."""
     wire = gossip_pb2.UserEvent(
         endpoint=event.endpoint,
         generation=event.generation,
@@ -33,67 +33,67 @@ def user_event_out(event: UserEvent | Query) -> gossip_pb2.UserEvent:
     return wire
 
 
-def user_events_in(wire: Sequence[gossip_pb2.UserEvent]) -> tuple[UserEvent | Query, ...]:
-    """User events and queries of a rumour."""
+def decode_user_events(wire: Sequence[gossip_pb2.UserEvent]) -> tuple[UserEvent | Query, ...]:
+    """Decode and validate the user events and queries in a rumour."""
     if len(wire) > limits.USER_EVENTS_PER_MESSAGE_MAX:
-        refuse("too_large", f"{len(wire)} user events, the limit is {limits.USER_EVENTS_PER_MESSAGE_MAX}")
-    return tuple(map(_user_event_in, wire))
+        reject("too_large", f"got {len(wire)} user events, but the limit is {limits.USER_EVENTS_PER_MESSAGE_MAX}")
+    return tuple(map(_decode_user_event, wire))
 
 
-def _user_event_in(wire: gossip_pb2.UserEvent) -> UserEvent | Query:
-    endpoint, name, payload = endpoint_in(wire.endpoint), wire.name, wire.payload
-    generation = number("generation of a user event", wire.generation, "invalid_generation")
-    lamport_time = number("lamport_time", wire.lamport_time)
+def _decode_user_event(wire: gossip_pb2.UserEvent) -> UserEvent | Query:
+    endpoint, name, payload = check_endpoint(wire.endpoint), wire.name, wire.payload
+    generation = check_number("generation of a user event", wire.generation, "invalid_generation")
+    lamport_time = check_number("lamport_time", wire.lamport_time)
     check_size("the name of a user event", len(name.encode()), limits.USER_EVENT_NAME_BYTES_MAX)
     check_size("the payload of a user event", len(payload), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
     if not generation or not lamport_time:
-        refuse("invalid_field", f"a user event of {endpoint} without a generation or a lamport_time")
+        reject("invalid_field", f"a user event from {endpoint} must have a nonzero generation and lamport_time")
     if wire.HasField("query"):
-        return _query_in(wire, endpoint, generation, lamport_time)
+        return _decode_query(wire, endpoint, generation, lamport_time)
     if not name:
-        refuse("invalid_field", f"a user event of {endpoint} without a name")
+        reject("invalid_field", f"a user event from {endpoint} must have a name")
     return UserEvent(endpoint, name, payload, generation, lamport_time)
 
 
-def _query_in(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, lamport_time: int) -> Query:
+def _decode_query(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, lamport_time: int) -> Query:
     terms = wire.query
     if bool(wire.name) == bool(terms.opinion_of):
-        refuse("invalid_field", f"a query of {endpoint} has either a name or opinion_of")
+        reject("invalid_field", f"a query from {endpoint} must have either a name or opinion_of, but not both")
     if not 1 <= terms.timeout_ms <= limits.QUERY_TIMEOUT_MS_MAX:
-        refuse("invalid_field", f"timeout_ms is {terms.timeout_ms}, must be 1 to {limits.QUERY_TIMEOUT_MS_MAX}")
+        reject("invalid_field", f"timeout_ms must be 1 to {limits.QUERY_TIMEOUT_MS_MAX}, got {terms.timeout_ms}")
     if len(terms.endpoints) > limits.QUERY_ENDPOINTS_MAX:
-        refuse("too_large", f"a query to {len(terms.endpoints)} endpoints, the limit is {limits.QUERY_ENDPOINTS_MAX}")
+        reject(
+            "too_large", f"query has {len(terms.endpoints)} endpoints, but the limit is {limits.QUERY_ENDPOINTS_MAX}"
+        )
     check_size("the key of a query", len(terms.key.encode()), limits.KEY_BYTES_MAX)
     check_size("the value of a query", len(terms.value.encode()), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
     if (terms.key or terms.value) and not is_key(terms.key):
-        refuse("invalid_field", f"{quoted(terms.key)} in a query of {endpoint} is not a key")
+        reject("invalid_field", f"invalid key {quote(terms.key)} in a query from {endpoint}")
     return Query(
         endpoint=endpoint,
         name=wire.name,
         payload=wire.payload,
         timeout_ms=terms.timeout_ms,
-        endpoints=tuple(map(endpoint_in, terms.endpoints)),
+        endpoints=tuple(map(check_endpoint, terms.endpoints)),
         where=(terms.key, terms.value) if terms.key else None,
-        opinion_of=endpoint_in(terms.opinion_of) if terms.opinion_of else "",
+        opinion_of=check_endpoint(terms.opinion_of) if terms.opinion_of else "",
         generation=generation,
         lamport_time=lamport_time,
     )
 
 
-def query_answer_out(answer: QueryAnswer) -> gossip_pb2.QueryAnswer:
-    """The protobuf form of an answer; who gives it is the sender of the message."""
-    wire = gossip_pb2.QueryAnswer(
-        generation=answer.generation, lamport_time=answer.lamport_time, payload=answer.payload
-    )
-    opinion = answer.opinion
+def encode_query_reply(reply: QueryAnswer) -> gossip_pb2.QueryAnswer:
+    """Convert a query reply to protobuf. The replying peer is omitted, because it is the sender of the message."""
+    wire = gossip_pb2.QueryAnswer(generation=reply.generation, lamport_time=reply.lamport_time, payload=reply.payload)
+    opinion = reply.opinion
     if opinion is not None and opinion.liveness is not None:
         wire.opinion.CopyFrom(
             gossip_pb2.Opinion(
                 liveness=opinion.liveness,
                 generation=opinion.generation,
                 heartbeat=opinion.heartbeat,
-                silence_ms=_milliseconds(opinion.silence_seconds),
-                direct_silence_ms=_milliseconds(opinion.direct_silence_seconds),
+                silence_ms=_to_milliseconds(opinion.silence_seconds),
+                direct_silence_ms=_to_milliseconds(opinion.direct_silence_seconds),
                 monitoring=opinion.monitoring,
                 suspecting=opinion.suspecting,
             )
@@ -101,30 +101,32 @@ def query_answer_out(answer: QueryAnswer) -> gossip_pb2.QueryAnswer:
     return wire
 
 
-def query_answers_in(peer: str, wire: Sequence[gossip_pb2.QueryAnswer]) -> tuple[QueryAnswer, ...]:
-    """Answers that ``peer`` gives."""
+def decode_query_replies(peer: str, wire: Sequence[gossip_pb2.QueryAnswer]) -> tuple[QueryAnswer, ...]:
+    """Decode and validate the query replies that ``peer`` sent."""
     if len(wire) > limits.USER_EVENTS_PER_MESSAGE_MAX:
-        refuse("too_large", f"{len(wire)} answers, the limit is {limits.USER_EVENTS_PER_MESSAGE_MAX}")
+        reject("too_large", f"got {len(wire)} query replies, but the limit is {limits.USER_EVENTS_PER_MESSAGE_MAX}")
     answers = []
-    for answer in wire:
-        check_size("an answer", len(answer.payload), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
-        generation = number("generation of a query", answer.generation, "invalid_generation")
-        lamport_time = number("lamport_time", answer.lamport_time)
-        opinion = _opinion_in(peer, answer.opinion) if answer.HasField("opinion") else None
-        answers.append(QueryAnswer(peer, answer.payload, generation, lamport_time, opinion))
+    for reply in wire:
+        check_size("a query reply", len(reply.payload), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
+        generation = check_number("generation of a query", reply.generation, "invalid_generation")
+        lamport_time = check_number("lamport_time", reply.lamport_time)
+        opinion = _decode_opinion(peer, reply.opinion) if reply.HasField("opinion") else None
+        answers.append(QueryAnswer(peer, reply.payload, generation, lamport_time, opinion))
     return tuple(answers)
 
 
-def _opinion_in(peer: str, wire: gossip_pb2.Opinion) -> Opinion:
-    if wire.liveness not in _LIVENESS:
-        refuse("invalid_field", f"{quoted(wire.liveness)} is no liveness")
+def _decode_opinion(peer: str, wire: gossip_pb2.Opinion) -> Opinion:
+    if wire.liveness not in _LIVENESS_BY_NAME:
+        reject(
+            "invalid_field", f"invalid liveness {quote(wire.liveness)}, expected one of {', '.join(_LIVENESS_BY_NAME)}"
+        )
     if max(wire.silence_ms, wire.direct_silence_ms) > _SILENCE_MS_MAX:
-        refuse("invalid_field", f"a silence of more than {_SILENCE_MS_MAX} ms")
+        reject("invalid_field", f"the silence in an opinion exceeds the limit of {_SILENCE_MS_MAX} ms")
     return Opinion(
         peer,
-        _LIVENESS[wire.liveness],
-        generation=number("generation of an opinion", wire.generation, "invalid_generation"),
-        heartbeat=number("heartbeat of an opinion", wire.heartbeat, "invalid_heartbeat"),
+        _LIVENESS_BY_NAME[wire.liveness],
+        generation=check_number("generation of an opinion", wire.generation, "invalid_generation"),
+        heartbeat=check_number("heartbeat of an opinion", wire.heartbeat, "invalid_heartbeat"),
         silence_seconds=wire.silence_ms / 1000 if wire.HasField("silence_ms") else None,
         direct_silence_seconds=wire.direct_silence_ms / 1000 if wire.HasField("direct_silence_ms") else None,
         monitoring=wire.monitoring,
@@ -132,5 +134,5 @@ def _opinion_in(peer: str, wire: gossip_pb2.Opinion) -> Opinion:
     )
 
 
-def _milliseconds(seconds: float | None) -> int | None:
+def _to_milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else round(seconds * 1000)

@@ -1,10 +1,12 @@
-"""What every call to a server passes first: who may call, when its message is read, and whether it is one.
+"""Implements admission control for gRPC servers: authorization, limits on concurrent reads, and request validation.
 
-gRPC would take the messages of all callers at once, of up to 4 MB each, and write a traceback for each that is no
-protobuf. Here a few are read at a time; what the others send waits on their side, but for 64 kB of each.
+By default, gRPC buffers the requests of all callers concurrently, at up to 4 MB each, and logs a traceback for each
+request that is not valid protobuf. This module reads only a few requests at a time. Flow control holds the others at
+their senders, except for the first 64 kB of each.
 
-A connection is a *stranger* until one of its calls has been answered, and again after a long message that was wrong.
-Strangers take turns among themselves. So few of their messages are held at once, and peers that are connected go on.
+A connection is *unverified* until one of its calls succeeds, and becomes unverified again after a large malformed
+request. Unverified connections share a separate, smaller read limit. This bounds the memory that they can use, and
+keeps them from delaying established peers.
 """
 
 from __future__ import annotations
@@ -26,273 +28,301 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.safe_parse import parser_of
-from peerkit.tls.credentials import identity_of, uri_of
+from peerkit.rpc.safe_parse import get_request_parser
+from peerkit.tls.credentials import format_identity_uri, get_caller_identity
 
-#: Messages of one method that are read at once. Small ones are there when they are read, so they hardly wait.
+#: The maximum number of concurrent reads per method. Small requests are already buffered, so they rarely wait.
 READS_MAX: Final = 4
-#: The same for strangers, of all methods together.
-STRANGER_READS_MAX: Final = 2
-#: Connections that are remembered as answered; beyond it, the oldest one is a stranger again.
-_KNOWN_MAX: Final = 4_096
-#: A message that takes longer than this is given up if others wait.
-PATIENCE_SECONDS: Final = 0.1
-#: Perhaps it is there, and this process stood still.
-_LAST_SECONDS: Final = 0.02
-#: Longer messages of one method are worked on at once up to this sum; the next ones wait.
+#: The maximum number of concurrent reads from unverified connections, across all methods.
+UNVERIFIED_READS_MAX: Final = 2
+#: The maximum number of verified connections to remember. Beyond this, the oldest becomes unverified again.
+_VERIFIED_CONNECTIONS_MAX: Final = 4_096
+#: The time after which a slow read is aborted if other calls are waiting.
+SLOW_READ_SECONDS: Final = 0.1
+#: The extra delay before aborting a read, in case the request has arrived while this process was stalled.
+_ABORT_GRACE_SECONDS: Final = 0.02
+#: The size up to which a request does not count against the byte budget.
 SMALL_BYTES_MAX: Final = 64 * 1024
-LONG_BYTES_MAX: Final = 8 * 1024 * 1024
-#: After a long message that was wrong, strangers of that host wait for so long with theirs: a check takes up to 0.1 s.
-WRONG_PAUSE_SECONDS: Final = 1.0
-_WRONG_HOSTS_MAX: Final = 1_000
-_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
+#: The total size of the large requests that one method handles concurrently. Further large requests wait.
+LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
+#: How long to reject large requests from a host's unverified connections after it sent a large malformed one.
+#: Validating such a request takes up to 0.1 s.
+PENALTY_SECONDS: Final = 1.0
+_PENALIZED_HOSTS_MAX: Final = 1_000
+_RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 _MALFORMED: Final = grpc.StatusCode.INVALID_ARGUMENT
 _TRY_AGAIN: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
 
-#: Takes the full name of a method, such as ``/antientropy.v1.RepairPeerService/Push``.
+#: A callback that receives the full name of a method, such as ``/antientropy.v1.RepairPeerService/Push``.
 OnMalformed = Callable[[str], None]
-#: Ends a call with a status, and raises.
-_GiveUp = Callable[[], Coroutine[Any, Any, None]]
+#: A coroutine function that aborts a call with a status, and always raises.
+_Abort = Callable[[], Coroutine[Any, Any, None]]
 
 logger = get_logger(__name__)
 
 
-def host_of(peer: str) -> str:
-    """The address of a caller (``context.peer()``) without its port, which is another one for each connection."""
+def get_peer_host(peer: str) -> str:
+    """Return the host in ``context.peer()``. The port is dropped because it differs for each connection."""
     _, _, address = urllib.parse.unquote(peer).partition(":")
     return address.rpartition(":")[0] or peer
 
 
 class AdmissionInterceptor(grpc.aio.ServerInterceptor):
-    """Lets calls in.
+    """A server interceptor that authorizes callers and limits the resources that their requests use.
 
     Args:
-        calls_max: Of one service at once; its callers must not keep out those of others.
-        cluster: With TLS, callers of others are refused.
-        roles: With TLS, callers need one of these: ``node``, ``client``, ``operator``.
-        on_malformed: Called for every request that is no message of its method, to count it.
+        calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
+        cluster: The cluster name that a caller's certificate must contain. It is ignored without TLS.
+        roles: The roles (``node``, ``client``, ``operator``) that may call. They are ignored without TLS.
+        on_malformed: A callback for counting requests that are rejected because they cannot be read or parsed.
     """
 
     def __init__(self, calls_max: int, cluster: str, roles: Sequence[str], on_malformed: OnMalformed) -> None:
         self._calls_max = calls_max
         self._calls: Counter[str] = Counter()
-        """Under way, by service."""
+        """The number of calls in progress for each service."""
         self._cluster = cluster
         self._roles = roles
         self._on_malformed = on_malformed
         self._limiter = LogLimiter()
-        self._wrong: dict[str, float] = {}
-        """Until when hosts have to wait."""
-        self._known: dict[str, None] = {}
-        """Connections that are no strangers, the oldest first."""
-        self._strangers = _Turns(STRANGER_READS_MAX)
+        self._penalized_until: dict[str, float] = {}
+        """The monotonic time at which the penalty of each host ends."""
+        self._verified: dict[str, None] = {}
+        """The verified connections, oldest first."""
+        self._unverified_reads = _ReadLimiter(UNVERIFIED_READS_MAX)
         self._methods: dict[str, Any] = {}
-        """Those that were called, behind this entrance."""
+        """The wrapped handler of each method that has been called."""
 
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """The method that is called. It may not use ``context.read``."""
+        """Return the wrapped handler for the requested method. The handler must not call ``context.read``."""
         name = handler_call_details.method
         if name not in self._methods and (method := await continuation(handler_call_details)) is not None:
-            self._methods[name] = self._behind(name, method)
+            self._methods[name] = self._wrap_method(name, method)
         return self._methods.get(name)
 
-    def _behind(self, name: str, method: Any) -> Any:
-        service, room = name.rpartition("/")[0], _Room()
-        answer = next(answer for kind in _KINDS if (answer := getattr(method, kind)) is not None)
-        parse = parser_of(method)
-        known, strangers = _Queue(_Turns(READS_MAX), room), _Queue(self._strangers, room)
+    def _wrap_method(self, name: str, method: Any) -> Any:
+        """Return a handler that applies admission control and then calls ``method``."""
+        service, budget = name.rpartition("/")[0], _ByteBudget()
+        handler = next(handler for kind in _RPC_KINDS if (handler := getattr(method, kind)) is not None)
+        parse = get_request_parser(method)
+        verified_queue, unverified_queue = (
+            _ReadQueue(_ReadLimiter(READS_MAX), budget),
+            _ReadQueue(self._unverified_reads, budget),
+        )
 
-        def leave(context: Any) -> None:
+        def finish_call(context: Any) -> None:
             self._calls[service] -= 1
-            room.leave(context)
+            budget.finish_call(context)
 
         async def read(context: Any) -> Any:
-            """The first message; EOF for a stream without one."""
-            is_stranger = context.peer() not in self._known
-            give_up = partial(self._refuse, name, context, "others waited for this message; try again", _TRY_AGAIN)
-            data = await (strangers if is_stranger else known).read(context, give_up)
+            """Return the first request of a call, or EOF if its request stream is empty."""
+            is_unverified = context.peer() not in self._verified
+            abort = partial(self._reject, name, context, "timed out reading the request; try again", _TRY_AGAIN)
+            data = await (unverified_queue if is_unverified else verified_queue).read(context, abort)
             if data is grpc.aio.EOF and not method.request_streaming:
-                await self._refuse(name, context, "the call has no message, or one that is too long")
-            if is_stranger and context in room and time.monotonic() < self._wrong.get(host_of(context.peer()), 0.0):
-                await self._refuse(name, context, "the last long message was wrong; wait a second", _TRY_AGAIN)
+                await self._reject(name, context, "the request is missing or too large")
+            if (
+                is_unverified
+                and context in budget
+                and time.monotonic() < self._penalized_until.get(get_peer_host(context.peer()), 0.0)
+            ):
+                await self._reject(name, context, "a recent request was malformed; retry in 1 s", _TRY_AGAIN)
             return data
 
-        async def messages(context: Any) -> AsyncIterator[Any]:
+        async def iter_requests(context: Any) -> AsyncIterator[Any]:
             data = [await read(context)]
             while data != [grpc.aio.EOF]:
-                yield parse(data.pop())  # not held here while the call goes on
-                room.leave(context)
+                yield parse(data.pop())  # Drop our reference to the bytes while the handler runs.
+                budget.finish_call(context)
                 data = [await context.read()]
 
-        async def one(_: object, context: Any) -> Any:
-            await self._enter(service, context)
+        async def handle_call(_: object, context: Any) -> Any:
+            await self._admit(service, context)
             try:
-                response = await answer(
-                    messages(context) if method.request_streaming else parse(await read(context)), context
+                response = await handler(
+                    iter_requests(context) if method.request_streaming else parse(await read(context)), context
                 )
             except Exception as error:
-                await self._failed(name, context, error, is_long=context in room)
+                await self._handle_failure(name, context, error, is_large=context in budget)
                 raise
             else:
-                self._know(context.peer())
+                self._mark_verified(context.peer())
                 return response
             finally:
-                leave(context)
+                finish_call(context)
 
-        async def many(_: object, context: Any) -> None:
-            await self._enter(service, context)
+        async def handle_generator_call(_: object, context: Any) -> None:
+            await self._admit(service, context)
             try:
-                request = messages(context) if method.request_streaming else parse(await read(context))
-                async with aclosing(answer(request, context)) as responses:
+                request = iter_requests(context) if method.request_streaming else parse(await read(context))
+                async with aclosing(handler(request, context)) as responses:
                     async for response in responses:
-                        room.leave(context)
-                        self._know(context.peer())
+                        budget.finish_call(context)
+                        self._mark_verified(context.peer())
                         await context.write(response)
             except Exception as error:
-                await self._failed(name, context, error, is_long=context in room)
+                await self._handle_failure(name, context, error, is_large=context in budget)
                 raise
             finally:
-                leave(context)
+                finish_call(context)
 
-        make: Any = (
+        make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )
-        return make(many if inspect.isasyncgenfunction(answer) else one, None, method.response_serializer)
+        return make_handler(
+            handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call,
+            None,
+            method.response_serializer,
+        )
 
-    def _know(self, connection: str) -> None:
-        self._known[connection] = None
-        if len(self._known) > _KNOWN_MAX:
-            del self._known[next(iter(self._known))]
+    def _mark_verified(self, connection: str) -> None:
+        self._verified[connection] = None
+        if len(self._verified) > _VERIFIED_CONNECTIONS_MAX:
+            del self._verified[next(iter(self._verified))]
 
-    async def _enter(self, service: str, context: Any) -> None:
-        await self._check(context)
+    async def _admit(self, service: str, context: Any) -> None:
+        await self._authorize(context)
         if self._calls[service] >= self._calls_max:
-            await context.abort(_TRY_AGAIN, f"{self._calls_max} calls of this service are under way; try again")
+            await context.abort(_TRY_AGAIN, f"too many concurrent calls (limit: {self._calls_max}); try again")
         self._calls[service] += 1
 
-    async def _check(self, context: Any) -> None:
-        """Refuse callers with the wrong role. Those without TLS have none, and pass."""
+    async def _authorize(self, context: Any) -> None:
+        """Abort the call if the caller has the wrong cluster or role. Calls without TLS are always allowed."""
         if not context.peer_identities():
             return
-        caller = identity_of(context)
+        caller = get_caller_identity(context)
         if caller is not None and caller.cluster == self._cluster and caller.role in self._roles:
             return
-        who = "a certificate that names nobody" if caller is None else str(caller)
-        allowed = " or ".join(f"{uri_of(self._cluster, role, '')}..." for role in self._roles)
-        self._limiter.log(logger, logging.WARNING, who, "refused %s from %s: only %s", who, context.peer(), allowed)
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"you are {who}, and only {allowed} may call here")
+        caller_name = "a certificate without an identity" if caller is None else str(caller)
+        allowed = " or ".join(f"{format_identity_uri(self._cluster, role, '')}..." for role in self._roles)
+        self._limiter.log(
+            logger,
+            logging.WARNING,
+            caller_name,
+            "rejected %s from %s: only %s may call",
+            caller_name,
+            context.peer(),
+            allowed,
+        )
+        await context.abort(
+            grpc.StatusCode.PERMISSION_DENIED, f"access denied for {caller_name}: only {allowed} may call"
+        )
 
-    async def _failed(self, name: str, context: Any, error: BaseException, *, is_long: bool) -> None:
+    async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large: bool) -> None:
+        """Clean up after a failed call, and penalize the caller if it sent a large malformed request."""
         cause: BaseException | None = error
-        while cause is not None:  # else the message would stay until the garbage collector runs
+        while cause is not None:  # The frames would keep the request alive until the next garbage collection.
             traceback.clear_frames(cause.__traceback__)
             cause = cause.__context__
-        # Some versions of gRPC give the status, others its number.
-        if is_long and (isinstance(error, DecodeError) or context.code() in {_MALFORMED, _MALFORMED.value[0]}):
-            self._known.pop(context.peer(), None)
-            if len(self._wrong) >= _WRONG_HOSTS_MAX:
-                self._wrong.clear()
-            self._wrong[host_of(context.peer())] = time.monotonic() + WRONG_PAUSE_SECONDS
-        if type(error).__name__ == "ExecuteBatchError":  # the caller has hung up; gRPC would log a traceback
+        # Depending on the gRPC version, code() returns either the status or its numeric value.
+        if is_large and (isinstance(error, DecodeError) or context.code() in {_MALFORMED, _MALFORMED.value[0]}):
+            self._verified.pop(context.peer(), None)
+            if len(self._penalized_until) >= _PENALIZED_HOSTS_MAX:
+                self._penalized_until.clear()
+            self._penalized_until[get_peer_host(context.peer())] = time.monotonic() + PENALTY_SECONDS
+        if type(error).__name__ == "ExecuteBatchError":  # The caller disconnected, and gRPC would log a traceback.
             raise asyncio.CancelledError from None
         if isinstance(error, DecodeError):
-            await self._refuse(name, context, "the request is not the protobuf message of this method")
+            await self._reject(name, context, "the request is not a valid protobuf message for this method")
 
-    async def _refuse(self, name: str, context: Any, why: str, status: grpc.StatusCode = _MALFORMED) -> None:
+    async def _reject(self, name: str, context: Any, reason: str, status: grpc.StatusCode = _MALFORMED) -> None:
         self._on_malformed(name)
-        self._limiter.log(logger, logging.WARNING, name, "refused a call of %s from %s: %s", name, context.peer(), why)
-        await context.abort(status, why)
+        self._limiter.log(
+            logger, logging.WARNING, name, "rejected a call to %s from %s: %s", name, context.peer(), reason
+        )
+        await context.abort(status, reason)
 
 
-class _Queue:
-    """The calls of one method, of strangers or of the others, until their message is read and has room."""
+class _ReadQueue:
+    """A queue in which the verified or the unverified calls of one method wait for a read slot and for byte budget."""
 
-    def __init__(self, turns: _Turns, room: _Room) -> None:
-        self._turns = turns
-        self._room = room
-        # One more than may read: it waits for its turn, and so slow ones are given up.
-        self._places = asyncio.Semaphore(turns.reads_max + 1)
+    def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget) -> None:
+        self._limiter = limiter
+        self._budget = budget
+        # Admit one extra call. It waits in the read limiter, which then starts to abort slow reads.
+        self._slots = asyncio.Semaphore(limiter.reads_max + 1)
 
-    async def read(self, context: Any, give_up: _GiveUp) -> Any:
-        """As ``_Turns.read``."""
-        async with self._places:
-            data = await self._turns.read(context, give_up)
+    async def read(self, context: Any, abort: _Abort) -> Any:
+        """Return the first request of a call, or EOF. If the request is large, wait until it fits the byte budget."""
+        async with self._slots:
+            data = await self._limiter.read(context, abort)
             if data is not grpc.aio.EOF and len(data) > SMALL_BYTES_MAX:
-                await self._room.enter(context, len(data))
+                await self._budget.reserve(context, len(data))
             return data
 
 
-class _Turns:
-    """Messages that are read at once."""
+class _ReadLimiter:
+    """A limit on concurrent reads that aborts slow reads while other calls are waiting."""
 
     def __init__(self, reads_max: int) -> None:
         self.reads_max = reads_max
-        self._places = asyncio.Semaphore(reads_max)
-        self._waiting = 0
-        self._looks = False
-        self._reading: dict[Any, _GiveUp] = {}
-        """By the contexts of their calls, as the next."""
-        self._given_up: dict[Any, asyncio.Task[None]] = {}
+        self._slots = asyncio.Semaphore(reads_max)
+        self._waiter_count = 0
+        self._is_check_scheduled = False
+        self._active_reads: dict[Any, _Abort] = {}
+        """The abort function of each read in progress, keyed by the call's context."""
+        self._abort_tasks: dict[Any, asyncio.Task[None]] = {}
 
-    async def read(self, context: Any, give_up: _GiveUp) -> Any:
-        """The first message of a call, or EOF. If others have to wait for too long, ``give_up`` ends the call.
+    async def read(self, context: Any, abort: _Abort) -> Any:
+        """Return the first request of a call, or EOF. Call ``abort`` if the read keeps others waiting for too long.
 
-        The read is not cancelled: grpc.aio leaks what is (https://github.com/grpc/grpc/issues/43360).
+        The read itself is never cancelled, because grpc.aio leaks cancelled reads
+        (https://github.com/grpc/grpc/issues/43360).
         """
-        self._waiting += 1
+        self._waiter_count += 1
         try:
-            if self._places.locked() and not self._looks:
-                self._look(set())
-            await self._places.acquire()
+            if self._slots.locked() and not self._is_check_scheduled:
+                self._check_slow_reads(set())
+            await self._slots.acquire()
         finally:
-            self._waiting -= 1
-        self._reading[context] = give_up
+            self._waiter_count -= 1
+        self._active_reads[context] = abort
         try:
             return await context.read()
         finally:
-            self._places.release()
-            self._reading.pop(context, None)
-            if context in self._given_up:
-                await self._given_up.pop(context)
+            self._slots.release()
+            self._active_reads.pop(context, None)
+            if context in self._abort_tasks:
+                await self._abort_tasks.pop(context)
 
-    def _look(self, seen: set[Any]) -> None:
-        """While others wait, give up the messages that were coming at the last look already."""
+    def _check_slow_reads(self, previous_reads: set[Any]) -> None:
+        """Abort the reads that were already in progress at the previous check. Repeat while calls are waiting."""
         loop = asyncio.get_running_loop()
-        for context in seen.intersection(self._reading):
-            loop.call_later(_LAST_SECONDS, self._give_up, context)
-        self._looks = self._waiting > 0
-        if self._looks:
-            loop.call_later(PATIENCE_SECONDS, self._look, set(self._reading))
+        for context in previous_reads.intersection(self._active_reads):
+            loop.call_later(_ABORT_GRACE_SECONDS, self._abort_read, context)
+        self._is_check_scheduled = self._waiter_count > 0
+        if self._is_check_scheduled:
+            loop.call_later(SLOW_READ_SECONDS, self._check_slow_reads, set(self._active_reads))
 
-    def _give_up(self, context: Any) -> None:
-        if context in self._reading:
-            self._given_up[context] = asyncio.create_task(self._reading.pop(context)())
+    def _abort_read(self, context: Any) -> None:
+        if context in self._active_reads:
+            self._abort_tasks[context] = asyncio.create_task(self._active_reads.pop(context)())
 
 
-class _Room:
-    """The long messages of one method that are worked on."""
+class _ByteBudget:
+    """A limit on the total size of the large requests that one method handles concurrently."""
 
     def __init__(self) -> None:
-        self._bytes: dict[Any, int] = {}
-        """By the contexts of their calls."""
-        self._left = asyncio.Event()
+        self._reserved_bytes: dict[Any, int] = {}
+        """The size of each admitted request, keyed by the call's context."""
+        self._released = asyncio.Event()
 
     def __contains__(self, context: Any) -> bool:
-        return context in self._bytes
+        return context in self._reserved_bytes
 
-    async def enter(self, context: Any, size_bytes: int) -> None:
-        """Wait until there is room for the message of a call."""
-        while self._bytes and sum(self._bytes.values()) + size_bytes > LONG_BYTES_MAX:
-            self._left.clear()
-            await self._left.wait()
-        self._bytes[context] = size_bytes
+    async def reserve(self, context: Any, size_bytes: int) -> None:
+        """Wait until ``size_bytes`` fit in the budget, and reserve them for the call."""
+        while self._reserved_bytes and sum(self._reserved_bytes.values()) + size_bytes > LARGE_BYTES_MAX:
+            self._released.clear()
+            await self._released.wait()
+        self._reserved_bytes[context] = size_bytes
 
-    def leave(self, context: Any) -> None:
-        """The message of a call is done with, whether it was long or not."""
-        if self._bytes.pop(context, 0):
-            self._left.set()
+    def release(self, context: Any) -> None:
+        """Release the call's reservation, if it has one."""
+        if self._reserved_bytes.pop(context, 0):
+            self._released.set()

@@ -1,7 +1,7 @@
-"""gRPC for peers that come and go: channels, servers, refusal of what is no protobuf, and messages made of reports.
+"""Creates gRPC channels and servers that are tuned for peers that restart, and converts reports to protobuf messages.
 
-The options replace defaults of gRPC that do harm here: it waits up to 120 s before it connects again, notices a dead
-connection after minutes, asks an HTTP proxy of the environment, and lets two processes share one port.
+The options override gRPC defaults that are harmful here. By default, gRPC waits up to 120 s before reconnecting, takes
+minutes to detect a dead connection, uses the HTTP proxy from the environment, and lets two processes share a port.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import Tls
 from peerkit.tls.dual_port import DualPortProxy
 
-# Otherwise the C core writes a line to standard error for every connection that ends without a goodbye.
+# Otherwise the C core writes a line to standard error for every connection that closes abruptly.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
-#: Of a message, in both directions; the default of gRPC for what is received.
+#: The maximum size of a message in either direction. This is gRPC's default limit for received messages.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 _COMMON_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
     "grpc.max_send_message_length": MESSAGE_BYTES_MAX,
-    # A dead connection is noticed after 15 s, not after the minutes that TCP takes.
+    # Detect a dead connection after 15 s, instead of the minutes that TCP would take.
     "grpc.keepalive_time_ms": 10_000,
     "grpc.keepalive_timeout_ms": 5_000,
     "grpc.http2.ping_timeout_ms": 3_000,
@@ -53,7 +53,7 @@ CHANNEL_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
         "grpc.dns_min_time_between_resolutions_ms": 5_000,
         "grpc.service_config_disable_resolution": 1,
         "grpc.enable_http_proxy": 0,
-        # Otherwise a new channel shares the connection of an old one to the same address, and its waiting time.
+        # Otherwise a new channel would inherit the connection and the backoff of an old channel to the same address.
         "grpc.use_local_subchannel_pool": 1,
     }
 )
@@ -61,70 +61,73 @@ SERVER_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
     {
         **_COMMON_OPTIONS,
         "grpc.so_reuseport": 0,
-        # Otherwise gRPC takes megabytes of a message that nobody reads yet.
+        # Otherwise gRPC would buffer megabytes of a request before the handler starts to read it.
         "grpc.http2.bdp_probe": 0,
-        # Connections that send nothing are closed after 3 s, those without a call after 10 min.
+        # Close a connection after 3 s without a handshake, or after 10 minutes without a call.
         "grpc.server_handshake_timeout_ms": 3_000,
         "grpc.max_connection_idle_ms": 600_000,
     }
 )
 
-#: Connections end within an hour (gRPC adds up to a tenth to the age), so that names are looked up again, and nobody
-#: stays whose certificate has ended. Not for calls that may take longer.
-CONNECTION_AGE: Final[Mapping[str, int]] = MappingProxyType(
+#: Server options that close connections within an hour, including gRPC's jitter of up to 10%. This makes peers resolve
+#: host names again and disconnects peers whose certificates have expired. Do not use them if calls may take longer.
+CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
     {"max_connection_age_ms": 3_000_000, "max_connection_age_grace_ms": 240_000}
 )
-#: With new certificates, calls go on over old connections for so long at most.
-CONNECTION_SECONDS_MAX: Final = 3_600.0
-#: Files that are left for other listeners and the rest of the process, for each that connections to one may take.
+#: The maximum time for which calls may continue on an old connection after the certificate has changed.
+OLD_CHANNEL_GRACE_SECONDS: Final = 3_600.0
+#: The divisor of the process's file descriptor limit that gives the connection limit of one listener.
 _FILES_PER_CONNECTION: Final = 4
-#: To one listener, at some 20 kB each.
+#: The maximum number of connections to one listener. Each uses about 20 kB.
 _CONNECTIONS_MAX: Final = 16_384
 
-#: Two are needed (handler done, task around it done), measured with grpcio 1.85.
-_TURNS_AFTER_STOP: Final = 4
-#: An address of a host name that this machine does not have is no fault while it has another one.
-_NOT_HERE: Final = {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
-_ADVICE: Final = {
+#: The event loop iterations to run after stopping a server. grpcio 1.85 needs two: for the handler and for its task.
+_LOOP_ITERATIONS_AFTER_STOP: Final = 4
+#: The bind errors for an address that this machine lacks. They are ignored if the host name has another usable address.
+_ADDRESS_UNAVAILABLE_ERRNOS: Final = {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
+_ADVICE_BY_ERRNO: Final = {
     errno.EADDRINUSE: "; stop the process that uses it, or choose another port",
     errno.EADDRNOTAVAIL: "; this machine has no such address",
-    errno.EACCES: "; ports below 1024 need a privilege",
+    errno.EACCES: "; ports below 1024 require elevated privileges",
 }
 
 
-#: Of servers that take plain text, too.
-_both_ways: Final[WeakKeyDictionary[grpc.aio.Server, DualPortProxy]] = WeakKeyDictionary()
+#: The proxy of each server that accepts both TLS and plaintext.
+_proxies: Final[WeakKeyDictionary[grpc.aio.Server, DualPortProxy]] = WeakKeyDictionary()
 
 
 class ListenError(Exception):
-    """A server cannot listen; the message says why and what to do."""
+    """A server cannot listen on its address. The message states the cause and how to fix it."""
 
 
 class PortInUseError(ListenError):
-    """Another process listens there."""
+    """Another process is already listening on the port."""
 
 
 def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = None, **options: int) -> grpc.aio.Channel:
-    """A channel to ``host:port``; it connects with the first call.
+    """Open a channel to an endpoint. The channel connects on its first call.
 
     Args:
-        endpoint: an IPv6 address stands in brackets.
-        credentials: of :class:`peerkit.tls.credentials.Tls`; None: plain text.
-        options: as :func:`with_options` takes them.
+        endpoint: The ``host:port`` to connect to. An IPv6 address must be in brackets.
+        credentials: The credentials from :class:`peerkit.tls.credentials.Tls`, or None for plaintext.
+        options: Additional gRPC options, without the ``grpc.`` prefix.
+
+    Returns:
+        The new channel.
     """
-    all_options = with_options(CHANNEL_OPTIONS, **options)
+    all_options = merge_options(CHANNEL_OPTIONS, **options)
     if credentials is None:
-        return grpc.aio.insecure_channel(target(endpoint), options=all_options)
-    return grpc.aio.secure_channel(target(endpoint), credentials, options=all_options)
+        return grpc.aio.insecure_channel(format_target(endpoint), options=all_options)
+    return grpc.aio.secure_channel(format_target(endpoint), credentials, options=all_options)
 
 
 class Channels:
-    """One warm channel to each peer, made anew when the certificates change.
+    """A pool with one persistent channel per peer. Channels are reopened when the certificate changes.
 
     Args:
-        tls: None: plain text.
-        stub: Made for each channel, and given in its place: a class of generated code.
-        options: As :func:`with_options` takes them.
+        tls: The TLS credentials, or None for plaintext.
+        stub: A generated stub class. If given, :meth:`get` returns a stub instead of the channel.
+        options: Additional gRPC options, without the ``grpc.`` prefix.
     """
 
     def __init__(self, tls: Tls | None = None, stub: Callable[[grpc.aio.Channel], Any] | None = None, **options: int):
@@ -133,42 +136,42 @@ class Channels:
         self._options = options
         self._channels: dict[str, tuple[grpc.ChannelCredentials | None, grpc.aio.Channel, Any]] = {}
         self._closed = False
-        self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
+        self._closing_channels: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
-    async def to(self, endpoint: str) -> Any:
-        """The channel to an endpoint, or its stub.
+    async def get(self, endpoint: str) -> Any:
+        """Return the channel to ``endpoint``, or its stub if the pool has a stub class.
 
         Raises:
-            UsageError: they have been closed.
+            UsageError: If the pool has been closed.
         """
         if self._closed:
-            raise grpc.aio.UsageError("the channels are closed")
+            raise grpc.aio.UsageError("the channel pool is closed")
         credentials = None if self._tls is None else await self._tls.credentials_for(endpoint)
-        known = self._channels.get(endpoint)
-        if known is not None:
-            if known[0] is credentials:
-                return known[2]
-            self.forget(endpoint, CONNECTION_SECONDS_MAX)
+        entry = self._channels.get(endpoint)
+        if entry is not None:
+            if entry[0] is credentials:
+                return entry[2]
+            self.forget(endpoint, OLD_CHANNEL_GRACE_SECONDS)
         channel = open_channel(endpoint, credentials, **self._options)
         stub = channel if self._stub is None else self._stub(channel)
         self._channels[endpoint] = credentials, channel, stub
         return stub
 
     def forget(self, endpoint: str, grace_seconds: float = 1.0) -> None:
-        """Use a new channel from now on. Calls that are under way may end on the old one."""
+        """Remove the channel to ``endpoint`` from the pool. Calls in progress have ``grace_seconds`` to finish."""
         _, channel, _ = self._channels.pop(endpoint, (None, None, None))
         if channel is not None:
             task = asyncio.ensure_future(channel.close(grace_seconds))
-            self._closing[task] = channel
-            task.add_done_callback(self._closing.pop)
+            self._closing_channels[task] = channel
+            task.add_done_callback(self._closing_channels.pop)
 
     async def close(self) -> None:
-        """Close all channels. Idempotent."""
+        """Close all channels. Calling this more than once has no effect."""
         self._closed = True
         for endpoint in list(self._channels):
             self.forget(endpoint)
-        for task, channel in list(self._closing.items()):
-            await channel.close(1.0)  # an old one may have been given more time
+        for task, channel in list(self._closing_channels.items()):
+            await channel.close(1.0)  # This cuts short the longer grace period of a replaced channel.
             await task
 
 
@@ -180,16 +183,23 @@ def new_server(
     on_malformed: OnMalformed = lambda _method: None,
     **options: int,
 ) -> grpc.aio.Server:
-    """A server that refuses more than ``calls_max`` calls at once. It does not listen yet: see :func:`listen`.
+    """Create a gRPC server with admission control and with options that suit a cluster node.
+
+    The server is neither bound to a port nor started. Call this function inside a running event loop.
 
     Args:
-        calls_max: of all callers together; three quarters of them for one service.
-        tls: the same that is given to :func:`listen`.
-        roles: who may call when there is TLS; see :class:`peerkit.rpc.admission.Entrance`.
-        on_malformed: likewise.
-        options: as :func:`with_options` takes them.
+        calls_max: The maximum number of concurrent calls. A single service may use three quarters of them. Further
+            calls are rejected with ``RESOURCE_EXHAUSTED``.
+        tls: The TLS credentials that the server will listen with, or None for plaintext. Callers must have a
+            certificate of the same cluster.
+        roles: The roles (``node``, ``client``, ``operator``) that may call over TLS.
+        on_malformed: A callback that receives the full method name of each request that cannot be read or parsed.
+        options: Additional gRPC options, without the ``grpc.`` prefix, such as ``max_connection_idle_ms=1000``.
+
+    Returns:
+        The new ``grpc.aio.Server``.
     """
-    # Whoever opens connections without end cannot take all files of this process: the other listeners still answer.
+    # Limit connections, so that a flood on one listener cannot use up the file descriptors that the others need.
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections_max = min(files_max // _FILES_PER_CONNECTION, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
@@ -199,18 +209,18 @@ def new_server(
                 calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed
             )
         ],
-        options=with_options(SERVER_OPTIONS, **options),
+        options=merge_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
     )
 
 
-def with_options(defaults: Mapping[str, int], **options: int) -> list[tuple[str, int]]:
-    """Options as gRPC takes them; ``max_connection_idle_ms=1000`` sets ``grpc.max_connection_idle_ms``."""
+def merge_options(defaults: Mapping[str, int], **options: int) -> list[tuple[str, int]]:
+    """Return ``defaults`` updated with ``options`` as a list of gRPC options, adding the ``grpc.`` prefix to each."""
     return list({**defaults, **{f"grpc.{name}": value for name, value in options.items()}}.items())
 
 
-def target(endpoint: str) -> str:
-    """The name of an endpoint for gRPC. Only host names need a resolver."""
+def format_target(endpoint: str) -> str:
+    """Return the gRPC target URI for an endpoint. Only host names use the DNS resolver."""
     host = endpoint.rpartition(":")[0]
     if host.startswith("["):
         return f"ipv6:{endpoint}"
@@ -218,136 +228,151 @@ def target(endpoint: str) -> str:
 
 
 async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None) -> str:
-    """Bind ``host:port`` (port 0: a free one) and return it with the port that was bound. None for ``tls``: plain text.
+    """Bind a server to an endpoint.
 
-    A port alone is a unix socket, for processes of the same user only: see :mod:`peerkit.rpc.unix_socket`.
+    A host name is bound on all of its addresses, so that every peer can connect.
 
-    A host name is bound at all of its addresses, so that every peer can connect.
+    Args:
+        server: A server that has not been started.
+        endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
+            the current user can reach (see :mod:`peerkit.rpc.unix_socket`).
+        tls: The TLS credentials, or None for plaintext.
+
+    Returns:
+        The endpoint with the port that was bound, or ``unix:PATH`` for a Unix socket.
 
     Raises:
-        ListenError: the port is in use, or this machine has no such address.
-    """
+        ListenError: If the port is in use or the address does not belong to this machine.
+    """  # noqa: DOC501 - make_listen_error returns a ListenError
     host, _, port_text = endpoint.rpartition(":")
     port = int(port_text)
     if not host:
-        return _listen_locally(server, port)
-    absent: OSError | None = None
-    bound = False
+        return _listen_on_unix_socket(server, port)
+    unavailable_error: OSError | None = None
+    is_bound = False
     credentials = None if tls is None else tls.server_credentials()
-    both = None
+    proxy = None
     if tls is not None and tls.optional and credentials is not None:
-        both = _both_ways.get(server) or DualPortProxy(server, credentials)
-        _both_ways[server] = both
-    for address in await _addresses(host, port):
-        text = f"[{address}]" if ":" in address else address
+        proxy = _proxies.get(server) or DualPortProxy(server, credentials)
+        _proxies[server] = proxy
+    for address in await _resolve_host(host, port):
+        address_text = f"[{address}]" if ":" in address else address
         try:
             _try_to_bind(address, port)
-            if both is not None:
-                port = await both.listen(address, port)
+            if proxy is not None:
+                port = await proxy.listen(address, port)
             elif credentials is None:
-                port = server.add_insecure_port(f"{text}:{port}")
+                port = server.add_insecure_port(f"{address_text}:{port}")
             else:
-                port = server.add_secure_port(f"{text}:{port}", credentials)
+                port = server.add_secure_port(f"{address_text}:{port}", credentials)
         except OSError as error:
-            if error.errno not in _NOT_HERE:
-                raise listen_error(f"{text}:{port}", error.errno) from error
-            absent = error
-        except RuntimeError as error:  # another process took the port a moment ago
-            raise listen_error(f"{text}:{port}", errno.EADDRINUSE) from error
+            if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
+                raise make_listen_error(f"{address_text}:{port}", error.errno) from error
+            unavailable_error = error
+        except RuntimeError as error:  # Another process took the port after our test bind.
+            raise make_listen_error(f"{address_text}:{port}", errno.EADDRINUSE) from error
         else:
-            bound = True
-    if absent is not None and not bound:
-        raise listen_error(endpoint, absent.errno) from absent
+            is_bound = True
+    if unavailable_error is not None and not is_bound:
+        raise make_listen_error(endpoint, unavailable_error.errno) from unavailable_error
     return f"{host}:{port}"
 
 
-def _listen_locally(server: grpc.aio.Server, port: int) -> str:
-    where = f"port {port} of this machine"
+def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
+    description = f"local port {port}"
     try:
         path = claim_socket(port)
         server.add_insecure_port(f"unix:{path}")
         path.chmod(0o600)
     except (OSError, RuntimeError) as error:
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-            raise listen_error(where, error.errno) from error
-        raise ListenError(f"cannot listen on {where}: {error}; give it a host, such as 127.0.0.1:{port}") from error
+            raise make_listen_error(description, error.errno) from error
+        raise ListenError(
+            f"cannot listen on {description}: {error}; specify a host, such as 127.0.0.1:{port}"
+        ) from error
     return f"unix:{path}"
 
 
-def connection_fault(details: str) -> str:
-    """Why a server could not be reached, from the details of an error, in words that say what to do."""
+def describe_connection_error(details: str) -> str:
+    """Return a readable explanation, with advice, for the ``details`` of a gRPC connection error."""
     if "Connection refused" in details:
         return "connection refused; is the node running?"
     if "Socket closed" in details:
-        return "it closed the connection; if it has TLS, --tls must name a certificate that it takes"
+        return "the server closed the connection; if it uses TLS, pass --tls with a certificate that it accepts"
     if "HTTP/2" in details:
-        return "something else listens there; is that the right port?"
+        return "the server does not speak gRPC; is that the right port?"
     if "resolv" in details or "resolution" in details:
-        return "its name leads to no address"
+        return "the host name cannot be resolved"
     return details.rpartition("last error: ")[2].splitlines()[0] if details else "connection lost"
 
 
 def is_loopback(host: str) -> bool:
-    """True if only this machine can reach ``host``: an address, or ``localhost``."""
+    """Return True if ``host`` is a loopback address or ``localhost``."""
     with suppress(ValueError):
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     return host == "localhost"
 
 
 async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:
-    """Refuse new calls, let those under way end within ``grace_seconds``, and leave no task of gRPC behind."""
-    both = _both_ways.pop(server, None)
-    if both is not None:
-        both.refuse()
+    """Reject new calls, give calls in progress ``grace_seconds`` to finish, and wait for gRPC's tasks to exit."""
+    proxy = _proxies.pop(server, None)
+    if proxy is not None:
+        proxy.stop_accepting()
     await server.stop(grace_seconds)
-    if both is not None:
-        await both.close()
-    for _ in range(_TURNS_AFTER_STOP):
+    if proxy is not None:
+        await proxy.close()
+    for _ in range(_LOOP_ITERATIONS_AFTER_STOP):
         await asyncio.sleep(0)
 
 
-async def _addresses(host: str, port: int) -> list[str]:
-    """The address itself, or all addresses of a name."""
+async def _resolve_host(host: str, port: int) -> list[str]:
+    """Return all IP addresses of ``host``, which may itself be an IP address."""
     if host.startswith("[") or host.replace(".", "").isdigit():
         return [host.strip("[]")]
     try:
-        answers = await asyncio.get_running_loop().getaddrinfo(
+        address_infos = await asyncio.get_running_loop().getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except socket.gaierror as error:
         raise ListenError(f"cannot listen on {host}:{port}: {error.strerror}; check the host name") from error
-    return list(dict.fromkeys(str(address[0]) for *_, address in answers))
+    return list(dict.fromkeys(str(address[0]) for *_, address in address_infos))
 
 
 def _try_to_bind(address: str, port: int) -> None:
-    """Bind a plain socket for a moment: it says why it fails, gRPC does not."""
+    """Bind a plain socket briefly. Unlike gRPC, it reports the cause of a failure."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((address, port))
 
 
-def listen_error(endpoint: str, number: int | None) -> ListenError:
-    """The error of a listener that could not bind, by its ``errno``."""
-    reason = os.strerror(number or 0)
-    kind = PortInUseError if number == errno.EADDRINUSE else ListenError
-    return kind(f"cannot listen on {endpoint}: {reason}{_ADVICE.get(number or 0, '')}")
+def make_listen_error(endpoint: str, error_number: int | None) -> ListenError:
+    """Return the exception for a failure to bind ``endpoint`` with the given ``errno``."""
+    reason = os.strerror(error_number or 0)
+    error_type = PortInUseError if error_number == errno.EADDRINUSE else ListenError
+    return error_type(f"cannot listen on {endpoint}: {reason}{_ADVICE_BY_ERRNO.get(error_number or 0, '')}")
 
 
 M = TypeVar("M", bound=Message)
 
 
-def fill(message: M, report: object, numbers: Mapping[Any, int]) -> M:
-    """Copy a report into ``message`` and return it. What is None, or not in the report, stays unset.
+def fill_message(message: M, report: object, enum_numbers: Mapping[Any, int]) -> M:
+    """Copy the attributes of ``report`` to the protobuf fields that have the same names, recursively.
 
-    ``numbers`` has the numbers of the enumerations in the report.
+    Args:
+        message: The message to fill. A field stays unset if the attribute is None or missing.
+        report: The object to copy from, usually a dataclass.
+        enum_numbers: The protobuf number of each enum member that may occur in ``report``.
+
+    Returns:
+        The same ``message``.
 
     Raises:
-        TypeError: the message lacks a field of the report.
+        TypeError: If ``report`` is a dataclass with a field that ``message`` does not have.
     """
     if dataclasses.is_dataclass(report):
         names = {field.name for field in dataclasses.fields(report)}
-        if lacking := names.difference(message.DESCRIPTOR.fields_by_name):
-            raise TypeError(f"{message.DESCRIPTOR.full_name} lacks {', '.join(sorted(lacking))}")
+        if missing_fields := names.difference(message.DESCRIPTOR.fields_by_name):
+            raise TypeError(f"{message.DESCRIPTOR.full_name} is missing fields: {', '.join(sorted(missing_fields))}")
     for field in message.DESCRIPTOR.fields:
         value = getattr(report, field.name, None)
         if value is None:
@@ -359,10 +384,12 @@ def fill(message: M, report: object, numbers: Mapping[Any, int]) -> M:
             target.extend(value)
         elif isinstance(value, tuple):
             for part in value:
-                fill(target.add(), part, numbers)
+                fill_message(target.add(), part, enum_numbers)
         elif field.message_type is not None:
             target.SetInParent()
-            fill(target, value, numbers)
+            fill_message(target, value, enum_numbers)
         else:
-            setattr(message, field.name, numbers[value] if isinstance(value, Enum) and value in numbers else value)
+            setattr(
+                message, field.name, enum_numbers[value] if isinstance(value, Enum) and value in enum_numbers else value
+            )
     return message

@@ -1,16 +1,4 @@
-"""An in-memory network with faults, for tests: bytes between endpoints of one process.
-
-Example::
-
-    network = MemoryNetwork()
-    network.serve("10.0.0.1:7000", "echo", lambda method, data, source: data)
-    await network.call("10.0.0.2:7000", "10.0.0.1:7000", "echo", "Say", b"hello")
-
-Links can be cut or slow, endpoints can hang, and ``faults`` decides on each message. The network draws no random
-numbers, and its only clock is that of the event loop: in virtual time it does the same in every run.
-
-A server runs in the ``contextvars`` context in which ``serve`` was called.
-"""
+"""Provides an in-memory network with fault injection, which carries bytes between endpoints in one process."""
 
 from __future__ import annotations
 
@@ -25,29 +13,41 @@ from functools import partial
 from typing import Any, TypeAlias
 
 Link: TypeAlias = tuple[str, str]
-"""From one endpoint to another."""
-Serve: TypeAlias = Callable[[str, bytes, str], bytes | Coroutine[Any, Any, bytes]]
-"""Answers a request: (method, data, source) -> data."""
-ServeStream: TypeAlias = Callable[[str, AsyncGenerator[bytes, None], str], AsyncGenerator[bytes, None]]
-"""Answers a stream of requests with a stream of answers: (method, requests, source) -> answers."""
+"""One direction of a connection, as (source endpoint, target endpoint)."""
+UnaryHandler: TypeAlias = Callable[[str, bytes, str], bytes | Coroutine[Any, Any, bytes]]
+"""A handler for unary calls: (method, request, source endpoint) -> response."""
+StreamHandler: TypeAlias = Callable[[str, AsyncGenerator[bytes, None], str], AsyncGenerator[bytes, None]]
+"""A handler for streaming calls: (method, requests, source endpoint) -> responses."""
 
 
 class FaultKind(Enum):
-    """The kinds of faults that a message can meet."""
+    """The kinds of fault that can be injected into a message."""
 
     DROP = "drop"
-    """It is lost; its call ends at its deadline."""
+    """The message is lost, so the caller waits until its own deadline."""
     DELAY = "delay"
-    """It arrives ``seconds`` later, also when its sender no longer waits for the answer."""
+    """The message arrives ``seconds`` late, even if the sender has stopped waiting for the response."""
     REPEAT = "repeat"
-    """It arrives, and a copy of it ``seconds`` later. Only of requests outside of streams; else it just arrives."""
+    """A duplicate arrives ``seconds`` after the message. Responses and stream messages are not duplicated."""
     KILL = "kill"
-    """Its destination dies: see :meth:`MemoryNetwork.kill`."""
+    """The message is lost and its destination is killed, as by :meth:`MemoryNetwork.kill`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault of one message."""
+    """A fault to inject into one message on a :class:`MemoryNetwork`.
+
+    Args:
+        kind: The kind of fault.
+        seconds: The delay of the message for ``DELAY``, or of its duplicate for ``REPEAT``. Other kinds ignore it.
+
+    Example:
+        Delay every SYN by half a second:
+
+        >>> from gossiper.testing import Fault, FaultKind, MemoryNetwork
+        >>> delay = Fault(FaultKind.DELAY, seconds=0.5)
+        >>> network = MemoryNetwork(faults=lambda message: delay if message.method == "syn" else None)
+    """
 
     kind: FaultKind
     seconds: float = 0.0
@@ -55,33 +55,56 @@ class Fault:
 
 @dataclass(slots=True)
 class Crossing:
-    """A message that is about to cross the network."""
+    """A message that is about to cross a :class:`MemoryNetwork`, as passed to its ``faults`` callback.
+
+    Attributes:
+        origin: The endpoint that sends the message.
+        destination: The endpoint that the message is sent to.
+        service: The name of the service that is being called.
+        method: The name of the method. For gossip, this is the kind of request, such as ``syn``.
+        is_request: True for a request, and False for a response.
+        index: The position of the message in its stream, starting at 0. It is always 0 in a unary call.
+        data: The serialized message.
+    """
 
     origin: str
     destination: str
     service: str
     method: str
     is_request: bool
-    """False: an answer."""
     index: int
-    """Of a stream: 0, 1, ..."""
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class _Server:
-    call: Serve
-    stream: ServeStream | None
+    call: UnaryHandler
+    stream: StreamHandler | None
     context: contextvars.Context
 
 
 class MemoryNetwork:
-    """All endpoints of one process, and the faults between them.
+    """An in-memory network for tests, with links that can be cut or delayed and endpoints that can hang or crash.
 
-    ``messages`` and ``message_bytes`` count by (origin, destination) what was put on its way, lost or not.
+    The network uses no randomness, and its only clock is the event loop's, so it is deterministic in virtual time.
 
     Args:
-        faults: Asked for each message; None: it arrives. May be replaced at any time.
+        faults: A callback that is called for each message. It returns the :class:`Fault` to inject, or None to deliver
+            the message normally. You can assign a new callback to the ``faults`` attribute at any time.
+
+    Attributes:
+        messages: The number of messages sent on each (origin, destination) link, including lost ones.
+        message_bytes: The total size of those messages in bytes.
+
+    Example:
+        >>> import asyncio
+        >>> from gossiper.testing import MemoryNetwork
+        >>> network = MemoryNetwork()
+        >>> network.serve("127.0.0.1:7000", "text", lambda method, data, source: data.upper())
+        >>> asyncio.run(network.call("127.0.0.2:7000", "127.0.0.1:7000", "text", "Upper", b"hello"))
+        b'HELLO'
+        >>> network.messages["127.0.0.2:7000", "127.0.0.1:7000"]
+        1
     """
 
     def __init__(self, faults: Callable[[Crossing], Fault | None] | None = None) -> None:
@@ -89,106 +112,163 @@ class MemoryNetwork:
         self.messages: Counter[Link] = Counter()
         self.message_bytes: Counter[Link] = Counter()
         self._servers: dict[str, dict[str, _Server]] = {}
-        self._cut: set[Link] = set()
+        self._cut_links: set[Link] = set()
         self._delays: dict[Link, float] = {}
         self._held: dict[str, list[Callable[[], None]]] = {}
-        """Messages that wait until an endpoint no longer hangs."""
+        """The pending sends and deliveries of each hung endpoint, which run when it resumes."""
         self._calls: dict[Callable[[Exception], None], Link] = {}
-        """How each call under way is ended with an error."""
-        self._serving: dict[asyncio.Task[bytes], str] = {}
-        """Tasks that answer requests, with their endpoints."""
-        self._dark: set[str] = set()
-        """Endpoints whose host is gone."""
+        """The link of each call in progress, keyed by the function that fails the call."""
+        self._handler_tasks: dict[asyncio.Task[bytes], str] = {}
+        """The endpoint of each task that is handling a request."""
+        self._powered_off: set[str] = set()
+        """The endpoints whose hosts are powered off."""
 
     # -- faults ------------------------------------------------------------------------------------------------------
 
     def cut(self, source: str, target: str, *, both: bool = True) -> None:
-        """Lose everything from ``source`` to ``target``, and back if ``both``: calls end at their deadline."""
-        self._cut.update(_links(source, target, both))
+        """Drop all messages on a link, so that callers wait until their own deadlines.
+
+        Args:
+            source: The sending endpoint.
+            target: The receiving endpoint.
+            both: Whether to cut the opposite direction too.
+        """
+        self._cut_links.update(_get_links(source, target, both))
 
     def delay(self, source: str, target: str, seconds: float, *, both: bool = True) -> None:
-        """Let everything from ``source`` to ``target``, and back if ``both``, take so long."""
-        self._delays.update(dict.fromkeys(_links(source, target, both), seconds))
+        """Delay all messages on a link.
+
+        Args:
+            source: The sending endpoint.
+            target: The receiving endpoint.
+            seconds: The one-way delay in seconds.
+            both: Whether to delay the opposite direction too.
+        """
+        self._delays.update(dict.fromkeys(_get_links(source, target, both), seconds))
 
     def heal(self, source: str, target: str, *, both: bool = True) -> None:
-        """Undo :meth:`cut` and :meth:`delay` for later messages; what was lost stays lost."""
-        for link in _links(source, target, both):
-            self._cut.discard(link)
+        """Undo :meth:`cut` and :meth:`delay` on a link. Messages that were already dropped are not delivered.
+
+        Args:
+            source: The sending endpoint.
+            target: The receiving endpoint.
+            both: Whether to heal the opposite direction too.
+        """
+        for link in _get_links(source, target, both):
+            self._cut_links.discard(link)
             self._delays.pop(link, None)
 
     def heal_all(self) -> None:
-        """Heal all links."""
-        self._cut.clear()
+        """Undo :meth:`cut` and :meth:`delay` on all links."""
+        self._cut_links.clear()
         self._delays.clear()
 
     def hang(self, endpoint: str) -> None:
-        """Stop an endpoint as SIGSTOP does: what it sends and what comes to it waits."""
+        """Hold all messages to and from an endpoint until :meth:`resume`, as if its process had received SIGSTOP.
+
+        Args:
+            endpoint: The endpoint to suspend.
+        """
         self._held.setdefault(endpoint, [])
 
     def resume(self, endpoint: str) -> None:
-        """Undo :meth:`hang`: what has waited goes on."""
-        for go_on in self._held.pop(endpoint, ()):
-            go_on()
+        """Undo :meth:`hang`, and release the messages that were held.
+
+        Args:
+            endpoint: The endpoint to resume.
+        """
+        for action in self._held.pop(endpoint, ()):
+            action()
 
     # -- servers -----------------------------------------------------------------------------------------------------
 
-    def serve(self, endpoint: str, service: str, call: Serve, stream: ServeStream | None = None) -> None:
-        """Answer from now on what comes to a service of ``endpoint``."""
-        self._dark.discard(endpoint)
+    def serve(self, endpoint: str, service: str, call: UnaryHandler, stream: StreamHandler | None = None) -> None:
+        """Register the handlers of a service. They run in a copy of the current ``contextvars`` context.
+
+        Args:
+            endpoint: The ``host:port`` to serve on.
+            service: The name of the service.
+            call: The handler for unary calls. It receives the method name, the request and the source endpoint, and
+                returns the response. It may be a coroutine function.
+            stream: The handler for streaming calls. It receives the method name, an async generator of requests and the
+                source endpoint, and yields the responses.
+        """
+        self._powered_off.discard(endpoint)
         self._servers.setdefault(endpoint, {})[service] = _Server(call, stream, contextvars.copy_context())
 
-    def serves(self, endpoint: str, service: str) -> bool:
-        """True when the service is served there."""
+    def is_serving(self, endpoint: str, service: str) -> bool:
+        """Check whether a service is registered at an endpoint.
+
+        Args:
+            endpoint: The ``host:port`` to check.
+            service: The name of the service.
+
+        Returns:
+            True if the service was registered with :meth:`serve` and the endpoint has not been killed since.
+        """
         return service in self._servers.get(endpoint, {})
 
     def kill(self, endpoint: str, *, host: bool = False) -> None:
-        """The process at ``endpoint`` ends: calls under way are reset, and later ones refused.
+        """Simulate a process crash: reset the endpoint's calls in progress, and refuse later connections.
 
-        ``host``: its machine loses power. Calls to it get no answer then, until something is served there again.
+        Args:
+            endpoint: The endpoint to kill.
+            host: Whether to simulate a power failure of the whole host instead. Calls to the endpoint then get no
+                response at all, until a service is registered there again.
         """
         self._servers.pop(endpoint, None)
         self._held.pop(endpoint, None)
-        (self._dark.add if host else self._dark.discard)(endpoint)
+        (self._powered_off.add if host else self._powered_off.discard)(endpoint)
         for fail, (source, target) in list(self._calls.items()):
             if source == endpoint or (target == endpoint and not host):
                 fail(ConnectionResetError(f"{endpoint}: connection reset"))
-        for task in [task for task, where in self._serving.items() if where == endpoint]:
+        for task in [task for task, task_endpoint in self._handler_tasks.items() if task_endpoint == endpoint]:
             task.cancel()
 
     async def close(self) -> None:
-        """End what is still served although nobody waits for it."""
-        for task in list(self._serving):
+        """Cancel all unary handlers that are still running, and wait for them to exit."""
+        for task in list(self._handler_tasks):
             task.cancel()
-        await asyncio.gather(*self._serving, return_exceptions=True)
+        await asyncio.gather(*self._handler_tasks, return_exceptions=True)
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
     async def call(self, source: str, target: str, service: str, method: str, data: bytes) -> bytes:
-        """Send one request and return its answer; waits for ever when one of them is lost.
+        """Make a unary call. If the request or the response is lost, this waits forever, so use a timeout.
+
+        Args:
+            source: The calling endpoint.
+            target: The endpoint to call.
+            service: The name of the service.
+            method: The name of the method.
+            data: The serialized request.
+
+        Returns:
+            The serialized response.
 
         Raises:
-            ConnectionError: nobody answers there, or not any more.
-            Exception: what the server has raised.
+            ConnectionError: If ``target`` does not serve ``service``, or if either endpoint is killed during the call.
+            Exception: Any exception that the handler raises.
         """
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        fail = partial(_fail, answer)
+        response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        fail = partial(_fail, response)
         self._calls[fail] = (source, target)
         request = Crossing(source, target, service, method, True, 0, data)
         try:
-            self._carry(request, partial(self._serve, request, answer), may_repeat=True)
-            return await answer
+            self._transmit(request, partial(self._handle_request, request, response), may_repeat=True)
+            return await response
         finally:
             del self._calls[fail]
 
-    def _carry(self, crossing: Crossing, arrive: Callable[[], None], *, may_repeat: bool = False) -> None:
-        """Put a message on its way; ``arrive`` is called when it is there, or never."""
+    def _transmit(self, crossing: Crossing, deliver: Callable[[], None], *, may_repeat: bool = False) -> None:
+        """Send a message through the configured faults, and call ``deliver`` if and when it arrives."""
         if (held := self._held.get(crossing.origin)) is not None:
-            held.append(partial(self._carry, crossing, arrive, may_repeat=may_repeat))
+            held.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat))
             return
         link = crossing.origin, crossing.destination
         self.messages[link] += 1
         self.message_bytes[link] += len(crossing.data)
-        if link in self._cut:
+        if link in self._cut_links:
             return
         seconds = self._delays.get(link, 0.0)
         fault = None if self.faults is None else self.faults(crossing)
@@ -200,116 +280,138 @@ class MemoryNetwork:
             if fault.kind is FaultKind.DELAY:
                 seconds += fault.seconds
             elif may_repeat:
-                self._arrive_later(crossing, arrive, seconds + fault.seconds)
-        self._arrive_later(crossing, arrive, seconds)
+                self._schedule_delivery(crossing, deliver, seconds + fault.seconds)
+        self._schedule_delivery(crossing, deliver, seconds)
 
-    def _arrive_later(self, crossing: Crossing, arrive: Callable[[], None], seconds: float) -> None:
+    def _schedule_delivery(self, crossing: Crossing, deliver: Callable[[], None], seconds: float) -> None:
         if seconds:
-            # In no context of the sender: what it has sent arrives, whatever becomes of it.
+            # Use an empty context, so that a message in flight arrives regardless of what happens to its sender.
             asyncio.get_running_loop().call_later(
-                seconds, self._arrive, crossing.destination, arrive, context=contextvars.Context()
+                seconds, self._deliver, crossing.destination, deliver, context=contextvars.Context()
             )
         else:
-            self._arrive(crossing.destination, arrive)
+            self._deliver(crossing.destination, deliver)
 
-    def _arrive(self, destination: str, arrive: Callable[[], None]) -> None:
+    def _deliver(self, destination: str, deliver: Callable[[], None]) -> None:
         if (held := self._held.get(destination)) is not None:
-            held.append(partial(self._arrive, destination, arrive))
+            held.append(partial(self._deliver, destination, deliver))
         else:
-            arrive()
+            deliver()
 
-    def _serve(self, request: Crossing, waiting: asyncio.Future[bytes]) -> None:
-        """A request is there: have it answered, and send the answer back."""
+    def _handle_request(self, request: Crossing, future: asyncio.Future[bytes]) -> None:
+        """Run the handler for a request that has arrived, and send its response back."""
         server = self._servers.get(request.destination, {}).get(request.service)
-        if server is None and request.destination in self._dark:
+        if server is None and request.destination in self._powered_off:
             return
         if server is None:
-            _fail(waiting, ConnectionRefusedError(f"{request.destination}: connection refused"))
+            _fail(future, ConnectionRefusedError(f"{request.destination}: connection refused"))
             return
         try:
-            answer = server.context.run(server.call, request.method, request.data, request.origin)
-        except Exception as error:  # noqa: BLE001 - the caller gets it
-            _fail(waiting, error)
+            response = server.context.run(server.call, request.method, request.data, request.origin)
+        except Exception as error:  # noqa: BLE001 - forwarded to the caller
+            _fail(future, error)
             return
-        if isinstance(answer, bytes):
-            self._send_back(request, waiting, answer)
+        if isinstance(response, bytes):
+            self._send_response(request, future, response)
             return
-        name = f"{request.service} {request.method} of {request.origin}"
-        serving = asyncio.get_running_loop().create_task(answer, name=name, context=server.context.copy())
-        self._serving[serving] = request.destination
-        serving.add_done_callback(partial(self._served, request, waiting))
-        if not waiting.done():
-            # A caller that gives up cancels what is done for it, as with gRPC.
-            waiting.add_done_callback(lambda _: waiting.cancelled() and serving.cancel())
+        name = f"{request.service} {request.method} from {request.origin}"
+        handler_task = asyncio.get_running_loop().create_task(response, name=name, context=server.context.copy())
+        self._handler_tasks[handler_task] = request.destination
+        handler_task.add_done_callback(partial(self._finish_request, request, future))
+        if not future.done():
+            # As in gRPC, cancelling the call also cancels its handler.
+            future.add_done_callback(lambda _: future.cancelled() and handler_task.cancel())
 
-    def _served(self, request: Crossing, waiting: asyncio.Future[bytes], serving: asyncio.Task[bytes]) -> None:
-        del self._serving[serving]
-        if serving.cancelled():
-            _fail(waiting, ConnectionResetError(f"{request.destination}: connection reset"))
-        elif (error := serving.exception()) is not None:
-            _fail(waiting, error)
+    def _finish_request(
+        self, request: Crossing, future: asyncio.Future[bytes], handler_task: asyncio.Task[bytes]
+    ) -> None:
+        del self._handler_tasks[handler_task]
+        if handler_task.cancelled():
+            _fail(future, ConnectionResetError(f"{request.destination}: connection reset"))
+        elif (error := handler_task.exception()) is not None:
+            _fail(future, error)
         else:
-            self._send_back(request, waiting, serving.result())
+            self._send_response(request, future, handler_task.result())
 
-    def _send_back(self, request: Crossing, waiting: asyncio.Future[bytes], data: bytes) -> None:
-        answer = Crossing(request.destination, request.origin, request.service, request.method, False, 0, data)
-        self._carry(answer, _at(waiting, data))
+    def _send_response(self, request: Crossing, future: asyncio.Future[bytes], data: bytes) -> None:
+        response = Crossing(request.destination, request.origin, request.service, request.method, False, 0, data)
+        self._transmit(response, _make_resolver(future, data))
 
     # -- streams -----------------------------------------------------------------------------------------------------
 
     async def stream(
         self, source: str, target: str, service: str, method: str, requests: AsyncGenerator[bytes, None]
     ) -> AsyncGenerator[bytes, None]:
-        """Send requests and read answers, both in order; either side goes on when the other has taken its message.
+        """Make a bidirectional streaming call.
 
-        Close it to cancel the call; it closes ``requests``.
+        Messages arrive in order, and each side sends its next message only after the other has received the previous
+        one. Closing the returned generator cancels the call and closes ``requests``.
+
+        Args:
+            source: The calling endpoint.
+            target: The endpoint to call.
+            service: The name of the service.
+            method: The name of the method.
+            requests: The serialized requests.
+
+        Yields:
+            The serialized responses.
 
         Raises:
-            ConnectionError: nobody answers there, or not any more.
-            Exception: what ``requests`` or the server has raised.
+            ConnectionRefusedError: If ``target`` has no streaming handler for ``service``.
+            ConnectionResetError: If either endpoint is killed during the call.
+            Exception: Any exception that ``requests`` or the handler raises.
         """
         server = self._servers.get(target, {}).get(service)
         if server is None or server.stream is None:
             raise ConnectionRefusedError(f"{target}: connection refused")
-        there, back = _Pipe(), _Pipe()
-        self._calls[back.put_nowait] = (source, target)
+        request_pipe, response_pipe = _Pipe(), _Pipe()
+        self._calls[response_pipe.put_nowait] = (source, target)
 
         async def send(messages: AsyncGenerator[bytes, None], pipe: _Pipe, link: Link, *, is_request: bool) -> None:
             try:
                 async with aclosing(messages):
                     index = 0
                     async for data in messages:
-                        arrived: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-                        self._carry(Crossing(*link, service, method, is_request, index, data), _at(arrived, data))
-                        pipe.put_nowait(await arrived)
-                        await pipe.join()  # until it was taken
+                        delivery: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+                        self._transmit(
+                            Crossing(*link, service, method, is_request, index, data), _make_resolver(delivery, data)
+                        )
+                        pipe.put_nowait(await delivery)
+                        await pipe.join()  # Wait until the receiver has consumed the message.
                         index += 1
                 pipe.put_nowait(None)
-            except Exception as error:  # noqa: BLE001 - the caller gets it
-                back.put_nowait(error)
+            except Exception as error:  # noqa: BLE001 - forwarded to the caller
+                response_pipe.put_nowait(error)
 
-        async def serve(answering: ServeStream) -> None:
-            async with aclosing(there.messages()) as arrived:
-                await send(answering(method, arrived, source), back, (target, source), is_request=False)
+        async def serve(handler: StreamHandler) -> None:
+            async with aclosing(request_pipe.messages()) as received_requests:
+                await send(
+                    handler(method, received_requests, source), response_pipe, (target, source), is_request=False
+                )
 
         loop = asyncio.get_running_loop()
         tasks = [
-            loop.create_task(send(requests, there, (source, target), is_request=True), name=f"{method} requests"),
-            loop.create_task(serve(server.stream), name=f"{method} answers", context=server.context.copy()),
+            loop.create_task(
+                send(requests, request_pipe, (source, target), is_request=True), name=f"{method} requests"
+            ),
+            loop.create_task(serve(server.stream), name=f"{method} responses", context=server.context.copy()),
         ]
-        tasks[1].add_done_callback(lambda _: back.put_nowait(ConnectionResetError(f"{target}: connection reset")))
+        tasks[1].add_done_callback(
+            lambda _: response_pipe.put_nowait(ConnectionResetError(f"{target}: connection reset"))
+        )
         try:
-            async for data in back.messages():
+            async for data in response_pipe.messages():
                 yield data
         finally:
-            del self._calls[back.put_nowait]
+            del self._calls[response_pipe.put_nowait]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class _Pipe(asyncio.Queue[bytes | Exception | None]):
-    """One direction of a stream; an exception or None ends it."""
+    """A queue for one direction of a stream. An exception or None ends the stream."""
 
     async def messages(self) -> AsyncGenerator[bytes, None]:
         while (item := await self.get()) is not None:
@@ -319,20 +421,20 @@ class _Pipe(asyncio.Queue[bytes | Exception | None]):
             yield item
 
 
-def _links(source: str, target: str, both: bool) -> list[Link]:
+def _get_links(source: str, target: str, both: bool) -> list[Link]:
     return [(source, target), (target, source)] if both else [(source, target)]
 
 
-def _at(waiting: asyncio.Future[bytes], data: bytes) -> Callable[[], None]:
-    """Gives ``data`` to whoever waits for it."""
+def _make_resolver(future: asyncio.Future[bytes], data: bytes) -> Callable[[], None]:
+    """Return a callback that resolves ``future`` with ``data``, unless it is already done."""
 
-    def arrive() -> None:
-        if not waiting.done():
-            waiting.set_result(data)
+    def deliver() -> None:
+        if not future.done():
+            future.set_result(data)
 
-    return arrive
+    return deliver
 
 
-def _fail(waiting: asyncio.Future[bytes], error: BaseException) -> None:
-    if not waiting.done():
-        waiting.set_exception(error)
+def _fail(future: asyncio.Future[bytes], error: BaseException) -> None:
+    if not future.done():
+        future.set_exception(error)

@@ -1,7 +1,7 @@
-"""Parsing protobuf messages of strangers.
+"""Parses protobuf messages from untrusted peers with a bound on memory use.
 
-An empty message inside of a message takes 2 bytes on the wire and some 100 in memory: 4 MB become 200 MB. Empty texts
-and small numbers grow, too. So the parts of a message are counted before anything is parsed.
+An empty nested message takes 2 bytes on the wire but about 100 in memory, so 4 MB can expand to 200 MB. Empty strings
+and small integers expand too. The fields of a large message are therefore counted before it is parsed.
 """
 
 from __future__ import annotations
@@ -13,87 +13,88 @@ from typing import Any, Final, TypeVar
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
-#: Parts of one message: digests of 100,000 endpoints, and some more. They take 15 MB.
-PARTS_MAX: Final = 1 << 17
-#: A list of numbers is one more part for so many of its bytes: each byte may become eight.
-_LIST_BYTES_PER_PART: Final = 16
-#: Shorter ones are not worth counting.
+#: The maximum number of fields in one message. This allows the digests of over 100,000 endpoints, and takes 15 MB.
+FIELDS_MAX: Final = 1 << 17
+#: A packed list of numbers counts as one extra field per this many bytes, because each byte may expand to eight.
+_PACKED_BYTES_PER_FIELD: Final = 16
+#: The size below which a message is parsed without counting its fields.
 _COUNTED_BYTES_MIN: Final = 64 * 1024
 
 _M = TypeVar("_M", bound=Message)
 
 
-def parse(kind: type[_M], data: bytes) -> _M:
-    """The message in ``data``.
+def parse(message_type: type[_M], data: bytes) -> _M:
+    """Return the message of type ``message_type`` that ``data`` encodes.
 
     Raises:
-        DecodeError: it is none of this kind, or has too many parts.
+        DecodeError: If ``data`` is not a valid message of that type, or has too many fields.
     """
-    if len(data) >= _COUNTED_BYTES_MIN and count_parts(kind.DESCRIPTOR, data) > PARTS_MAX:
-        raise DecodeError(f"more than {PARTS_MAX} parts in one message")
-    return kind.FromString(data)
+    if len(data) >= _COUNTED_BYTES_MIN and count_fields(message_type.DESCRIPTOR, data) > FIELDS_MAX:
+        raise DecodeError(f"the message has more than {FIELDS_MAX} fields")
+    return message_type.FromString(data)
 
 
-def parser_of(method: Any) -> Callable[[bytes], Any]:
-    """What makes the requests of a gRPC method from bytes, as :func:`parse` does."""
-    kind = getattr(method.request_deserializer, "__self__", None)
-    return partial(parse, kind) if isinstance(kind, type) else method.request_deserializer or bytes
+def get_request_parser(method: Any) -> Callable[[bytes], Any]:
+    """Return the request deserializer for a gRPC method, with the field limit of :func:`parse` if it uses protobuf."""
+    message_type = getattr(method.request_deserializer, "__self__", None)
+    return partial(parse, message_type) if isinstance(message_type, type) else method.request_deserializer or bytes
 
 
-def count_parts(descriptor: Any, data: bytes) -> int:
-    """How many fields ``data`` has, known or not, with those of messages inside that may hold lists or messages.
+def count_fields(descriptor: Any, data: bytes) -> int:
+    """Return the number of known and unknown fields in ``data``.
 
-    It stops counting after ``PARTS_MAX``, or at a damaged one. So it never takes long.
+    The count includes the fields of nested messages that can themselves contain lists or messages. Counting stops at
+    ``FIELDS_MAX`` or at the first corrupt field, so the run time is bounded.
     """
     count = 0
-    waiting = [(descriptor, 0, len(data))]
+    pending = [(descriptor, 0, len(data))]
     try:
-        while waiting and count <= PARTS_MAX:
-            kind, at, end = waiting.pop()
-            inner, lists = _tags_of(kind)
-            while at < end and count <= PARTS_MAX:
-                tag, at = _varint(data, at)
+        while pending and count <= FIELDS_MAX:
+            message_type, offset, end = pending.pop()
+            nested_types, packed_tags = _classify_tags(message_type)
+            while offset < end and count <= FIELDS_MAX:
+                tag, offset = _read_varint(data, offset)
                 count += 1
                 wire_type = tag & 7
                 if wire_type == 2:
-                    size, at = _varint(data, at)
-                    size = max(0, min(size, end - at))
-                    if tag in inner and size:
-                        waiting.append((inner[tag], at, at + size))
-                    elif tag in lists:
-                        count += size // _LIST_BYTES_PER_PART
-                    at += size
+                    size, offset = _read_varint(data, offset)
+                    size = max(0, min(size, end - offset))
+                    if tag in nested_types and size:
+                        pending.append((nested_types[tag], offset, offset + size))
+                    elif tag in packed_tags:
+                        count += size // _PACKED_BYTES_PER_FIELD
+                    offset += size
                 elif wire_type == 0:
-                    _, at = _varint(data, at)
+                    _, offset = _read_varint(data, offset)
                 else:
-                    at += {1: 8, 5: 4}.get(wire_type, 0)
+                    offset += {1: 8, 5: 4}.get(wire_type, 0)
     except IndexError:
-        pass  # cut off: the parser says so
+        pass  # The message is truncated or corrupt, which the parser will report.
     return count
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """A number, and where it ends."""
-    byte = data[at]
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Decode the varint at ``offset``, and return its value and the offset that follows it."""
+    byte = data[offset]
     if byte < 128:
-        return byte, at + 1
+        return byte, offset + 1
     value = byte & 127
     for shift in range(7, 70, 7):
-        at += 1
-        byte = data[at]
+        offset += 1
+        byte = data[offset]
         value |= (byte & 127) << shift
         if byte < 128:
-            return value, at + 1
-    raise IndexError("a number of more than ten bytes")
+            return value, offset + 1
+    raise IndexError("varint is longer than 10 bytes")
 
 
 @cache
-def _tags_of(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
-    """The tags of messages that have to be looked into, with their types; and those of lists of numbers."""
+def _classify_tags(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
+    """Return the types of the nested messages to descend into, keyed by tag, and the tags of packed lists."""
     fields = {field.number << 3 | 2: field for field in descriptor.fields}
-    inner = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
-    lists = {tag for tag, field in fields.items() if field.is_packed}
-    return {tag: kind for tag, kind in inner.items() if _can_grow(kind)}, lists
+    nested_types = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
+    packed_tags = {tag for tag, field in fields.items() if field.is_packed}
+    return {tag: message_type for tag, message_type in nested_types.items() if _can_grow(message_type)}, packed_tags
 
 
 def _can_grow(descriptor: Any) -> bool:

@@ -1,7 +1,7 @@
-"""Unix sockets by which the processes of one user reach each other, named by a port as operators know it.
+"""Provides Unix sockets that connect the processes of one user, and that operators identify by a port number.
 
-Example: a node that listens on port 7199 alone has ``/tmp/gossiper-1000/admin:7199`` for user 1000. Nobody else can
-open that directory, so no password is needed.
+For example, a node of user 1000 that listens on the bare port 7199 uses ``/tmp/gossiper-1000/admin:7199``. No other
+user can open that directory, so no password is needed.
 """
 
 from __future__ import annotations
@@ -15,44 +15,45 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-#: A process that hangs still takes connections.
-_CONNECT_SECONDS_MAX: Final = 1.0
-_FREE_PORTS: Final = range(10_000, 65_536)
+#: The timeout for probing a socket. A hung process still counts as listening.
+_CONNECT_TIMEOUT_SECONDS: Final = 1.0
+_CANDIDATE_PORTS: Final = range(10_000, 65_536)
 
 
 def socket_path(port: int) -> Path:
-    """Where the socket of a port is, if there is one."""
+    """Return the path of the socket for ``port``. The socket may not exist."""
     return Path(tempfile.gettempdir()) / f"gossiper-{os.getuid()}" / f"admin:{port}"
 
 
-def is_served(path: Path) -> bool:
-    """Whether somebody listens on a socket. One that a killed process has left behind is removed by the next."""
+def is_listening(path: Path) -> bool:
+    """Return True if a process is listening on the socket. A stale socket left by a killed process does not count."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        probe.settimeout(_CONNECT_SECONDS_MAX)
+        probe.settimeout(_CONNECT_TIMEOUT_SECONDS)
         try:
             probe.connect(str(path))
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         except OSError as error:
-            return error.errno is not None  # else the path is too long for a socket
+            return error.errno is not None  # There is no errno if the path is too long for a socket.
         return True
 
 
 def claim_socket(port: int) -> Path:
-    """The path to listen on; port 0 takes a free one.
+    """Return the path to listen on for ``port``, after removing any stale socket. Port 0 picks a free port.
 
     Raises:
-        OSError: another process listens there, or the directory cannot be made or belongs to somebody else.
+        OSError: If another process is listening on the path, or if the directory cannot be created.
+        PermissionError: If the directory is not private to the current user.
     """
     if port == 0:
-        ports = random.sample(_FREE_PORTS, 100)  # names, no secrets
+        ports = random.sample(_CANDIDATE_PORTS, 100)  # These are only names, so they need not be unpredictable.
         port = next(port for port in ports if not socket_path(port).exists())
     path = socket_path(port)
     path.parent.mkdir(mode=0o700, exist_ok=True)
     status = path.parent.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
-        raise PermissionError(errno.EACCES, "another user could reach it", str(path.parent))
-    if is_served(path):
+        raise PermissionError(errno.EACCES, "the socket directory is accessible to other users", str(path.parent))
+    if is_listening(path):
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), str(path))
     path.unlink(missing_ok=True)
     return path

@@ -1,6 +1,6 @@
-"""The authority of a cluster: it makes the certificates that ``peerkit.tls.credentials`` uses.
+"""Implements the cluster's certificate authority (CA), which issues the certificates for ``peerkit.tls.credentials``.
 
-Its key, ``ca.key``, lets whoever has it in. Nodes do not need it.
+Anyone who has the CA key, ``ca.key``, can join the cluster. Nodes do not need that file.
 """
 
 from __future__ import annotations
@@ -21,33 +21,42 @@ try:
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "to make certificates, install the package cryptography: pip install 'gossiper[tls]'", name=error.name
+        "issuing certificates requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
     ) from None
 
-from peerkit.tls.credentials import AUTHORITY, CERTIFICATE, KEY, NODE, Identity, TlsError, identity_in, uri_of
+from peerkit.tls.credentials import (
+    CA_FILE,
+    CERTIFICATE_FILE,
+    KEY_FILE,
+    NODE,
+    Identity,
+    TlsError,
+    format_identity_uri,
+    parse_identity,
+)
 
-AUTHORITY_KEY: Final = "ca.key"
-AUTHORITY_DAYS: Final = 3650
-CERTIFICATE_DAYS: Final = 365
-#: Clocks of other machines may be behind.
-_BACKDATED: Final = dt.timedelta(hours=1)
+CA_KEY_FILE: Final = "ca.key"
+CA_VALIDITY_DAYS: Final = 3650
+CERTIFICATE_VALIDITY_DAYS: Final = 365
+#: How far certificates are backdated, because the clocks of other machines may be behind.
+_CLOCK_SKEW_ALLOWANCE: Final = dt.timedelta(hours=1)
 
 
-def make_authority(directory: Path, cluster: str, *, renew: bool = False) -> None:
-    """Make ``ca.crt`` and ``ca.key``. With ``renew``, the authority of before stays behind the new one in ``ca.crt``.
+def create_ca(directory: Path, cluster: str, *, renew: bool = False) -> None:
+    """Create ``ca.crt`` and ``ca.key``. With ``renew``, ``ca.crt`` keeps the old CA certificates after the new one.
 
     Raises:
-        TlsError: there is one already, or the directory cannot be written.
+        TlsError: If a CA already exists and ``renew`` is False, or if the directory is not writable.
     """
-    is_there = (directory / AUTHORITY_KEY).exists()
-    if is_there and not renew:
+    has_ca = (directory / CA_KEY_FILE).exists()
+    if has_ca and not renew:
         raise TlsError(
-            f"{directory} has an authority already; use it, replace it (--renew), or choose another directory"
+            f"{directory} already contains a CA; use it, replace it with --renew, or choose another directory"
         )
-    old = (directory / AUTHORITY).read_bytes() if is_there else b""
+    old_certificates = (directory / CA_FILE).read_bytes() if has_ca else b""
     key = ec.generate_private_key(ec.SECP256R1())
-    # Two authorities of a cluster, one after the other, need different names.
-    name = _name(f"{urllib.parse.quote(cluster, safe='')[:40]} {os.urandom(4).hex()}")
+    # Successive CAs of one cluster need distinct subject names.
+    name = _make_name(f"{urllib.parse.quote(cluster, safe='')[:40]} {os.urandom(4).hex()}")
     usage = x509.KeyUsage(
         digital_signature=False,
         content_commitment=False,
@@ -60,63 +69,74 @@ def make_authority(directory: Path, cluster: str, *, renew: bool = False) -> Non
         decipher_only=False,
     )
     certificate = (
-        _builder(name, name, key, [x509.UniformResourceIdentifier(uri_of(cluster))], AUTHORITY_DAYS)
+        _make_builder(name, name, key, [x509.UniformResourceIdentifier(format_identity_uri(cluster))], CA_VALIDITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
     )
-    _write(directory, {AUTHORITY_KEY: _pem(key), AUTHORITY: certificate.public_bytes(serialization.Encoding.PEM) + old})
+    _write_files(
+        directory,
+        {
+            CA_KEY_FILE: _encode_private_key(key),
+            CA_FILE: certificate.public_bytes(serialization.Encoding.PEM) + old_certificates,
+        },
+    )
 
 
-def issue(
-    authority: Path,
+def issue_certificate(
+    ca_directory: Path,
     target: Path,
     role: str,
     *,
     name: str = "",
     hosts: Sequence[str] = (),
-    days: float = CERTIFICATE_DAYS,
+    days: float = CERTIFICATE_VALIDITY_DAYS,
 ) -> Identity:
-    """Make a certificate, and put the three files of its owner into ``target``.
+    """Issue a certificate, and write ``ca.crt``, ``tls.crt`` and ``tls.key`` to ``target``.
 
     Args:
-        authority: The directory of the authority.
-        target: Made if it is missing. With a certificate in it, that is renewed.
+        ca_directory: The directory that contains the CA's certificate and key.
+        target: The output directory, which is created if necessary. A certificate that it contains is renewed.
         role: ``node``, ``client`` or ``operator``.
-        name: The host id of a node. Default: that of the certificate in ``target``, or a new one.
-        hosts: Names and addresses at which others reach a node.
-        days: How long it is good.
+        name: The name of the holder, which is the host id for a node. Defaults to the name in the existing
+            certificate, or to a new UUID.
+        hosts: The host names and IP addresses at which peers reach the node.
+        days: The validity period in days.
+
+    Returns:
+        The identity in the new certificate.
 
     Raises:
-        TlsError: there is no authority, a host is none, or a file cannot be written.
+        TlsError: If the CA cannot be loaded, ``target`` holds a certificate for another cluster or role, a host is
+            invalid, or a file cannot be written.
     """
     try:
-        authorities = (authority / AUTHORITY).read_bytes()
-        issuer = x509.load_pem_x509_certificate(authorities)
-        issuer_key = serialization.load_pem_private_key((authority / AUTHORITY_KEY).read_bytes(), None)
+        ca_bundle = (ca_directory / CA_FILE).read_bytes()
+        issuer = x509.load_pem_x509_certificate(ca_bundle)
+        issuer_key = serialization.load_pem_private_key((ca_directory / CA_KEY_FILE).read_bytes(), None)
     except (OSError, ValueError) as error:
-        raise TlsError(f"there is no authority in {authority} ({error}); `gossiper tls init` makes one") from None
-    cluster = _cluster_of(issuer)
-    old = _identity_of(target / CERTIFICATE)
-    if old is not None and (old.cluster, old.role) != (cluster, role):
-        raise TlsError(f"{target} has the certificate of {old}; choose another directory")
-    name = name or (str(uuid.uuid4()) if old is None else old.name)
-    uri = uri_of(cluster, role, name)
-    names = [x509.UniformResourceIdentifier(uri), *map(_host, hosts)]
+        raise TlsError(f"cannot load a CA from {ca_directory} ({error}); create one with `gossiper tls init`") from None
+    cluster = _get_cluster_name(issuer)
+    old_identity = _read_identity(target / CERTIFICATE_FILE)
+    if old_identity is not None and (old_identity.cluster, old_identity.role) != (cluster, role):
+        raise TlsError(f"{target} already contains a certificate for {old_identity}; choose another directory")
+    name = name or (str(uuid.uuid4()) if old_identity is None else old_identity.name)
+    uri = format_identity_uri(cluster, role, name)
+    names = [x509.UniformResourceIdentifier(uri), *map(_parse_host, hosts)]
     key = ec.generate_private_key(ec.SECP256R1())
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+    usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     certificate = (
-        _builder(_name(name[:64]), issuer.subject, key, names, days)
+        _make_builder(_make_name(name[:64]), issuer.subject, key, names, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(uses if role == NODE else uses[:1]), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(usages if role == NODE else usages[:1]), critical=False)
         .sign(cast("ec.EllipticCurvePrivateKey", issuer_key), hashes.SHA256())
     )
     pem = certificate.public_bytes(serialization.Encoding.PEM)
-    _write(target, {KEY: _pem(key), CERTIFICATE: pem, AUTHORITY: authorities})
+    _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, CA_FILE: ca_bundle})
     return Identity(cluster, role, name, tuple(hosts))
 
 
-def _builder(
+def _make_builder(
     name: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, names: Sequence[x509.GeneralName], days: float
 ) -> x509.CertificateBuilder:
     now = dt.datetime.now(dt.UTC)
@@ -126,57 +146,57 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATED)
+        .not_valid_before(now - _CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + dt.timedelta(days=days))
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
     )
 
 
-def _name(text: str) -> x509.Name:
+def _make_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _host(text: str) -> x509.GeneralName:
+def _parse_host(text: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(text))
     except ValueError:
         pass
     if not text.isascii() or not text or set(text) & set("/:[] "):
-        raise TlsError(f"{text!r} is not a host name or an address; give it without a port")
+        raise TlsError(f"{text!r} is not a host name or an IP address; specify the host without a port")
     return x509.DNSName(text.lower())
 
 
-def _cluster_of(authority: x509.Certificate) -> str:
-    names = authority.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+def _get_cluster_name(ca_certificate: x509.Certificate) -> str:
+    names = ca_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uri = names.get_values_for_type(x509.UniformResourceIdentifier)[0]
-    return urllib.parse.unquote(uri.removeprefix(uri_of("")))
+    return urllib.parse.unquote(uri.removeprefix(format_identity_uri("")))
 
 
-def _identity_of(path: Path) -> Identity | None:
-    """Who the certificate in a file is for; None: there is none."""
+def _read_identity(path: Path) -> Identity | None:
+    """Return the identity in a certificate file, or None if the file is missing or contains no identity."""
     if not path.exists():
         return None
     names = x509.load_pem_x509_certificate(path.read_bytes()).extensions.get_extension_for_class(
         x509.SubjectAlternativeName
     )
-    return identity_in(tuple(names.value.get_values_for_type(x509.UniformResourceIdentifier)))
+    return parse_identity(tuple(names.value.get_values_for_type(x509.UniformResourceIdentifier)))
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
-def _write(directory: Path, files: Mapping[str, bytes]) -> None:
-    """Replace files. Only their owner can read keys."""
+def _write_files(directory: Path, files: Mapping[str, bytes]) -> None:
+    """Replace each of ``files`` atomically. Private keys are readable only by their owner."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for name, content in files.items():
-            new = directory / f".{name}.new"
-            new.unlink(missing_ok=True)
-            new.touch(0o600 if name.endswith(".key") else 0o644)
-            new.write_bytes(content)
-            new.replace(directory / name)
+            temp_path = directory / f".{name}.new"
+            temp_path.unlink(missing_ok=True)
+            temp_path.touch(0o600 if name.endswith(".key") else 0o644)
+            temp_path.write_bytes(content)
+            temp_path.replace(directory / name)
     except OSError as error:
-        raise TlsError(f"{directory} cannot be written: {error.strerror}") from None
+        raise TlsError(f"cannot write to {directory}: {error.strerror}") from None

@@ -1,10 +1,10 @@
-"""TLS between peers: the certificate of this process, who a caller is, and why a connection fails.
+"""Loads and reloads TLS credentials, identifies callers, and diagnoses failed TLS connections.
 
-A cluster has an authority of its own. Whoever it gave a certificate has a directory with three files, named as in the
-Secrets of Kubernetes: ``ca.crt`` (the authorities that are trusted), ``tls.crt`` and ``tls.key``. The certificate says
-who its owner is: ``spiffe://CLUSTER/node/HOST_ID``, ``spiffe://CLUSTER/client/NAME`` or ``.../operator/NAME``.
+Each cluster has its own certificate authority (CA). A certificate holder has a directory with three files, named as in
+a Kubernetes TLS Secret: ``ca.crt`` (the trusted CAs), ``tls.crt`` and ``tls.key``. The certificate identifies its
+holder as ``spiffe://CLUSTER/node/HOST_ID``, ``spiffe://CLUSTER/client/NAME`` or ``spiffe://CLUSTER/operator/NAME``.
 
-``peerkit.tls.ca`` makes such files.
+``peerkit.tls.ca`` creates these files.
 """
 
 from __future__ import annotations
@@ -29,81 +29,82 @@ import grpc
 
 from peerkit.logs import LogLimiter, get_logger
 
-AUTHORITY, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
+CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
 
 NODE: Final = "node"
 CLIENT: Final = "client"
 OPERATOR: Final = "operator"
 
-#: A certificate that ends within two weeks is logged once a day.
+#: The remaining validity below which a certificate triggers a daily warning.
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
-#: Between two looks whether the files have changed.
-_LOOK_SECONDS: Final = 1.0
-#: For finding out why a connection fails, and how long the answer is good.
-_EXAMINE_SECONDS_MAX: Final = 1.0
-_FINDING_SECONDS: Final = 10.0
-_FINDINGS_MAX: Final = 1_000
+#: The minimum time between two checks for changed files.
+_RELOAD_INTERVAL_SECONDS: Final = 1.0
+#: The timeout of the test connection that diagnoses a failure.
+_DIAGNOSIS_TIMEOUT_SECONDS: Final = 1.0
+#: How long the diagnosis of an endpoint is cached.
+_DIAGNOSIS_TTL_SECONDS: Final = 10.0
+_DIAGNOSES_MAX: Final = 1_000
 
-NO_TLS: Final = "it speaks plain text, not TLS; set tls there, too"
-#: What a peer that speaks plain text seems to say.
-_PLAIN_ANSWERS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
-_RENEW: Final = "make a new one with `gossiper tls` and copy it there, no restart is needed"
+PEER_USES_PLAINTEXT: Final = "the peer uses plaintext, not TLS; set the tls option on that node too"
+#: The OpenSSL error reasons that indicate a plaintext peer.
+_PLAINTEXT_REASONS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
+_RENEWAL_ADVICE: Final = "issue a new certificate with `gossiper tls` and copy it into place (no restart is needed)"
 
 logger = get_logger(__name__)
-_refusals = LogLimiter()
+_failure_log_limiter = LogLimiter()
 
 
 class TlsError(Exception):
-    """The files cannot be used; the message says why and what to do."""
+    """The TLS files are missing or invalid. The message states the cause and how to fix it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a certificate is for."""
+    """The identity of a certificate's holder."""
 
     cluster: str
     role: str
-    """``node``, ``client`` or ``operator``."""
+    """The holder's role: ``node``, ``client`` or ``operator``."""
     name: str
-    """The host id of a node."""
+    """The holder's name. For a node, this is its host id."""
     hosts: tuple[str, ...]
-    """Host names and addresses of a node, in canonical form."""
+    """The node's host names and IP addresses, in canonical form."""
 
     def __str__(self) -> str:
-        return uri_of(self.cluster, self.role, self.name)
+        return format_identity_uri(self.cluster, self.role, self.name)
 
 
-def uri_of(*parts: str) -> str:
-    """An identity as it stands in a certificate, from cluster, role and name."""
+def format_identity_uri(*parts: str) -> str:
+    """Return the SPIFFE URI for a cluster, optionally followed by a role and a name."""
     return "spiffe://" + "/".join(urllib.parse.quote(part, safe="") for part in parts)
 
 
 @lru_cache(maxsize=4096)
-def identity_in(names: tuple[str, ...]) -> Identity | None:
-    """The identity among the alternative names of a certificate; None: it has none of this form."""
+def parse_identity(names: tuple[str, ...]) -> Identity | None:
+    """Return the identity in a certificate's subject alternative names, or None if they contain no valid one."""
     uris = [name for name in names if name.startswith("spiffe://")]
     parts = uris[0].removeprefix("spiffe://").split("/") if len(uris) == 1 else []
     if len(parts) != 3:
         return None
     cluster, role, name = map(urllib.parse.unquote, parts)
-    return Identity(cluster, role, name, tuple(_canonical(host) for host in names if "://" not in host))
+    return Identity(cluster, role, name, tuple(_canonicalize_host(host) for host in names if "://" not in host))
 
 
-def _canonical(host: str) -> str:
+def _canonicalize_host(host: str) -> str:
     with suppress(ValueError):
         return str(ipaddress.ip_address(host))
     return host.lower()
 
 
-def identity_of(context: Any) -> Identity | None:
-    """Who calls, by the context of a call; None without TLS."""
+def get_caller_identity(context: Any) -> Identity | None:
+    """Return the identity of the caller of a gRPC call, or None if the call does not use TLS or has no identity."""
     names = context.peer_identities()
-    return identity_in(tuple(name.decode(errors="replace") for name in names)) if names else None
+    return parse_identity(tuple(name.decode(errors="replace") for name in names)) if names else None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Files:
-    """The files as they were read together."""
+class TlsFiles:
+    """A consistent snapshot of the three TLS files, and the credentials derived from them."""
 
     contents: Mapping[str, bytes]
     identity: Identity
@@ -111,228 +112,242 @@ class Files:
     server: grpc.ServerCertificateConfiguration
     channel: grpc.ChannelCredentials
     context: ssl.SSLContext
-    """To connect as gRPC does, and learn more when that fails."""
+    """A client context equivalent to gRPC's, used to diagnose failed connections."""
 
 
 class Tls:
-    """The credentials in a directory. Files that have changed are used for all new connections.
+    """The TLS credentials in a directory. Changed files are reloaded and used for all new connections.
 
-    May be used in any thread.
+    This class is thread-safe.
 
     Args:
-        directory: With the three files.
-        optional: Speak plain text with peers that have no TLS yet.
+        directory: The directory that contains ``ca.crt``, ``tls.crt`` and ``tls.key``.
+        optional: Whether to fall back to plaintext for peers that do not use TLS yet.
 
     Raises:
-        TlsError: they cannot be used.
+        TlsError: If the files are missing or invalid.
     """
 
     def __init__(self, directory: Path, *, optional: bool = False) -> None:
         self.directory = directory
         self.optional = optional
         self._lock = threading.Lock()
-        self._log = LogLimiter(interval_seconds=86_400.0)
-        self._look_at = 0.0
-        self._marks = _marks(directory)
-        self._files = _load(directory)
-        self._findings: dict[str, tuple[float, str]] = {}
-        """When each endpoint was examined, and what was found."""
+        self._expiry_log_limiter = LogLimiter(interval_seconds=86_400.0)
+        self._next_check_at = 0.0
+        self._file_stats = _stat_files(directory)
+        self._files = _load_files(directory)
+        self._diagnoses: dict[str, tuple[float, str]] = {}
+        """The time and the result of the latest diagnosis of each endpoint."""
 
     @property
     def identity(self) -> Identity:
-        """Who this process is."""
-        return self.newest().identity
+        """The identity in this process's certificate."""
+        return self.current_files().identity
 
     @property
     def seconds_left(self) -> float:
-        """Until the certificate expires."""
-        return self.newest().expires_at - time.time()
+        """The number of seconds until the certificate expires."""
+        return self.current_files().expires_at - time.time()
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """For a channel. As soon as this is another object, open a new channel."""
-        return self.newest().channel
+        """Return the channel credentials. A different object means that the files changed, so reopen the channel."""
+        return self.current_files().channel
 
     async def credentials_for(self, endpoint: str) -> grpc.ChannelCredentials | None:
-        """As above, for the channel to one peer; None: plain text."""
-        if self.optional and await asyncio.to_thread(self._examine, endpoint) == NO_TLS:
+        """Return the channel credentials for ``endpoint``, or None if TLS is optional and the peer uses plaintext."""
+        if self.optional and await asyncio.to_thread(self._diagnose, endpoint) == PEER_USES_PLAINTEXT:
             return None
-        return self.newest().channel
+        return self.current_files().channel
 
     def server_credentials(self) -> grpc.ServerCredentials:
-        """For a port. Callers need a certificate."""
-        given = self.newest()
+        """Return server credentials that require a client certificate and pick up changes to the files."""
+        served_files = self.current_files()
 
         def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """Called by gRPC before each handshake, in a thread of its own; None: nothing has changed."""
-            nonlocal given
-            newest = self.newest()
-            if newest is given:
+            """Return the new configuration, or None if unchanged. gRPC's threads call this before each handshake."""
+            nonlocal served_files
+            current_files = self.current_files()
+            if current_files is served_files:
                 return None
-            given = newest
-            return newest.server
+            served_files = current_files
+            return current_files.server
 
-        fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)  # the stubs know no None
-        return grpc.dynamic_ssl_server_credentials(given.server, fetcher, require_client_authentication=True)
+        fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)  # The type stubs omit None.
+        return grpc.dynamic_ssl_server_credentials(served_files.server, fetcher, require_client_authentication=True)
 
     def explain_failure(self, endpoint: str) -> str:
-        """Why no connection to ``host:port`` comes about, if TLS is the reason; else "". It is logged, too.
+        """Diagnose and log why a connection to ``endpoint`` failed.
 
-        gRPC says only that the connection was closed. Connects once, which may take a second.
+        gRPC reports only that the connection was closed, so this opens a test connection, which may take a second.
+
+        Returns:
+            The explanation, or "" if TLS is not the cause.
         """
-        finding = self._examine(endpoint)
-        if finding:
-            _refusals.log(logger, logging.WARNING, endpoint, "no connection to %s: %s", endpoint, finding)
-        return finding
+        diagnosis = self._diagnose(endpoint)
+        if diagnosis:
+            _failure_log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, diagnosis)
+        return diagnosis
 
-    def _examine(self, endpoint: str) -> str:
-        examined_at, finding = self._findings.get(endpoint, (-math.inf, ""))
-        if time.monotonic() - examined_at > _FINDING_SECONDS:
-            if len(self._findings) >= _FINDINGS_MAX:
-                self._findings.clear()
-            finding = _examine(endpoint, self.newest().context)
-            self._findings[endpoint] = (time.monotonic(), finding)
-        return finding
+    def _diagnose(self, endpoint: str) -> str:
+        diagnosed_at, diagnosis = self._diagnoses.get(endpoint, (-math.inf, ""))
+        if time.monotonic() - diagnosed_at > _DIAGNOSIS_TTL_SECONDS:
+            if len(self._diagnoses) >= _DIAGNOSES_MAX:
+                self._diagnoses.clear()
+            diagnosis = _diagnose(endpoint, self.current_files().context)
+            self._diagnoses[endpoint] = (time.monotonic(), diagnosis)
+        return diagnosis
 
-    def newest(self) -> Files:
-        """The files in use."""
-        if time.monotonic() >= self._look_at and self._lock.acquire(blocking=False):
+    def current_files(self) -> TlsFiles:
+        """Return the files in use, after reloading them if a check is due and they have changed."""
+        if time.monotonic() >= self._next_check_at and self._lock.acquire(blocking=False):
             try:
-                self._look()
-                self._look_at = time.monotonic() + _LOOK_SECONDS
+                self._reload_if_changed()
+                self._next_check_at = time.monotonic() + _RELOAD_INTERVAL_SECONDS
             finally:
                 self._lock.release()
         return self._files
 
-    def _look(self) -> None:
-        marks = _marks(self.directory)
-        if marks != self._marks:
+    def _reload_if_changed(self) -> None:
+        file_stats = _stat_files(self.directory)
+        if file_stats != self._file_stats:
             try:
-                files = _load(self.directory)
+                files = _load_files(self.directory)
             except TlsError as error:
-                logger.warning("the certificate of before stays in use: %s", error)
+                logger.warning("cannot reload the TLS files, so the previous certificate stays in use: %s", error)
             else:
-                if marks != _marks(self.directory):
-                    return  # somebody is writing them
+                if file_stats != _stat_files(self.directory):
+                    return  # The files are still being written.
                 self._files = files
-                logger.info("new certificate: %s", files.identity)
-            self._marks = marks
-        left_seconds = self._files.expires_at - time.time()
-        if left_seconds < EXPIRY_WARNING_SECONDS:
-            ends = f"expires in {left_seconds / 86_400:.0f} days" if left_seconds > 0 else "has expired"
-            path = self.directory / CERTIFICATE
-            self._log.log(logger, logging.WARNING, "expiry", "%s %s; %s", path, ends, _RENEW)
+                logger.info("loaded a new certificate for %s", files.identity)
+            self._file_stats = file_stats
+        remaining_seconds = self._files.expires_at - time.time()
+        if remaining_seconds < EXPIRY_WARNING_SECONDS:
+            expiry_text = (
+                f"expires in {remaining_seconds / 86_400:.0f} days" if remaining_seconds > 0 else "has expired"
+            )
+            path = self.directory / CERTIFICATE_FILE
+            self._expiry_log_limiter.log(
+                logger, logging.WARNING, "expiry", "%s %s; %s", path, expiry_text, _RENEWAL_ADVICE
+            )
 
 
 @cache
-def tls_in(directory: Path, optional: bool) -> Tls:
-    """As :class:`Tls`, once in a process, however many use the directory.
+def get_shared_tls(directory: Path, optional: bool) -> Tls:
+    """Return the :class:`Tls` for ``directory``, which all users in this process share.
 
     Raises:
-        TlsError: they cannot be used.
+        TlsError: If the files are missing or invalid.
     """
     return Tls(directory, optional=optional)
 
 
-# -- the files ---------------------------------------------------------------------------------------------------------
+# -- loading the files -------------------------------------------------------------------------------------------------
 
 
-def _marks(directory: Path) -> list[tuple[int, int, int]]:
-    """What changes when a file does."""
-    marks = []
-    for name in (AUTHORITY, CERTIFICATE, KEY):
+def _stat_files(directory: Path) -> list[tuple[int, int, int]]:
+    """Return the inode, modification time and size of each TLS file, for detecting changes."""
+    file_stats = []
+    for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE):
         with suppress(OSError):
             status = (directory / name).stat()
-            marks.append((status.st_ino, status.st_mtime_ns, status.st_size))
-    return marks
+            file_stats.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return file_stats
 
 
-def _load(directory: Path) -> Files:
-    """Read the files, and check them as a peer will.
+def _load_files(directory: Path) -> TlsFiles:
+    """Return the TLS files in ``directory``, after verifying them as a peer would.
 
     Raises:
-        TlsError: a peer would refuse this certificate, or a file is missing.
+        TlsError: If a file is missing or invalid, or if a peer would reject the certificate.
     """
     contents = {}
-    for name in (AUTHORITY, CERTIFICATE, KEY):
+    for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE):
         try:
             contents[name] = (directory / name).read_bytes()
         except OSError as error:
-            raise TlsError(f"{directory / name}: {error.strerror}; `gossiper tls` makes this file") from None
-    path = directory / CERTIFICATE
+            raise TlsError(f"cannot read {directory / name}: {error.strerror}; create it with `gossiper tls`") from None
+    path = directory / CERTIFICATE_FILE
     try:
-        seen = _as_peers_see(directory)
+        certificate = _verify_as_peer(directory)
     except ssl.SSLCertVerificationError as error:
-        is_old = "expired" in error.verify_message
-        advice = _RENEW if is_old else f"{AUTHORITY} must have the authority that made it"
-        raise TlsError(f"peers refuse {path}: {error.verify_message}; {advice}") from None
-    identity = identity_in(tuple(name for _, name in seen.get("subjectAltName", ())))
+        is_expired = "expired" in error.verify_message
+        advice = _RENEWAL_ADVICE if is_expired else f"{CA_FILE} must contain the CA that issued it"
+        raise TlsError(f"peers would reject {path}: {error.verify_message}; {advice}") from None
+    identity = parse_identity(tuple(name for _, name in certificate.get("subjectAltName", ())))
     if identity is None:
-        raise TlsError(f"{path} does not say who it is for, as spiffe://CLUSTER/node/HOST_ID; {_RENEW}")
-    return Files(
+        raise TlsError(f"{path} contains no identity of the form spiffe://CLUSTER/node/HOST_ID; {_RENEWAL_ADVICE}")
+    return TlsFiles(
         contents,
         identity,
-        ssl.cert_time_to_seconds(seen["notAfter"]),
+        ssl.cert_time_to_seconds(certificate["notAfter"]),
         grpc.ssl_server_certificate_configuration(
-            [(contents[KEY], contents[CERTIFICATE])], root_certificates=contents[AUTHORITY]
+            [(contents[KEY_FILE], contents[CERTIFICATE_FILE])], root_certificates=contents[CA_FILE]
         ),
-        grpc.ssl_channel_credentials(contents[AUTHORITY], contents[KEY], contents[CERTIFICATE]),
-        _context(directory, ssl.PROTOCOL_TLS_CLIENT),
+        grpc.ssl_channel_credentials(contents[CA_FILE], contents[KEY_FILE], contents[CERTIFICATE_FILE]),
+        _make_ssl_context(directory, ssl.PROTOCOL_TLS_CLIENT),
     )
 
 
-def _context(directory: Path, protocol: int) -> ssl.SSLContext:
-    """What gRPC does with these files, in terms of Python.
+def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
+    """Return an ``ssl`` context that uses the files in the same way as gRPC.
 
     Raises:
-        TlsError: a file has not what it should.
+        TlsError: If a file is invalid, or if the key does not match the certificate.
     """
     context = ssl.SSLContext(protocol)
     context.set_alpn_protocols(["h2"])
     try:
-        context.load_verify_locations(directory / AUTHORITY)
+        context.load_verify_locations(directory / CA_FILE)
     except ssl.SSLError:
-        raise TlsError(f"{directory / AUTHORITY} has no certificate in PEM form") from None
+        raise TlsError(f"{directory / CA_FILE} does not contain a PEM certificate") from None
     try:
-        context.load_cert_chain(directory / CERTIFICATE, directory / KEY, password="")
+        context.load_cert_chain(directory / CERTIFICATE_FILE, directory / KEY_FILE, password="")
     except ssl.SSLError as error:
-        fault = "is not the key of" if error.reason == "KEY_VALUES_MISMATCH" else "cannot be read together with"
-        raise TlsError(f"{directory / KEY} {fault} {CERTIFICATE}; copy both again") from None
+        problem = "does not match" if error.reason == "KEY_VALUES_MISMATCH" else "cannot be loaded together with"
+        raise TlsError(f"{directory / KEY_FILE} {problem} {CERTIFICATE_FILE}; copy both files again") from None
     return context
 
 
-def _as_peers_see(directory: Path) -> dict[str, Any]:
-    """The certificate as a peer sees it when both connect, here in memory.
+def _verify_as_peer(directory: Path) -> dict[str, Any]:
+    """Return the certificate as a peer would decode it, by performing a handshake in memory.
 
     Raises:
-        TlsError: a file has not what it should.
-        SSLCertVerificationError: the peer refuses it.
+        TlsError: If a file is invalid.
+        SSLCertVerificationError: If the peer rejects the certificate.
     """
-    ours, peer = (_context(directory, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER))
-    ours.check_hostname, ours.verify_mode = False, ssl.CERT_NONE  # only the peer looks
-    peer.verify_mode = ssl.CERT_REQUIRED
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = ours.wrap_bio(back, there), peer.wrap_bio(there, back, server_side=True)
+    client_context, server_context = (
+        _make_ssl_context(directory, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+    )
+    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE  # Only the server side verifies.
+    server_context.verify_mode = ssl.CERT_REQUIRED
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = (
+        client_context.wrap_bio(to_client, to_server),
+        server_context.wrap_bio(to_server, to_client, server_side=True),
+    )
     for end in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()
     return server.getpeercert() or {}
 
 
-def _examine(endpoint: str, context: ssl.SSLContext) -> str:
-    """Connect as gRPC does, but listen to the reason of a failure."""
+def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:
+    """Connect to ``endpoint`` as gRPC would, and return the TLS-related reason for a failure, or "" if none."""
     host, _, port = endpoint.rpartition(":")
     host = host.strip("[]")
     try:
         with (
-            socket.create_connection((host, int(port)), timeout=_EXAMINE_SECONDS_MAX) as connection,
-            context.wrap_socket(connection, server_hostname=host) as secure,
+            socket.create_connection((host, int(port)), timeout=_DIAGNOSIS_TIMEOUT_SECONDS) as connection,
+            context.wrap_socket(connection, server_hostname=host) as tls_socket,
         ):
-            if not secure.recv(1):
-                return "it refuses the certificate of this process; the authority of each must be in both ca.crt"
+            if not tls_socket.recv(1):
+                return "the peer rejected our certificate; ca.crt on both sides must contain the CAs of both"
     except ssl.SSLCertVerificationError as error:
-        return f"its certificate is refused here, {error.verify_message}"
+        return f"the peer's certificate was rejected: {error.verify_message}"
     except ssl.SSLError as error:
-        return NO_TLS if error.reason in _PLAIN_ANSWERS else f"TLS fails, {error.reason}"
+        return (
+            PEER_USES_PLAINTEXT if error.reason in _PLAINTEXT_REASONS else f"the TLS handshake failed: {error.reason}"
+        )
     except OSError:
-        pass  # gRPC says this well
+        pass  # gRPC's own message for network errors is clear enough.
     return ""

@@ -1,7 +1,7 @@
-"""One port for TLS and for plain text, while a running cluster changes over.
+"""Serves TLS and plaintext on the same port while a running cluster migrates to TLS.
 
-gRPC has ports for one or the other. So this process takes the connections itself, looks at the first byte, and passes
-all bytes on to one of two unix sockets on which the server listens.
+A gRPC port supports only one of the two. This proxy therefore accepts connections itself, inspects the first byte, and
+forwards the traffic to one of two Unix sockets on which the gRPC server listens.
 """
 
 from __future__ import annotations
@@ -15,74 +15,80 @@ from typing import Final
 import grpc
 import grpc.aio
 
-#: The first byte of every TLS connection, and of no other that gRPC takes.
-_HANDSHAKE: Final = b"\x16"
-_FIRST_BYTE_SECONDS_MAX: Final = 3.0
+#: The first byte of a TLS handshake. No plaintext gRPC connection starts with it.
+_TLS_HANDSHAKE_BYTE: Final = b"\x16"
+_FIRST_BYTE_TIMEOUT_SECONDS: Final = 3.0
 _READ_BYTES: Final = 65_536
 
 
 class DualPortProxy:
-    """Passes connections on to a server that has not started."""
+    """A proxy that forwards TLS and plaintext connections to a gRPC server. Create it before starting the server."""
 
     def __init__(self, server: grpc.aio.Server, credentials: grpc.ServerCredentials) -> None:
-        self._directory = tempfile.mkdtemp(prefix="gossiper-")  # for this user only
-        self._plain, self._secure = (f"{self._directory}/{name}" for name in ("plain", "tls"))
-        server.add_insecure_port(f"unix:{self._plain}")
-        server.add_secure_port(f"unix:{self._secure}", credentials)
+        self._directory = tempfile.mkdtemp(prefix="gossiper-")  # Only the current user can access it.
+        self._plaintext_path, self._tls_path = (f"{self._directory}/{name}" for name in ("plain", "tls"))
+        server.add_insecure_port(f"unix:{self._plaintext_path}")
+        server.add_secure_port(f"unix:{self._tls_path}", credentials)
         self._listeners: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: str, port: int) -> int:
-        """Listen on one more address; gives the port.
+        """Listen on an additional address.
+
+        Returns:
+            The port that was bound.
 
         Raises:
-            OSError: the address cannot be used.
+            OSError: If the address cannot be bound.
         """
-        listener = await asyncio.start_server(self._connected, address, port)
+        listener = await asyncio.start_server(self._handle_connection, address, port)
         self._listeners.append(listener)
-        bound: int = listener.sockets[0].getsockname()[1]
-        return bound
+        bound_port: int = listener.sockets[0].getsockname()[1]
+        return bound_port
 
-    def refuse(self) -> None:
-        """Take no more connections."""
+    def stop_accepting(self) -> None:
+        """Stop accepting new connections."""
         for listener in self._listeners:
             listener.close()
 
     async def close(self) -> None:
-        """End all connections."""
-        self.refuse()
+        """Close all connections and remove the Unix sockets."""
+        self.stop_accepting()
         for connection in self._connections:
             connection.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         if task is not None:
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)
-        with suppress(OSError, TimeoutError, asyncio.CancelledError):  # the end of a connection is no news
+        with suppress(OSError, TimeoutError, asyncio.CancelledError):  # A dropped connection is not worth logging.
             try:
-                async with asyncio.timeout(_FIRST_BYTE_SECONDS_MAX):
-                    first = await reader.read(1)
-                    path = self._secure if first == _HANDSHAKE else self._plain
-                    answers, server = await asyncio.open_unix_connection(path)
+                async with asyncio.timeout(_FIRST_BYTE_TIMEOUT_SECONDS):
+                    first_byte = await reader.read(1)
+                    path = self._tls_path if first_byte == _TLS_HANDSHAKE_BYTE else self._plaintext_path
+                    backend_reader, backend_writer = await asyncio.open_unix_connection(path)
                 try:
-                    server.write(first)
-                    ways = {asyncio.create_task(_pass_on(*way)) for way in ((reader, server), (answers, writer))}
+                    backend_writer.write(first_byte)
+                    forwarders = {
+                        asyncio.create_task(_forward(*direction))
+                        for direction in ((reader, backend_writer), (backend_reader, writer))
+                    }
                     try:
-                        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                        await asyncio.wait(forwarders, return_when=asyncio.FIRST_COMPLETED)
                     finally:
-                        for way in ways:
-                            way.cancel()
-                        await asyncio.gather(*ways, return_exceptions=True)
+                        for direction in forwarders:
+                            direction.cancel()
+                        await asyncio.gather(*forwarders, return_exceptions=True)
                 finally:
-                    server.close()
+                    backend_writer.close()
             finally:
                 writer.close()
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while data := await reader.read(_READ_BYTES):
         writer.write(data)
         await writer.drain()

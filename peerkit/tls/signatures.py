@@ -1,6 +1,6 @@
-"""Texts that are signed with the keys of certificates: others can pass them on, but not make or change them.
+"""Signs data with the key of a TLS certificate, so that peers can forward the data but cannot forge or alter it.
 
-The certificate travels with the signature, both as base64.
+The certificate is sent along with the signature. Both are encoded in base64.
 """
 
 from __future__ import annotations
@@ -18,112 +18,135 @@ try:
     from cryptography.hazmat.primitives.asymmetric import ec, padding
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "TLS needs the package cryptography to sign with: pip install 'gossiper[tls]'", name=error.name
+        "signing with TLS requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
     ) from None
 
-from peerkit.tls.credentials import AUTHORITY, CERTIFICATE, KEY, OPERATOR, Files, Identity, Tls, identity_in
+from peerkit.tls.credentials import (
+    CA_FILE,
+    CERTIFICATE_FILE,
+    KEY_FILE,
+    OPERATOR,
+    Identity,
+    Tls,
+    TlsFiles,
+    parse_identity,
+)
 
-#: What was signed before a certificate expired is believed for so long: until then others remember who has left.
-EXPIRED_SECONDS_MAX: Final = 3 * 86_400
-#: Certificates of others that are kept ready, at some 2 kB each.
-_OWNERS_MAX: Final = 4096
+#: How long a signature stays valid after its certificate expires. Nodes remember departed members for this long.
+EXPIRY_GRACE_SECONDS: Final = 3 * 86_400
+#: The maximum number of verified peer certificates to cache. Each uses about 2 kB.
+_CERTIFICATE_CACHE_SIZE: Final = 4096
 
 
 class SignatureError(Exception):
-    """A signature proves nothing; the message says why."""
+    """A signature is missing, invalid or unauthorized. The message states which."""
 
 
-def certificate_of(tls: Tls) -> str:
-    """The certificate of this process, as it travels with its signatures."""
-    return _own(tls.newest())[0]
+def get_certificate(tls: Tls) -> str:
+    """Return this process's certificate in the base64 form that accompanies its signatures."""
+    return _load_key_pair(tls.current_files())[0]
 
 
-def sign(tls: Tls, text: bytes) -> tuple[str, str]:
-    """The certificate of this process, and its signature under ``text``."""
-    certificate, key = _own(tls.newest())
-    return certificate, base64.b64encode(key.sign(text, *_algorithm(key))).decode()
+def sign(tls: Tls, data: bytes) -> tuple[str, str]:
+    """Sign ``data``, and return this process's certificate and the signature."""
+    certificate, key = _load_key_pair(tls.current_files())
+    return certificate, base64.b64encode(key.sign(data, *_get_signing_arguments(key))).decode()
 
 
-def signer(tls: Tls, certificate: str, signature: str, text: bytes) -> Identity:
-    """Who has signed ``text``.
+def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) -> Identity:
+    """Verify a signature over ``data``.
+
+    Returns:
+        The identity of the signer.
 
     Raises:
-        SignatureError: nobody with a certificate of this cluster.
+        SignatureError: If the signature is invalid, or if the certificate is untrusted, expired too long ago or
+            belongs to another cluster.
     """
-    files = tls.newest()
-    identity, key, expires_at = _owner(certificate, files.contents[AUTHORITY])
+    files = tls.current_files()
+    identity, key, expires_at = _verify_certificate(certificate, files.contents[CA_FILE])
     expired_seconds = time.time() - expires_at
-    if expired_seconds > EXPIRED_SECONDS_MAX:
+    if expired_seconds > EXPIRY_GRACE_SECONDS:
         raise SignatureError(f"the certificate of {identity} expired {expired_seconds / 86_400:.0f} days ago")
     try:
-        key.verify(base64.b64decode(signature, validate=True), text, *_algorithm(key))
+        key.verify(base64.b64decode(signature, validate=True), data, *_get_signing_arguments(key))
     except (InvalidSignature, ValueError):
-        raise SignatureError(f"{identity} has not signed this") from None
+        raise SignatureError(f"the signature does not match the certificate of {identity}") from None
     if identity.cluster != files.identity.cluster:
-        raise SignatureError(f"{identity} is of another cluster")
+        raise SignatureError(f"the signer {identity} belongs to another cluster")
     return identity
 
 
-def sign_order(tls: Tls, order: str, until: int) -> str:
-    """What an operator wants, for members to pass on: "remove HOST_ID" or "assassinate ENDPOINT".
+def sign_order(tls: Tls, order: str, generation_max: int) -> str:
+    """Sign an operator's order, so that members can forward it.
 
-    It ends generations up to the second ``until``, so nobody can use it later against a node that came back.
+    Args:
+        tls: The operator's credentials.
+        order: Either "remove HOST_ID" or "assassinate ENDPOINT".
+        generation_max: The highest generation, in Unix seconds, that the order applies to. This prevents a replay
+            against a node that has since restarted.
+
+    Returns:
+        The certificate, the signature and the signed text, separated by spaces.
     """
-    text = f"{order} {until}"
+    text = f"{order} {generation_max}"
     return " ".join((*sign(tls, text.encode()), text))
 
 
-def order_in(tls: Tls, signed: str) -> tuple[str, int]:
-    """What an operator has signed, and ``until``.
+def verify_order(tls: Tls, signed_order: str) -> tuple[str, int]:
+    """Verify an order that :func:`sign_order` produced.
+
+    Returns:
+        The order and the highest generation that it applies to.
 
     Raises:
-        SignatureError: it was no operator of this cluster.
+        SignatureError: If the order was not signed by an operator of this cluster.
     """
-    if not signed:
+    if not signed_order:
         raise SignatureError(
-            "with TLS an operator has to sign this; give `nodetool --tls DIR` a certificate of "
-            "`gossiper tls client NAME --operator`"
+            "with TLS, this request must be signed by an operator; create a certificate with "
+            "`gossiper tls client NAME --operator` and pass it to `nodetool --tls DIR`"
         )
-    certificate, signature, text = signed.split(" ", 2)
-    who = signer(tls, certificate, signature, text.encode())
-    if who.role != OPERATOR:
-        raise SignatureError(f"only operators remove others, not {who}")
-    order, _, until = text.rpartition(" ")
-    return order, int(until)
+    certificate, signature, text = signed_order.split(" ", 2)
+    identity = verify_signature(tls, certificate, signature, text.encode())
+    if identity.role != OPERATOR:
+        raise SignatureError(f"only operators may remove nodes, but the order was signed by {identity}")
+    order, _, generation_max = text.rpartition(" ")
+    return order, int(generation_max)
 
 
-def _algorithm(key: object) -> tuple[Any, ...]:
-    """How keys of this kind sign; gRPC takes no others."""
+def _get_signing_arguments(key: object) -> tuple[Any, ...]:
+    """Return the signing arguments for an ECDSA or RSA key. gRPC supports no other key types."""
     if isinstance(key, ec.EllipticCurvePrivateKey | ec.EllipticCurvePublicKey):
         return (ec.ECDSA(hashes.SHA256()),)
     return padding.PKCS1v15(), hashes.SHA256()
 
 
 @lru_cache(maxsize=8)
-def _own(files: Files) -> tuple[str, Any]:
-    """Certificate and key."""
-    certificate = x509.load_pem_x509_certificate(files.contents[CERTIFICATE])
+def _load_key_pair(files: TlsFiles) -> tuple[str, Any]:
+    """Return the base64 certificate and the private key in ``files``."""
+    certificate = x509.load_pem_x509_certificate(files.contents[CERTIFICATE_FILE])
     encoded = base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode()
-    return encoded, serialization.load_pem_private_key(files.contents[KEY], None)
+    return encoded, serialization.load_pem_private_key(files.contents[KEY_FILE], None)
 
 
-@lru_cache(maxsize=_OWNERS_MAX)
-def _owner(certificate: str, authorities: bytes) -> tuple[Identity, Any, float]:
-    """Who a certificate is for, the public key, and when it expires.
+@lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
+def _verify_certificate(certificate: str, ca_bundle: bytes) -> tuple[Identity, Any, float]:
+    """Return the identity, the public key and the expiry time of a base64 certificate.
 
     Raises:
-        SignatureError: it is none, or not from one of the authorities.
+        SignatureError: If the certificate is invalid or was not issued by one of the trusted CAs.
     """
     try:
-        loaded = x509.load_der_x509_certificate(base64.b64decode(certificate, validate=True))
-        names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        identity = identity_in(tuple(str(name.value) for name in names))
+        parsed_certificate = x509.load_der_x509_certificate(base64.b64decode(certificate, validate=True))
+        names = parsed_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        identity = parse_identity(tuple(str(name.value) for name in names))
     except (ValueError, x509.ExtensionNotFound):
         identity = None
     if identity is None:
-        raise SignatureError("it is not signed")
-    for authority in x509.load_pem_x509_certificates(authorities):
+        raise SignatureError("the signer's certificate is missing or invalid")
+    for ca_certificate in x509.load_pem_x509_certificates(ca_bundle):
         with suppress(InvalidSignature, ValueError, TypeError):
-            loaded.verify_directly_issued_by(authority)
-            return identity, loaded.public_key(), loaded.not_valid_after_utc.timestamp()
-    raise SignatureError(f"no authority in {AUTHORITY} has made the certificate of {identity}")
+            parsed_certificate.verify_directly_issued_by(ca_certificate)
+            return identity, parsed_certificate.public_key(), parsed_certificate.not_valid_after_utc.timestamp()
+    raise SignatureError(f"the certificate of {identity} was not issued by any CA in {CA_FILE}")
