@@ -184,7 +184,7 @@ class RepairService:
 
     async def active_repairs(self) -> list[RepairInfo]:
         """Repairs that this node coordinates now, the latest first."""
-        return [repair.running.info for repair in reversed(self._repairs.values())]
+        return [repair.info for repair in reversed(self._repairs.values())]
 
     async def history(self, limit: int = HISTORY_REPAIRS_MAX) -> list[RepairInfo]:
         """Repairs that have ended, the latest first."""
@@ -224,13 +224,13 @@ class RepairService:
             StoreError: the own store failed.
         """
         repair = await self._begin(keyspace, RepairOptions() if options is None else options)
-        running = repair.running
+        progress = repair.progress
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before its first step cannot say so itself.
-        task.add_done_callback(lambda _task: running.close())
-        self._tasks[running.repair_id] = task
+        task.add_done_callback(lambda _task: progress.close())
+        self._tasks[repair.context.repair_id] = task
         try:
-            while (update := await running.next_update()) is not None:
+            while (update := await progress.next_update()) is not None:
                 yield update
             await asyncio.wait({task})
             if not task.cancelled():
@@ -264,7 +264,7 @@ class RepairService:
         await self._until_free(keyspace, ranges)
         # From here on nothing is waited for, so that of two repairs at once one sees the other.
         self._check_started()
-        running = RepairContext(
+        context = RepairContext(
             repair_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
             keyspace=keyspace,
             options=options,
@@ -280,8 +280,8 @@ class RepairService:
             random=self._random,
             clock=self._clock,
         )
-        repair = RepairCoordinator(running, self._record)
-        self._repairs[running.repair_id] = repair
+        repair = RepairCoordinator(context, self._record)
+        self._repairs[context.repair_id] = repair
         return repair
 
     async def _until_free(self, keyspace: str, ranges: Sequence[ChosenRange]) -> None:
@@ -296,25 +296,25 @@ class RepairService:
             if now() >= until:
                 raise RepairRunningError(
                     f"a repair of keyspace {keyspace} is running on this node "
-                    f"(repair {overlapping[0].running.repair_id}); "
+                    f"(repair {overlapping[0].context.repair_id}); "
                     "wait for it to end, or cancel it"
                 )
             await asyncio.sleep(_OWN_REPAIR_LOOK_SECONDS)
 
     async def _run(self, repair: RepairCoordinator) -> None:
-        with span("repair", keyspace=repair.running.keyspace, repair_id=repair.running.repair_id) as told:
+        with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as told:
             try:
                 await repair.run()
             finally:
-                info = repair.running.info
+                info = repair.info
                 self.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
                 self._forget(repair)
                 if told is not None:
                     told.set_attributes({"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved})
 
     def _forget(self, repair: RepairCoordinator) -> None:
-        self._repairs.pop(repair.running.repair_id, None)
-        self._tasks.pop(repair.running.repair_id, None)
+        self._repairs.pop(repair.context.repair_id, None)
+        self._tasks.pop(repair.context.repair_id, None)
 
     def _check_started(self) -> None:
         if not self._started:
@@ -330,15 +330,15 @@ class RepairService:
     def _purgeable(self, keyspace: str) -> Sequence[RepairedRange] | None:
         """By what tombstones may go; None while a repair is under way, here or served: purging changes roots."""
         compares = bool(self.peers.session_count) or any(
-            repair.running.keyspace == keyspace for repair in self._repairs.values()
+            repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
         return None if compares else self._record.ranges(keyspace)
 
 
 def _overlap(repair: RepairCoordinator, keyspace: str, ranges: Sequence[ChosenRange]) -> bool:
     """True if a repair works on a part of these ranges."""
-    return repair.running.keyspace == keyspace and any(
+    return repair.context.keyspace == keyspace and any(
         mine.token_range.intersection(other.token_range) is not None
-        for mine in repair.running.ranges
+        for mine in repair.context.ranges
         for other in ranges
     )

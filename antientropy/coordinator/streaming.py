@@ -16,13 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.coordinator.context import RepairContext
+from antientropy.coordinator.progress import RepairProgress
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair import SessionStateMachine
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import RepairPlan, Transfer
 from antientropy.errors import PeerError, RowRefusedError, SessionLostError
 from antientropy.limits import CHUNK_ROWS_SENT_MAX, PUSH_BYTES_MAX, ROWS_PER_COMMIT, ROWS_PER_PUSH_MAX
-from antientropy.replica.indexed import close_in_thread, sound_rows
+from antientropy.replica.indexed import close_in_thread, read_intact_rows
 from antientropy.rpc.client import PeerClient
 from antientropy.stores.base import RowReader
 
@@ -42,16 +43,18 @@ class SyncTask:
 
     def __init__(
         self,
-        repair: RepairContext,
+        context: RepairContext,
+        progress: RepairProgress,
         decider: SessionStateMachine,
         clients: list[PeerClient],
         open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
     ) -> None:
-        self._repair = repair
+        self._context = context
+        self._progress = progress
         self._decider = decider
         self._clients = clients
         self._open_session = open_session
-        self._page_rows = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // repair.row_bytes))
+        self._page_rows = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // context.average_row_bytes))
 
     async def move(self, plan: RepairPlan) -> bool:
         """Returns when all transfers have ended, and whether all rows have arrived.
@@ -78,11 +81,11 @@ class SyncTask:
             page = transfer.tokens[start : start + self._page_rows]
             if not (self._usable(source) and self._usable(target) and await self._page(source, target, page)):
                 return False
-        here = self._repair.local
-        self._repair.say_detail(
+        here = self._context.local_endpoint
+        self._progress.report_detail(
             f"Endpoint {source.endpoint if source else here} sent {len(transfer.tokens)} "
             f"row{'s' * (len(transfer.tokens) != 1)} to "
-            f"{target.endpoint if target else here} for {self._repair.keyspace}"
+            f"{target.endpoint if target else here} for {self._context.keyspace}"
         )
         return True
 
@@ -112,17 +115,17 @@ class SyncTask:
             await self._apply(source, arrived)
 
     async def _apply(self, source: PeerClient, rows: Sequence[Row]) -> None:
-        apply = partial(self._repair.replica.store.apply, from_repair=True)
+        apply = partial(self._context.replica.store.apply, from_repair=True)
         try:
-            won = await self._repair.in_thread(apply, rows)
+            won = await self._context.run_in_thread(apply, rows)
         except RowRefusedError as error:
             raise PeerError(source.endpoint, f"gives rows that do not fit here: {error}") from None
-        self._repair.statistics.rows_optimal += won
-        self._repair.rows_moved(len(rows))
+        self._progress.add_rows_applied(won)
+        self._progress.add_rows_moved(len(rows))
 
     async def _push(self, target: PeerClient, tokens: Tokens) -> None:
         readers: list[RowReader] = []
-        store = self._repair.replica.store
+        store = self._context.replica.store
 
         def rows() -> Iterator[Row]:
             # Called once for each attempt, in the event loop; the reader opens with the first row, in a thread.
@@ -130,7 +133,7 @@ class SyncTask:
                 reader = store.read()
                 readers.append(reader)
                 try:
-                    yield from sound_rows(store, reader, tokens.tolist())
+                    yield from read_intact_rows(store, reader, tokens.tolist())
                 finally:
                     # Cancelled while it opened, nobody below knew of it to close it.
                     reader.close()
@@ -138,25 +141,25 @@ class SyncTask:
             return read()
 
         try:
-            with _Travelling(self._repair) as travelling:
+            with _Travelling(self._progress) as travelling:
                 moved = await target.push(rows, travelling.told)
                 travelling.arrived(moved.sent, moved.applied)
         finally:
             for reader in readers:
-                await close_in_thread(self._repair.executor, reader.close)
+                await close_in_thread(self._context.executor, reader.close)
 
     async def _send(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
         """Have a peer give its rows to another one."""
         try:
-            with _Travelling(self._repair) as travelling:
+            with _Travelling(self._progress) as travelling:
                 moved = await source.send_rows(target.endpoint, tokens, travelling.told)
                 travelling.arrived(moved.sent, moved.applied)
         except SessionLostError as error:
             self._decider.compare_anew(source.endpoint, error.detail)
         except PeerError as error:
             # Whether it is one of the two, or only the way between them, shows when they are compared next.
-            self._repair.broken_links.add((source.endpoint, target.endpoint))
-            self._repair.say(
+            self._progress.add_broken_link(source.endpoint, target.endpoint)
+            self._progress.report(
                 f"Endpoint {source.endpoint} could not send rows to {target.endpoint} ({error.detail}): "
                 "they will go another way"
             )
@@ -169,7 +172,7 @@ class SyncTask:
         arrived = True
         for number, client in enumerate(self._clients, start=1):
             arrived &= await self._move_shared(client, plan.colliding[number], self._fetch)
-        if self._repair.options.mode is not RepairMode.PULL:
+        if self._context.options.mode is not RepairMode.PULL:
             for client in self._clients:
                 arrived &= await self._move_shared(client, plan.colliding_tokens, self._push)
         return arrived
@@ -199,8 +202,8 @@ class SyncTask:
 class _Travelling:
     """Counts the rows of a page while they travel; those that are not known to have arrived do not stay counted."""
 
-    def __init__(self, repair: RepairContext) -> None:
-        self._repair = repair
+    def __init__(self, progress: RepairProgress) -> None:
+        self._progress = progress
         self._rows = self._arrived = 0
 
     def __enter__(self) -> _Travelling:
@@ -208,12 +211,12 @@ class _Travelling:
 
     def told(self, rows: int) -> None:
         """So many have been sent so far; less again when a stream is repeated."""
-        self._repair.rows_moved(rows - self._rows)
+        self._progress.add_rows_moved(rows - self._rows)
         self._rows = rows
 
     def arrived(self, rows: int, won: int) -> None:
         """So many have arrived, and so many of them were new there."""
-        self._repair.statistics.rows_optimal += won
+        self._progress.add_rows_applied(won)
         self._arrived = rows
 
     def __exit__(self, *_error: object) -> None:
