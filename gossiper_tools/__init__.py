@@ -1,1 +1,1 @@
-"""Contains the two programs that are built on the libraries: ``kvstore`` and ``nodetool``."""
+"""The ``kvstore`` and ``nodetool`` programs, which are built on the gossip and repair libraries."""

@@ -1,13 +1,13 @@
 """A small replicated key-value store that embeds the gossiper and the repair service.
 
-The names below are loaded on first use: ``kvstore --help`` should not wait for gRPC.
+The public names are imported lazily, so that ``kvstore --help`` does not have to import gRPC.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 
-TYPE_CHECKING = False  # as in typing, which takes longer to import than this package
+TYPE_CHECKING = False  # Avoids importing typing, which takes longer to import than this package.
 if TYPE_CHECKING:
     from gossiper_tools.kvstore.client import AsyncKeyValueClient, KeyValue, KeyValueClient
     from gossiper_tools.kvstore.config import KvStoreConfig
@@ -41,7 +41,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name on first use (PEP 562)."""
+    """Import a public name on first use (PEP 562)."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -1,4 +1,4 @@
-"""The ``kvstore`` command, and ``python -m gossiper_tools.kvstore``."""
+"""The entry point of the ``kvstore`` command and of ``python -m gossiper_tools.kvstore``."""
 
 from __future__ import annotations
 

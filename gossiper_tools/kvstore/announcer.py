@@ -1,4 +1,4 @@
-"""What a node tells the cluster about itself while it runs: health, load, and until when its rows are whole."""
+"""Publishes a running node's health, load and checkpoint time through gossip."""
 
 from __future__ import annotations
 
@@ -8,54 +8,57 @@ from contextlib import suppress
 from antientropy.errors import StoreError
 from gossiper import ApplicationState, AsyncGossiper, GossipError
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
-from gossiper_tools.kvstore.config import ROWS_WHOLE_UNTIL
-from gossiper_tools.kvstore.limits import ANNOUNCE_SECONDS, SIGN_OF_LIFE_SECONDS
-from gossiper_tools.kvstore.membership import AWAITING_ROWS
+from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
+from gossiper_tools.kvstore.limits import ANNOUNCE_INTERVAL_SECONDS, CHECKPOINT_INTERVAL_SECONDS
+from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY
 from gossiper_tools.kvstore.replica import LocalReplica
 
 
 class Announcer:
-    """Of one running node."""
+    """Keeps the gossip state of one running node up to date."""
 
     def __init__(self, gossiper: AsyncGossiper, store: NodeStore, replica: LocalReplica, bootstrap: Bootstrap) -> None:
         self._gossiper = gossiper
         self._store = store
         self._replica = replica
         self._bootstrap = bootstrap
-        self._told = ("", "")
-        """Why it does not serve, and why it lacks rows."""
+        self._published_reasons = ("", "")
+        """The last published reasons why the node is unhealthy and why it is missing rows."""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Publish health changes and periodic checkpoints until the task is canceled."""
         now = asyncio.get_running_loop().time
-        told_whole_at = now()
+        last_checkpoint_at = now()
         while True:
-            await asyncio.sleep(ANNOUNCE_SECONDS)
-            await self.tell_health()
+            await asyncio.sleep(ANNOUNCE_INTERVAL_SECONDS)
+            await self.publish_health()
             if self._gossiper.generation > self._bootstrap.generation:
-                # Gossip was switched off and on: the rows here are those of its new generation.
+                # Gossip was disabled and enabled again, so the checkpoint must cover its new generation.
                 with suppress(StoreError):
-                    await self._bootstrap.renew(self._gossiper.generation)
-            if now() - told_whole_at >= SIGN_OF_LIFE_SECONDS:
-                told_whole_at = now()
-                await self.tell_whole()
+                    await self._bootstrap.write_checkpoint(self._gossiper.generation)
+            if now() - last_checkpoint_at >= CHECKPOINT_INTERVAL_SECONDS:
+                last_checkpoint_at = now()
+                await self.publish_checkpoint()
 
-    async def tell_health(self) -> None:
-        """Whether this node serves, if that has changed. While gossip is off, the next look tries again."""
-        missing = self._bootstrap.reason
-        reason = self._replica.fault or missing
-        if (reason, missing) != self._told:
+    async def publish_health(self) -> None:
+        """Publish this node's health if it has changed. If gossip is disabled, the next call retries."""
+        bootstrap_reason = self._bootstrap.reason
+        reason = self._replica.disk_error or bootstrap_reason
+        if (reason, bootstrap_reason) != self._published_reasons:
             with suppress(GossipError):
                 self._gossiper.set_health(serving=not reason, reason=reason)
-                if missing != self._told[1]:
-                    await self._gossiper.publish({AWAITING_ROWS: "true" if missing else None})
-                self._told = (reason, missing)
+                if bootstrap_reason != self._published_reasons[1]:
+                    await self._gossiper.publish({AWAITING_ROWS_KEY: "true" if bootstrap_reason else None})
+                self._published_reasons = (reason, bootstrap_reason)
 
-    async def tell_whole(self) -> None:
-        """Until when the rows are whole: first to the store, then to the others. So nobody knows of a later time."""
+    async def publish_checkpoint(self) -> None:
+        """Write a checkpoint, and then publish its time together with the node's load.
+
+        The checkpoint is written first, so that no peer ever knows a later time than the one on disk.
+        """
         with suppress(StoreError):
-            await self._bootstrap.renew()
+            await self._bootstrap.write_checkpoint()
         with suppress(GossipError, StoreError):
-            load = str(float(self._store.stored_bytes))  # as Cassandra writes it
-            whole_until = str(self._bootstrap.whole_until)
-            await self._gossiper.publish({ApplicationState.LOAD: load, ROWS_WHOLE_UNTIL: whole_until})
+            load = str(float(self._store.stored_bytes))  # Cassandra formats the load as a float.
+            complete_until = str(self._bootstrap.complete_until)
+            await self._gossiper.publish({ApplicationState.LOAD: load, ROWS_COMPLETE_UNTIL_KEY: complete_until})

@@ -1,10 +1,10 @@
-"""Sharing: requests that arrive while one is being served are served together, next.
+"""Request batching: requests that arrive while one batch is being processed are combined into the next.
 
-A round trip or an fsync costs about the same for one request as for a hundred. So reads, writes and commits pass
-through here. When little is going on nobody waits; the more arrives, the more share one round.
+A round trip or an fsync costs about the same for one request as for a hundred, so reads, writes and commits are all
+batched. Under light load no request is delayed. As the load rises, the batches grow.
 
-Most clients that were just answered ask again at once. The next batch waits a moment for them: without that, those of
-one node would for ever take turns in two halves, at twice the cost.
+Most clients send another request as soon as they receive a response, so the next batch waits briefly for them. Without
+this delay, a node's clients would settle into two alternating groups, which doubles the cost.
 """
 
 from __future__ import annotations
@@ -18,109 +18,113 @@ from typing import Final, Generic, TypeVar
 
 from gossiper_tools.kvstore.errors import KvStoreError, OverloadedError
 
-#: How long a batch waits for clients that will ask again: this share of the time that the last one took, or less.
-_PATIENCE_SHARE: Final = 0.5
-_PATIENCE_SECONDS_MAX: Final = 0.01
+#: The time that a batch waits for more requests, as a fraction of the previous batch's duration, and its upper limit.
+_LINGER_FRACTION: Final = 0.5
+_LINGER_SECONDS_MAX: Final = 0.01
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
-class Batches(Generic[Request, Answer]):
-    """One batch at a time, each of what has arrived since the one before. Belongs to one event loop.
+class Batcher(Generic[Request, Response]):
+    """Combines requests into batches and processes one batch at a time. Must be used from a single event loop.
 
     Args:
-        serve: takes requests in the order of their arrival; returns an answer, or an error, for each. All get an error
-            that it raises.
-        size_of: the bytes of a request, and what else it costs.
-        batch_size_max: of the requests of one batch together; a single one may be larger.
-        waiting_size_max: of the requests that wait; others are refused at once instead of being answered too late.
+        process: Processes a list of requests, given in order of arrival, and returns a response or an error for each.
+            If it raises an exception, every request in the batch fails with that exception.
+        size_of: Returns the size of a request, including any fixed overhead.
+        batch_size_max: The maximum total size of a batch. A single larger request is processed on its own.
+        queue_size_max: The maximum total size of the queued requests. Further requests are rejected immediately,
+            because their responses would come too late.
     """
 
     def __init__(
         self,
-        serve: Callable[[list[Request]], Awaitable[Sequence[Answer | KvStoreError]]],
+        process: Callable[[list[Request]], Awaitable[Sequence[Response | KvStoreError]]],
         *,
         size_of: Callable[[Request], int],
         batch_size_max: int,
-        waiting_size_max: int,
+        queue_size_max: int,
     ) -> None:
-        self._serve = serve
+        self._process = process
         self._size_of = size_of
         self._batch_size_max = batch_size_max
-        self._waiting_size_max = waiting_size_max
-        self._waiting: deque[tuple[Request, int, asyncio.Future[Answer]]] = deque()
-        self._waiting_size = 0
-        self._serving: asyncio.Task[None] | None = None
-        self._expected = 1
-        """As many requests as there were during the last batch."""
-        self._are_here = asyncio.Event()
-        self._patience_seconds = 0.0
+        self._queue_size_max = queue_size_max
+        self._queue: deque[tuple[Request, int, asyncio.Future[Response]]] = deque()
+        self._queue_size = 0
+        self._worker: asyncio.Task[None] | None = None
+        self._expected_count = 1
+        """The number of requests that the next batch waits for: those processed or queued during the last batch."""
+        self._batch_ready = asyncio.Event()
+        self._linger_seconds = 0.0
 
-    async def ask(self, request: Request) -> Answer:
-        """The answer to a request. Whoever is cancelled before its batch has begun is left out of it.
+    async def submit(self, request: Request) -> Response:
+        """Queue a request and wait for its batch. A request that is canceled before its batch starts is dropped.
+
+        Returns:
+            The response to the request.
 
         Raises:
-            OverloadedError: too much is waiting; nothing was done.
-            KvStoreError: the error of this request, or of its batch.
+            OverloadedError: The queue is full. The request was not processed.
+            KvStoreError: The request or its entire batch failed.
         """
         size = self._size_of(request)
-        if self._waiting and self._waiting_size + size > self._waiting_size_max:
-            raise OverloadedError(f"{len(self._waiting)} requests are waiting already; try again later")
-        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._waiting.append((request, size, answer))
-        self._waiting_size += size
-        if len(self._waiting) >= self._expected:
-            self._are_here.set()
-        if self._serving is None:
-            self._serving = asyncio.create_task(self._serve_all(), name="kvstore-batches")
-        return await answer
+        if self._queue and self._queue_size + size > self._queue_size_max:
+            raise OverloadedError(f"the request queue is full ({len(self._queue)} waiting); try again later")
+        future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        self._queue.append((request, size, future))
+        self._queue_size += size
+        if len(self._queue) >= self._expected_count:
+            self._batch_ready.set()
+        if self._worker is None:
+            self._worker = asyncio.create_task(self._drain_queue(), name="kvstore-batches")
+        return await future
 
     async def close(self) -> None:
-        """Wait until all that has arrived is served."""
-        if self._serving is not None:
-            await asyncio.wait([self._serving])
+        """Wait until all queued requests have been processed."""
+        if self._worker is not None:
+            await asyncio.wait([self._worker])
 
-    async def _serve_all(self) -> None:
+    async def _drain_queue(self) -> None:
         now = asyncio.get_running_loop().time
         try:
-            while self._waiting:
-                # Whoever has arrived in this turn of the loop comes along.
+            while self._queue:
+                # Yield, so that requests from the current iteration of the event loop join this batch.
                 await asyncio.sleep(0)
-                if len(self._waiting) < self._expected:
-                    self._are_here.clear()
+                if len(self._queue) < self._expected_count:
+                    self._batch_ready.clear()
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(self._are_here.wait(), self._patience_seconds)
-                begun, batch = now(), self._next_batch()
+                        await asyncio.wait_for(self._batch_ready.wait(), self._linger_seconds)
+                started_at, batch = now(), self._take_batch()
                 if batch:
-                    await self._serve_batch([request for request, _ in batch], [answer for _, answer in batch])
-                self._expected = len(batch) + len(self._waiting)
-                self._patience_seconds = min(_PATIENCE_SHARE * (now() - begun), _PATIENCE_SECONDS_MAX)
+                    await self._process_batch([request for request, _ in batch], [future for _, future in batch])
+                self._expected_count = len(batch) + len(self._queue)
+                self._linger_seconds = min(_LINGER_FRACTION * (now() - started_at), _LINGER_SECONDS_MAX)
         finally:
-            self._serving = None
+            self._worker = None
 
-    def _next_batch(self) -> list[tuple[Request, asyncio.Future[Answer]]]:
-        batch: list[tuple[Request, asyncio.Future[Answer]]] = []
+    def _take_batch(self) -> list[tuple[Request, asyncio.Future[Response]]]:
+        batch: list[tuple[Request, asyncio.Future[Response]]] = []
         batch_size = 0
-        while self._waiting and (not batch or batch_size + self._waiting[0][1] <= self._batch_size_max):
-            request, size, answer = self._waiting.popleft()
-            self._waiting_size -= size
-            if not answer.cancelled():
-                batch.append((request, answer))
+        while self._queue and (not batch or batch_size + self._queue[0][1] <= self._batch_size_max):
+            request, size, future = self._queue.popleft()
+            self._queue_size -= size
+            if not future.cancelled():
+                batch.append((request, future))
                 batch_size += size
         return batch
 
-    async def _serve_batch(self, requests: list[Request], waiting: list[asyncio.Future[Answer]]) -> None:
-        answers: Sequence[Answer | Exception]
+    async def _process_batch(self, requests: list[Request], futures: list[asyncio.Future[Response]]) -> None:
+        responses: Sequence[Response | Exception]
         try:
-            answers = await self._serve(requests)
-        except Exception as error:  # noqa: BLE001 - it belongs to those who wait
-            # Each gets an error of its own: a traceback belongs to one.
-            answers = [copy.copy(error) for _ in requests]
-        for one, answer in zip(waiting, answers, strict=True):
-            if one.cancelled():
+            responses = await self._process(requests)
+        except Exception as error:  # noqa: BLE001 - re-raised in the waiting callers
+            # Each caller gets a copy, because raising an exception modifies its traceback.
+            responses = [copy.copy(error) for _ in requests]
+        for future, response in zip(futures, responses, strict=True):
+            if future.cancelled():
                 continue
-            if isinstance(answer, Exception):
-                one.set_exception(answer)
+            if isinstance(response, Exception):
+                future.set_exception(response)
             else:
-                one.set_result(answer)
+                future.set_result(response)

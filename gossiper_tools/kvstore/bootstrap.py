@@ -1,18 +1,19 @@
-"""A node that has lost rows gets them from the others before it answers reads.
+"""Bootstrap: a node that has lost rows fetches them from its peers before it serves reads.
 
-A replica may lose rows that it has acknowledged: with its disk, or because an old backup was put in their place. A new
-node that takes the place of a dead one lacks them, too. Reads that meet a write only in this replica would miss it. So
-it answers no reads until a repair has brought it every acknowledged row. Writes go to it all the time.
+A replica can lose rows that it has acknowledged, for example when its disk is replaced or an old backup is restored. A
+new node that replaces a dead one lacks those rows too. If such a replica were the only one that a read quorum shares
+with a write quorum, the read would miss the write. The replica therefore rejects reads until a repair has restored
+every acknowledged row. It accepts writes throughout.
 
-How a node knows that rows are missing:
+A node detects missing rows as follows:
 
-* The store has a mark: whose rows these are, and until when they are whole. It is renewed at each start and clean stop,
-  and once a minute.
-* After the mark is on disk, the cluster is told the same time. If it remembers a later one than the mark, the rows are
-  those of an old backup.
-* While rows are awaited, the mark is nobody's: a restart changes nothing.
+* The store's metadata contains a checkpoint: the host ID that owns the rows, and the time up to which they are
+  complete. The checkpoint is written at every start, at every clean shutdown, and once a minute.
+* Once the checkpoint is on disk, its time is published through gossip. If the cluster remembers a later time than the
+  one in the store, the rows come from an old backup.
+* While the node is waiting for rows, the checkpoint has no owner, so the bootstrap resumes after a restart.
 
-A node that was added has acknowledged nothing yet, so reads need not wait. It gets the rows of the others all the same.
+A newly added node has not acknowledged any writes, so it serves reads immediately. It still fetches its peers' rows.
 """
 
 from __future__ import annotations
@@ -33,217 +34,223 @@ from antientropy.stores.memory import MemoryRowStore
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Placement
 from gossiper_tools.kvstore.errors import BootstrappingError, StartError
-from gossiper_tools.kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS, BOOTSTRAP_RETRY_SECONDS_MAX, REASON_LENGTH_MAX
+from gossiper_tools.kvstore.limits import BOOTSTRAP_RETRY_SECONDS_MAX, BOOTSTRAP_TIMEOUT_SECONDS, REASON_LENGTH_MAX
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
 
-#: The rows of a node; those of tests may be in memory.
+#: The row store of a node. Tests may use an in-memory store.
 NodeStore = LmdbRowStore | MemoryRowStore
-#: The name of the mark in the store.
-MARK: Final = "kvstore.bootstrap"
-#: Whose rows they are while some are awaited.
-NOBODY: Final = "awaited"
+#: The key of the checkpoint in the store's metadata.
+CHECKPOINT_KEY: Final = "kvstore.bootstrap"
+#: The owner that the checkpoint records while the node is waiting for rows.
+NO_OWNER: Final = "awaited"
 _RETRY_SECONDS: Final = 0.2
-#: Repair purges no tombstone that is younger.
-_RETURN_SECONDS_MAX: Final = 3_600.0
+#: The longest absence after which a node may rejoin with its rows. Repair never purges a tombstone younger than this.
+_REJOIN_SECONDS_MAX: Final = 3_600.0
 
 
 class Bootstrap:
-    """Of one node and start.
+    """Tracks whether a node's rows are complete, and fetches the missing ones. Each start creates a new instance.
 
     Args:
-        store: the rows.
-        wall: seconds since the epoch.
+        store: The node's row store.
+        wall_clock: Returns the current time in seconds since the epoch.
     """
 
-    def __init__(self, store: NodeStore, wall: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: NodeStore, wall_clock: Callable[[], float] = time.time) -> None:
         self._store = store
-        self._wall = wall
+        self._wall_clock = wall_clock
         self.reason = ""
-        """Why this replica answers no reads; empty: it does."""
-        self.whole_until = 0
-        """Seconds since the epoch, or a later gossip generation; others may be told this time."""
+        """The reason why this replica rejects reads, or an empty string if it serves them."""
+        self.complete_until = 0
+        """The checkpoint time, which is safe to publish: seconds since the epoch, or the gossip generation if later."""
         self.generation = 0
-        """The gossip generation that the mark covers."""
+        """The gossip generation that the checkpoint covers."""
         self._host_id = ""
-        self._is_added = False
+        self._is_new_node = False
         self._has_left = False
-        self._renewing = threading.Lock()
-        self._decided = asyncio.Event()
+        self._checkpoint_lock = threading.Lock()
+        self._initialized = asyncio.Event()
         self._log_limiter = LogLimiter()
 
-    # --- the mark ---
+    # --- Checkpoints ---
 
-    async def decide(self, *, host_id: str, generation: int, last_known: int, takes_over: bool = False) -> None:
-        """Find out whether rows are missing.
+    async def initialize(self, *, host_id: str, generation: int, last_known: int, is_replacement: bool = False) -> None:
+        """Determine whether rows are missing, and write the first checkpoint.
 
         Args:
-            host_id: of this node.
-            generation: of this start.
-            last_known: the latest :attr:`whole_until` or generation that is remembered elsewhere; 0: none.
-            takes_over: this start takes the place of another node.
+            host_id: The host ID of this node.
+            generation: The gossip generation of this start.
+            last_known: The latest :attr:`complete_until` or generation recorded outside the store, or 0 if none is.
+            is_replacement: Whether this node is replacing another one.
 
         Raises:
-            StoreError: the mark cannot be written.
+            StoreError: The checkpoint cannot be written.
         """
         self._host_id = host_id
-        owner, whole_until = self._mark()
+        owner, complete_until = self._read_checkpoint()
         if owner:
-            awaited = owner != host_id or whole_until < last_known
+            is_missing_rows = owner != host_id or complete_until < last_known
         else:
-            awaited = last_known > 0
-            self._is_added = not awaited
-        self.whole_until = max(whole_until, last_known)
-        if awaited or takes_over:
-            self.reason = "rows that this node had lost are on their way from the others"
-        await self.renew(generation)
-        self._decided.set()
+            is_missing_rows = last_known > 0
+            self._is_new_node = not is_missing_rows
+        self.complete_until = max(complete_until, last_known)
+        if is_missing_rows or is_replacement:
+            self.reason = "this node is missing rows and is fetching them from its peers"
+        await self.write_checkpoint(generation)
+        self._initialized.set()
 
-    def _mark(self) -> tuple[str, int]:
-        """Whose rows these are, and until when they are whole; empty and 0: there has never been a node here."""
-        owner, _, whole_until = (self._store.read_mark(MARK) or b"").decode().partition(" ")
-        return owner, int(whole_until or 0)
+    def _read_checkpoint(self) -> tuple[str, int]:
+        """Return the checkpoint's owner and time, or ``("", 0)`` if no node has used this store."""
+        owner, _, complete_until = (self._store.read_mark(CHECKPOINT_KEY) or b"").decode().partition(" ")
+        return owner, int(complete_until or 0)
 
-    def check_return(self) -> None:
-        """Refuse to come back with rows after the cluster went on without this node.
+    def check_rejoin(self) -> None:
+        """Check that the node can safely rejoin the cluster with its existing rows.
 
-        The others purge tombstones without waiting for a node that has left. A row that was deleted since then would
-        come back from here.
+        Peers purge tombstones without waiting for a node that has left, so this node could resurrect rows that were
+        deleted in its absence.
 
         Raises:
-            StartError: the node was away for longer than every tombstone is kept.
+            StartError: The node has been offline for longer than the minimum lifetime of a tombstone.
         """
-        away_seconds = self._wall() - self._mark()[1]
-        if self._store.row_count and away_seconds > _RETURN_SECONDS_MAX:
+        offline_seconds = self._wall_clock() - self._read_checkpoint()[1]
+        if self._store.row_count and offline_seconds > _REJOIN_SECONDS_MAX:
             raise StartError(
-                f"this node was last alive {away_seconds / 3_600:.1f} hours ago. If it had left, rows that were "
-                "deleted since then could come back from here: move the directory rows away and start again; the node "
-                "gets the rows of the others. If it had not left, start it without rejoin"
+                f"cannot rejoin: this node was last alive {offline_seconds / 3_600:.1f} hours ago and could resurrect "
+                "rows that were deleted since then. If it left the cluster, move its 'rows' directory away and start "
+                "it again, and it will fetch the rows from its peers. Otherwise, start it without rejoin"
             )
 
     async def check_writable(self) -> None:
-        """Write the mark as it is.
+        """Check that the store is writable by rewriting the checkpoint unchanged.
 
-        A full disk has to stop the start before gossip takes a generation: the next start would take that for a run
-        that has acknowledged writes.
+        A full disk must abort the start before gossip allocates a generation. Otherwise the next start would mistake
+        that generation for a run that acknowledged writes.
         """
-        mark = self._store.read_mark(MARK)
-        if mark is not None:
-            await asyncio.to_thread(self._store.write_mark, MARK, mark)
+        checkpoint = self._store.read_mark(CHECKPOINT_KEY)
+        if checkpoint is not None:
+            await asyncio.to_thread(self._store.write_mark, CHECKPOINT_KEY, checkpoint)
 
-    async def renew(self, generation: int = 0) -> None:
-        """Mark the rows as whole until now, if they are.
+    async def write_checkpoint(self, generation: int = 0) -> None:
+        """Write a checkpoint for the current time. It has no owner if rows are missing or the node has left.
 
         Args:
-            generation: of gossip, which takes a new one when it is switched off and on.
+            generation: The current gossip generation, which changes when gossip is disabled and enabled again.
 
         Raises:
-            StoreError: the mark cannot be written; then nobody may be told another time.
+            StoreError: The checkpoint cannot be written. The caller must not publish a later time.
         """
-        await asyncio.to_thread(self._renew, generation)
+        await asyncio.to_thread(self._write_checkpoint, generation)
 
-    def _renew(self, generation: int) -> None:
-        with self._renewing:
-            # Greater each time, also after the clock was set back.
-            whole_until = max(self.whole_until + 1, generation, int(self._wall()))
-            owner = NOBODY if self.reason or self._has_left else self._host_id
-            self._store.write_mark(MARK, f"{owner} {whole_until}".encode())
-            self.generation, self.whole_until = max(self.generation, generation), whole_until
+    def _write_checkpoint(self, generation: int) -> None:
+        with self._checkpoint_lock:
+            # The time always increases, even if the clock has been set back.
+            complete_until = max(self.complete_until + 1, generation, int(self._wall_clock()))
+            owner = NO_OWNER if self.reason or self._has_left else self._host_id
+            self._store.write_mark(CHECKPOINT_KEY, f"{owner} {complete_until}".encode())
+            self.generation, self.complete_until = max(self.generation, generation), complete_until
 
-    async def until_decided(self) -> None:
-        """Wait before rows are written: they could hide that others are missing."""
-        if not self._decided.is_set():
-            await self._decided.wait()
+    async def wait_initialized(self) -> None:
+        """Wait until :meth:`initialize` has finished. Rows written before then could mask that others are missing."""
+        if not self._initialized.is_set():
+            await self._initialized.wait()
 
     async def check_readable(self) -> None:
-        """Refuse reads while rows are missing.
+        """Check that this replica may serve reads.
 
         Raises:
-            BootstrappingError: some have not come yet.
+            BootstrappingError: Some rows have not been fetched yet.
         """
-        await self.until_decided()
+        await self.wait_initialized()
         if self.reason:
             raise BootstrappingError(self.reason)
 
-    async def left(self) -> None:
-        """This node has left the cluster: it will lack what the others acknowledge from now on."""
+    async def record_departure(self) -> None:
+        """Record that this node has left the cluster, and will miss all writes that are acknowledged from now on."""
         self._has_left = True
         with suppress(StoreError):
-            await self.renew()
+            await self.write_checkpoint()
 
-    # --- getting the rows ---
+    # --- Fetching missing rows ---
 
     async def run(
         self,
-        repairs: RepairService,
-        placement: Callable[[], Placement],
+        repair_service: RepairService,
+        get_placement: Callable[[], Placement],
         local_endpoint: str,
         *,
-        fills_added: bool = True,
+        fill_new_node: bool = True,
     ) -> None:
-        """Get missing rows from the others; returns when they are here.
+        """Fetch the missing rows from peers, and return when they have arrived.
 
-        Nothing is missing after a repair with so many whole replicas that they share a member with every majority. A
-        node that is down may have the only copy. It is waited for, but no longer than ``BOOTSTRAP_PATIENCE_SECONDS``.
+        The rows are complete after a repair with a set of complete replicas that intersects every majority. A node
+        that is down may hold the only copy of a row, so this waits up to ``BOOTSTRAP_TIMEOUT_SECONDS`` for it.
 
         Args:
-            repairs: of this node.
-            placement: returns the placement as it is now.
-            local_endpoint: this node.
-            fills_added: get rows also if this node was added, and never had them.
+            repair_service: The repair service of this node.
+            get_placement: Returns the current placement.
+            local_endpoint: The endpoint of this node.
+            fill_new_node: Whether to fetch rows for a newly added node too, although it has not lost any.
         """
-        if not self.reason and not (self._is_added and fills_added):
+        if not self.reason and not (self._is_new_node and fill_new_node):
             return
-        waited_seconds, pause_seconds = 0.0, _RETRY_SECONDS
-        replicas_met = 0
-        """Some may have been removed since: those are not waited for."""
+        waited_seconds, backoff_seconds = 0.0, _RETRY_SECONDS
+        peers_seen = 0
+        """The most peers seen at one time. Peers that have since been removed are not waited for."""
         while True:
-            here = placement()
-            others = frozenset(here.endpoints) - {local_endpoint}
-            replicas_met = max(replicas_met, len(others))
-            required, total = here.majority
-            equal = await self._repaired(repairs, others) if others & here.alive else frozenset()
-            whole = equal - placement().awaiting_rows
-            has_all = bool(equal) and equal >= others and replicas_met >= total - 1
-            if total == 1 or len(whole) >= min(required, total - 1) or has_all:
-                _log.info("start-up repair done, %d rows", self._store.row_count)
+            placement = get_placement()
+            peers = frozenset(placement.endpoints) - {local_endpoint}
+            peers_seen = max(peers_seen, len(peers))
+            required, total = placement.majority
+            synced_peers = (
+                await self._repair_with_peers(repair_service, peers) if peers & placement.alive else frozenset()
+            )
+            complete_peers = synced_peers - get_placement().awaiting_rows
+            is_synced_with_all = bool(synced_peers) and synced_peers >= peers and peers_seen >= total - 1
+            if total == 1 or len(complete_peers) >= min(required, total - 1) or is_synced_with_all:
+                _log.info("startup repair finished; the store has %d rows", self._store.row_count)
                 break
-            if waited_seconds >= BOOTSTRAP_PATIENCE_SECONDS and (equal or not self.reason):
+            if waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS and (synced_peers or not self.reason):
                 if self.reason:
-                    absent = ", ".join(sorted(others - whole)) or "nodes that this one has not met"
-                    _log.warning("this node answers reads again, but %s may have the only copies of some rows", absent)
+                    missing_peers = (
+                        ", ".join(sorted(peers - complete_peers)) or "nodes that have not been discovered yet"
+                    )
+                    _log.warning(
+                        "bootstrap timed out; serving reads, but %s may hold the only copy of some rows", missing_peers
+                    )
                 break
-            if not others & here.alive - equal and waited_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3:
-                self._waits(f"waiting for {', '.join(sorted(others - whole)) or 'the other nodes'}")
-            await asyncio.sleep(pause_seconds)
-            waited_seconds += pause_seconds
-            pause_seconds = min(2 * pause_seconds, BOOTSTRAP_RETRY_SECONDS_MAX)
+            if not peers & placement.alive - synced_peers and waited_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3:
+                self._report_blocker(f"waiting for {', '.join(sorted(peers - complete_peers)) or 'the other nodes'}")
+            await asyncio.sleep(backoff_seconds)
+            waited_seconds += backoff_seconds
+            backoff_seconds = min(2 * backoff_seconds, BOOTSTRAP_RETRY_SECONDS_MAX)
         self.reason = ""
         try:
-            await self.renew()
+            await self.write_checkpoint()
         except StoreError as error:
-            _log.warning("the next start will get the rows again: %s", error)
+            _log.warning("cannot write the checkpoint, so the next start will fetch the rows again: %s", error)
 
-    async def _repaired(self, repairs: RepairService, others: frozenset[str]) -> frozenset[str]:
-        """Repair all rows with all replicas; returns the replicas that are equal to this one after it."""
-        last = None
+    async def _repair_with_peers(self, repair_service: RepairService, peers: frozenset[str]) -> frozenset[str]:
+        """Repair all rows with all replicas, and return the peers that are in sync with this node afterwards."""
+        last_update = None
         try:
-            async with aclosing(repairs.repair(KEYSPACE)) as updates:
+            async with aclosing(repair_service.repair(KEYSPACE)) as updates:
                 async for update in updates:
-                    last = update
+                    last_update = update
         except AntiEntropyError as error:
-            self._waits(f"they cannot be fetched yet: {error}")
+            self._report_blocker(f"the repair failed: {error}")
             return frozenset()
-        if last is None or last.state not in (RepairState.COMPLETED, RepairState.PARTIAL):
-            self._waits(f"they cannot be fetched yet: {'no result' if last is None else last.message}")
+        if last_update is None or last_update.state not in (RepairState.COMPLETED, RepairState.PARTIAL):
+            self._report_blocker(f"the repair failed: {'no result' if last_update is None else last_update.message}")
             return frozenset()
-        if last.skipped:
-            self._waits("; ".join(f"{endpoint} {why}" for endpoint, why in last.skipped.items()))
-        return frozenset() if last.skipped.keys() - others else others - last.skipped.keys()
+        if last_update.skipped:
+            self._report_blocker("; ".join(f"{endpoint} {reason}" for endpoint, reason in last_update.skipped.items()))
+        return frozenset() if last_update.skipped.keys() - peers else peers - last_update.skipped.keys()
 
-    def _waits(self, why: str) -> None:
-        """Say what is in the way; an operator may have to help, for example to wipe a backup that is too old."""
+    def _report_blocker(self, reason: str) -> None:
+        """Report what blocks the bootstrap. An operator may have to step in, for example to wipe a stale backup."""
         if self.reason:
-            self.reason = f"rows are missing here: {why}"[:REASON_LENGTH_MAX]
-            self._log_limiter.log(_log, logging.WARNING, why, "%s", self.reason)
+            self.reason = f"this node is missing rows: {reason}"[:REASON_LENGTH_MAX]
+            self._log_limiter.log(_log, logging.WARNING, reason, "%s", self.reason)

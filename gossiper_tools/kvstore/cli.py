@@ -1,6 +1,6 @@
-"""The command ``kvstore``. Nothing heavy is imported before a command needs it."""
+"""The ``kvstore`` command line. Slow imports are deferred until a command needs them."""
 
-# ruff: noqa: PLC0415 - gRPC alone takes longer to import than ``--help`` should take
+# ruff: noqa: PLC0415 - importing gRPC would make ``--help`` too slow
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.kvstore.limits import LOCAL_NODES_MAX
 from peerkit.cli import (
     CommandGroup,
-    examples,
+    configure_logging,
+    format_examples,
     log_options,
     output_option,
+    print_result,
     run_command,
     seconds,
-    show,
-    write_logs,
 )
 from peerkit.settings import SettingsError
 
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-#: Where the context of a command keeps the value of ``--tls``.
-_TLS: Final = "kvstore.tls"
+#: The key under which the Click context stores the value of ``--tls``.
+_TLS_CONTEXT_KEY: Final = "kvstore.tls"
 
 
-def _endpoint(_context: click.Context, _parameter: click.Parameter, text: str) -> str:
+def _parse_endpoint(_context: click.Context, _parameter: click.Parameter, text: str) -> str:
     try:
         return canonical_endpoint(text)
     except ValueError as error:
@@ -54,16 +54,16 @@ consistency_option = click.option(
     type=click.Choice(["local", "quorum"]),
     default="quorum",
     show_default=True,
-    help="local: read only the replica of this node. quorum: read a majority; the newest row wins.",
+    help="local: read only this node's replica. quorum: read a majority of the replicas and use the newest row.",
 )
 
 
-def _remember_tls(context: click.Context, _parameter: click.Parameter, directory: Path | None) -> None:
-    context.meta[_TLS] = directory
+def _store_tls_directory(context: click.Context, _parameter: click.Parameter, directory: Path | None) -> None:
+    context.meta[_TLS_CONTEXT_KEY] = directory
 
 
 def node_options(command: _F) -> _F:
-    """Which node a command asks, and how long it waits."""
+    """Add the options that configure the connection to a node: ``--node``, ``--tls`` and ``--timeout``."""
     command = click.option(
         "--timeout",
         "timeout_seconds",
@@ -71,7 +71,7 @@ def node_options(command: _F) -> _F:
         type=seconds,
         default=10.0,
         show_default=True,
-        help="How long to wait for each answer.",
+        help="How long to wait for each response.",
     )(command)
     command = click.option(
         "--tls",
@@ -80,8 +80,8 @@ def node_options(command: _F) -> _F:
         envvar="KVSTORE_TLS",
         show_envvar=True,
         expose_value=False,
-        callback=_remember_tls,
-        help="Certificate for a cluster with TLS, as `gossiper tls client` makes it.",
+        callback=_store_tls_directory,
+        help="Client certificate directory, created by `gossiper tls client`.",
     )(command)
     return click.option(
         "--node",
@@ -90,16 +90,16 @@ def node_options(command: _F) -> _F:
         show_default=True,
         envvar="KVSTORE_NODE",
         show_envvar=True,
-        callback=_endpoint,
+        callback=_parse_endpoint,
         help="Client address of any node.",
     )(command)
 
 
 def connect(node: str, timeout_seconds: float) -> KeyValueClient:
-    """A client for one command; to be used in a with block."""
+    """Create a client for the current command. Use it as a context manager."""
     from gossiper_tools.kvstore.client import KeyValueClient
 
-    return KeyValueClient(node, timeout_seconds=timeout_seconds, tls=click.get_current_context().meta[_TLS])
+    return KeyValueClient(node, timeout_seconds=timeout_seconds, tls=click.get_current_context().meta[_TLS_CONTEXT_KEY])
 
 
 @click.group(
@@ -107,49 +107,49 @@ def connect(node: str, timeout_seconds: float) -> KeyValueClient:
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
 Examples:
-  kvstore cluster                              # a local cluster, until Ctrl-C
+  kvstore cluster                              # run a local cluster
   kvstore put city Paris && kvstore get city
   kvstore scan --output json > backup.jsonl
   kvstore load backup.jsonl
-  nodetool status                              # what they say of each other
+  nodetool status                              # show the state of each node
 
 \b
 Exit status:
-  0    done
-  1    failed, or no such key
-  2    wrong usage or settings
-  5    the node cannot be reached
+  0    success
+  1    the command failed, or the key does not exist
+  2    invalid usage or settings
+  5    the node is unreachable
   130  interrupted
-  141  whoever read the output has gone""",
+  141  the output pipe was closed""",
 )
 @click.version_option(package_name="gossiper")
 def kvstore() -> None:
     """A small replicated key-value store."""
 
 
-def _settings_options(command: _F) -> _F:
-    """An option for each setting; those that are given win over the file."""
+def _add_settings_options(command: _F) -> _F:
+    """Add a command-line option for each setting. Options override the settings file."""
     for setting in reversed(fields(KvStoreConfig)):
         if setting.metadata["metavar"] or setting.type == "bool":
-            command = _settings_option(setting)(command)
+            command = _build_setting_option(setting)(command)
     return command
 
 
-def _settings_option(setting: Field[Any]) -> Callable[[_F], _F]:
-    name, text = f"--{setting.name.replace('_', '-')}", setting.metadata["help"]
+def _build_setting_option(setting: Field[Any]) -> Callable[[_F], _F]:
+    name, help_text = f"--{setting.name.replace('_', '-')}", setting.metadata["help"]
     if setting.type == "bool":
-        return click.option(name, is_flag=True, default=None, help=text)
+        return click.option(name, is_flag=True, default=None, help=help_text)
     if setting.default not in (MISSING, None, ()):
         default = f"{setting.default:.12g}" if isinstance(setting.default, float) else setting.default
-        text += f"  [default: {default}]"
-    kind = {"int": int, "float": float}.get(str(setting.type), str)
+        help_text += f"  [default: {default}]"
+    option_type = {"int": int, "float": float}.get(str(setting.type), str)
     multiple = setting.default == ()
-    return click.option(name, metavar=setting.metadata["metavar"], type=kind, multiple=multiple, help=text)
+    return click.option(name, metavar=setting.metadata["metavar"], type=option_type, multiple=multiple, help=help_text)
 
 
 @kvstore.command(
     epilog="""\b
-The TOML file has the same names with underscores:
+The TOML file uses the option names, with underscores instead of dashes:
   cluster_name = "orders"
   data_dir = "/var/lib/kvstore"
   listen_peers = "10.0.0.1:7000"
@@ -163,12 +163,14 @@ Examples:
   kvstore serve --config node.toml --listen-clients 127.0.0.1:9043""",
 )
 @click.option("--config", "config_path", metavar="FILE.toml", type=click.Path(path_type=Path), help="Settings file.")
-@_settings_options
+@_add_settings_options
 @click.option(
-    "--ready-file", type=click.Path(path_type=Path), metavar="FILE", help="Written as JSON once the node serves."
+    "--ready-file", type=click.Path(path_type=Path), metavar="FILE", help="JSON file to write once the node is ready."
 )
 @log_options("info")
-@click.option("--stop-on-stdin-eof", is_flag=True, help="Stop when stdin ends, and so with the parent process.")
+@click.option(
+    "--stop-on-stdin-eof", is_flag=True, help="Stop when stdin is closed, i.e. when the parent process exits."
+)
 def serve(
     *,
     config_path: Path | None,
@@ -180,15 +182,15 @@ def serve(
 ) -> None:
     """Run one node in the foreground.
 
-    SIGTERM or Ctrl-C stops it cleanly; a second one aborts. Logs go to standard error.
-    """
-    given = {key: value for key, value in options.items() if value not in (None, ())}
-    if "seeds" in given:
-        given["seeds"] = [seed.strip() for text in given["seeds"] for seed in text.split(",") if seed.strip()]
-    if config_path is None and "data_dir" not in given:
+    SIGTERM or Ctrl-C shuts the node down cleanly, and a second signal aborts it. Logs are written to standard error.
+    """  # noqa: DOC501 - This docstring is the --help text.
+    overrides = {key: value for key, value in options.items() if value not in (None, ())}
+    if "seeds" in overrides:
+        overrides["seeds"] = [seed.strip() for text in overrides["seeds"] for seed in text.split(",") if seed.strip()]
+    if config_path is None and "data_dir" not in overrides:
         raise click.UsageError("Missing option --data-dir", click.get_current_context())
-    write_logs(log_level, log_format)
-    config = load_config(config_path, given)
+    configure_logging(log_level, log_format)
+    config = load_config(config_path, overrides)
     from gossiper_tools.kvstore.serve import run_node
 
     run_node(config, ready_file=ready_file, stop_on_stdin_eof=stop_on_stdin_eof)
@@ -196,10 +198,10 @@ def serve(
 
 @kvstore.command(
     epilog="""\b
-Ports of node i, for peers, clients and nodetool:
-  without --base-port   6999+i, 9041+i, 7198+i: other commands find node 1
+Node i uses these ports for peers, clients and nodetool:
+  without --base-port   6999+i, 9041+i, 7198+i (commands default to node 1)
   with --base-port P    P+i-1, P+99+i, P+199+i
-  with --base-port 0    free ones
+  with --base-port 0    any free ports
 
 \b
 Examples:
@@ -207,17 +209,24 @@ Examples:
   kvstore cluster --secure --data ./cluster
   kvstore cluster --base-port 0""",
 )
-@click.option("--nodes", type=click.IntRange(1, LOCAL_NODES_MAX), default=3, show_default=True, metavar="N")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, LOCAL_NODES_MAX),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Number of nodes.",
+)
 @click.option(
     "--data",
     "data_dir",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Keeps the data of all nodes; without it they are gone at the end.",
+    help="Directory for the data of all nodes. By default, the data is deleted on exit.",
 )
-@click.option("--secure", is_flag=True, help="With TLS: makes certificates in DIR/tls, for the nodes and for you.")
-@click.option("--base-port", type=click.IntRange(0, 65_000), metavar="P", help="See below.")
-@click.option("--cluster-name", default="kvstore", show_default=True, metavar="NAME")
+@click.option("--secure", is_flag=True, help="Use TLS, and create node and operator certificates in DIR/tls.")
+@click.option("--base-port", type=click.IntRange(0, 65_000), metavar="P", help="First port to use (see below).")
+@click.option("--cluster-name", default="kvstore", show_default=True, metavar="NAME", help="Name of the cluster.")
 @click.option(
     "--interval-seconds", type=float, default=1.0, show_default=True, metavar="SECONDS", help="Gossip interval."
 )
@@ -226,8 +235,8 @@ Examples:
 def cluster(*, data_dir: Path | None, output: str, **options: Any) -> int:
     """Run a local cluster until Ctrl-C.
 
-    Each node is a process. On a page in the browser you see them, and kill, pause and cut them off.
-    """
+    Each node runs in its own process. A web page shows the nodes and lets you kill, pause or isolate them.
+    """  # noqa: DOC201 - This docstring is the --help text.
     from gossiper_tools.kvstore.devcluster.command import run_cluster
 
     with tempfile.TemporaryDirectory(prefix="kvstore-") if data_dir is None else nullcontext(data_dir) as directory:
@@ -235,7 +244,7 @@ def cluster(*, data_dir: Path | None, output: str, **options: Any) -> int:
 
 
 @kvstore.command(
-    epilog=examples(
+    epilog=format_examples(
         "kvstore put city Paris", "kvstore put page - < page.html", "kvstore put city Paris --node 127.0.0.1:9043"
     )
 )
@@ -244,9 +253,9 @@ def cluster(*, data_dir: Path | None, output: str, **options: Any) -> int:
 @node_options
 @output_option
 def put(*, key: str, value: str, node: str, timeout_seconds: float, output: str) -> None:
-    """Write VALUE under KEY; VALUE "-" reads it from stdin.
+    """Store VALUE under KEY.
 
-    When the command ends, a majority of the replicas has it on disk.
+    If VALUE is "-", it is read from stdin. The command succeeds once a majority of the replicas have the value on disk.
     """
     content = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     with connect(node, timeout_seconds) as client:
@@ -254,13 +263,15 @@ def put(*, key: str, value: str, node: str, timeout_seconds: float, output: str)
 
 
 def _show_version(key: str, version: int, output: str) -> None:
-    from gossiper_tools.kvstore.jsonl import encoded
+    from gossiper_tools.kvstore.jsonl import encode_field
 
-    show(output, {**encoded("key", os.fsencode(key)), "version": version})
+    print_result(output, {**encode_field("key", os.fsencode(key)), "version": version})
 
 
 @kvstore.command(
-    epilog=examples("kvstore get city", "kvstore get city --consistency local --node 127.0.0.1:9044 --output json")
+    epilog=format_examples(
+        "kvstore get city", "kvstore get city --consistency local --node 127.0.0.1:9044 --output json"
+    )
 )
 @click.argument("key")
 @consistency_option
@@ -269,44 +280,50 @@ def _show_version(key: str, version: int, output: str) -> None:
 def get(*, key: str, consistency: str, node: str, timeout_seconds: float, output: str) -> None:
     """Print the value of KEY."""
     from gossiper_tools.kvstore.coordinator import Consistency
-    from gossiper_tools.kvstore.jsonl import row_json
+    from gossiper_tools.kvstore.jsonl import row_to_json
 
     with connect(node, timeout_seconds) as client:
         row = client.get(os.fsencode(key), consistency=Consistency(consistency))
     if row is None:
         raise click.ClickException(f"no such key: {key}")
     if output == "json":
-        show(output, row_json(row))
+        print_result(output, row_to_json(row))
     else:
         sys.stdout.buffer.write(row.value + b"\n")
 
 
-@kvstore.command(epilog=examples("kvstore delete city"))
+@kvstore.command(epilog=format_examples("kvstore delete city"))
 @click.argument("key")
 @node_options
 @output_option
 def delete(*, key: str, node: str, timeout_seconds: float, output: str) -> None:
-    """Delete KEY. It need not exist."""
+    """Delete KEY, if it exists."""
     with connect(node, timeout_seconds) as client:
         _show_version(key, client.delete(os.fsencode(key)), output)
 
 
 @kvstore.command(
-    epilog=examples(
+    epilog=format_examples(
         "kvstore scan --limit 10",
         "kvstore scan --output json > backup.jsonl",
         "kvstore scan --tombstones --consistency local",
     )
 )
-@click.option("--limit", type=click.IntRange(min=0), default=0, metavar="ROWS", help="0: all.  [default: 0]")
-@click.option("--tombstones", is_flag=True, help="Show deleted rows, too.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="ROWS",
+    help="Maximum number of rows.  [default: 0, no limit]",
+)
+@click.option("--tombstones", is_flag=True, help="Include deleted rows.")
 @consistency_option
 @node_options
 @output_option
 def scan(*, limit: int, tombstones: bool, consistency: str, node: str, timeout_seconds: float, output: str) -> None:
-    """Print rows as key, tab, value, in the order of their tokens."""
+    """Print rows in token order, as tab-separated keys and values."""
     from gossiper_tools.kvstore.coordinator import Consistency
-    from gossiper_tools.kvstore.jsonl import one_line, row_json
+    from gossiper_tools.kvstore.jsonl import escape_bytes, row_to_json
 
     with connect(node, timeout_seconds) as client:
         for row in client.scan(
@@ -314,29 +331,31 @@ def scan(*, limit: int, tombstones: bool, consistency: str, node: str, timeout_s
             consistency=Consistency(consistency),
             include_tombstones=tombstones,
         ):
-            value = "(deleted)" if row.deleted else one_line(row.value)
-            show(output, row_json(row), f"{one_line(row.key)}\t{value}")
+            value = "(deleted)" if row.deleted else escape_bytes(row.value)
+            print_result(output, row_to_json(row), f"{escape_bytes(row.key)}\t{value}")
 
 
-@kvstore.command(epilog=examples("kvstore load backup.jsonl", "zcat backup.jsonl.gz | kvstore load -"))
+@kvstore.command(epilog=format_examples("kvstore load backup.jsonl", "zcat backup.jsonl.gz | kvstore load -"))
 @click.argument("file", type=click.Path(path_type=Path, allow_dash=True))
 @node_options
 @output_option
 def load(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
-    """Write all rows of FILE; "-" is stdin.
+    """Load rows from FILE, or from stdin if FILE is "-".
 
-    These are JSON lines, as `kvstore scan --output json` prints them.
+    The input is in the JSON Lines format that `kvstore scan --output json` prints.
 
-    A faulty line ends the command; the rows before it are kept.
+    The command stops at the first invalid line. The rows before that line are still written.
     """
     from gossiper_tools.kvstore.jsonl import load_file
 
     with connect(node, timeout_seconds) as client:
         rows = load_file(client, file)
-    show(output, {"rows": rows}, f"{rows:,} rows")
+    print_result(output, {"rows": rows}, f"{rows:,} rows")
 
 
-@kvstore.command(epilog=examples("kvstore demo", "kvstore demo --rows 5000 --interval-seconds 0.1      # quickly"))
+@kvstore.command(
+    epilog=format_examples("kvstore demo", "kvstore demo --rows 5000 --interval-seconds 0.1      # a faster run")
+)
 @click.option(
     "--interval-seconds",
     type=click.FloatRange(min=0.05, max=2.0),
@@ -351,13 +370,13 @@ def load(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
     default=30_000,
     show_default=True,
     metavar="N",
-    help="Load the first N characters of Unicode.",
+    help="Number of Unicode characters to load as rows.",
 )
 def demo(*, interval_seconds: float, rows: int) -> None:
-    """Show everything on three nodes, and prove that it worked.
+    """Demonstrate failure detection and repair on three nodes.
 
-    Loads the Unicode database, kills a node, writes on, starts the node again, repairs it, and compares every row of
-    all replicas. Uses free ports on loopback and a temporary directory.
+    The demo loads the Unicode database, kills a node, continues writing, restarts and repairs the node, and then
+    compares every row on all replicas. It uses free loopback ports and a temporary directory.
     """
     from gossiper_tools.kvstore.devcluster.demo import run_demo
 
@@ -365,5 +384,5 @@ def demo(*, interval_seconds: float, rows: int) -> None:
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Run kvstore with ``args`` (default: those of the process) and return its exit status."""
+    """Run kvstore with ``args`` (default: ``sys.argv[1:]``) and return its exit status."""
     return run_command(kvstore, "kvstore", args, errors=(KvStoreError, GossipError, SettingsError, ChildError))

@@ -1,6 +1,7 @@
-"""Clients of one node: :class:`KeyValueClient` blocks, :class:`AsyncKeyValueClient` belongs to an event loop.
+"""Clients for the key-value store: the blocking :class:`KeyValueClient` and :class:`AsyncKeyValueClient` for asyncio.
 
-Both raise :class:`gossiper_tools.kvstore.errors.KvStoreError`, whose text is one line. Any node coordinates any request.
+A client connects to a single node, and any node can coordinate any request. Both clients raise subclasses of
+:class:`~gossiper_tools.kvstore.errors.KvStoreError` with a one-line message.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from gossiper_tools.kvstore.coordinator import Consistency, Mutation
 from gossiper_tools.kvstore.errors import InvalidRequestError
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import check_key, check_mutations, error_of
-from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, with_options
+from gossiper_tools.kvstore.wire import check_key, check_mutations, error_from_rpc
+from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, merge_options
 from peerkit.tls.credentials import Tls, TlsError
 
-#: Longer than a node takes to give up, so that its own error arrives.
+#: The default deadline of a call. It exceeds the node's own timeouts, so that the client receives the node's error.
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
-#: A scan of everything; each page of it has a deadline of its own in the node.
+#: The deadline of an entire scan. The node also applies its read timeout to each page.
 SCAN_SECONDS_MAX: Final = 3_600.0
 
 _CONSISTENCY: Final = {
@@ -34,7 +35,15 @@ _CONSISTENCY: Final = {
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """One row as a client sees it; ``version`` is a hybrid logical clock timestamp."""
+    """A row returned to a client.
+
+    Attributes:
+        key: The key of the row.
+        value: The value, which is empty for a tombstone.
+        version: The hybrid logical clock timestamp of the write: 48 bits of milliseconds since the epoch, followed by
+            a 16-bit counter.
+        deleted: Whether the row is a tombstone.
+    """
 
     key: bytes
     value: bytes
@@ -42,19 +51,19 @@ class KeyValue:
     deleted: bool = False
 
 
-def _write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
+def _build_write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
     check_mutations(mutations)
     return pb.WriteRequest(
         mutations=[pb.Mutation(key=item.key, value=item.value, deleted=item.deleted) for item in mutations]
     )
 
 
-def _get_request(key: bytes, consistency: Consistency) -> pb.GetRequest:
+def _build_get_request(key: bytes, consistency: Consistency) -> pb.GetRequest:
     check_key(key)
     return pb.GetRequest(key=key, consistency=_CONSISTENCY[consistency])
 
 
-def _scan_request(rows_max: int, consistency: Consistency, include_tombstones: bool) -> pb.ScanRequest:
+def _build_scan_request(rows_max: int, consistency: Consistency, include_tombstones: bool) -> pb.ScanRequest:
     return pb.ScanRequest(
         rows_max=rows_max,
         consistency=_CONSISTENCY[consistency],
@@ -62,16 +71,16 @@ def _scan_request(rows_max: int, consistency: Consistency, include_tombstones: b
     )
 
 
-def _value(key: bytes, reply: pb.GetResponse) -> KeyValue | None:
+def _parse_get_response(key: bytes, reply: pb.GetResponse) -> KeyValue | None:
     return KeyValue(key, reply.value, reply.version) if reply.found else None
 
 
-def _key_value(row: pb.Row) -> KeyValue:
+def _row_from_pb(row: pb.Row) -> KeyValue:
     return KeyValue(row.key, row.value, row.version, row.deleted)
 
 
 def _channel_options(timeout_seconds: float) -> dict[str, int]:
-    """To connect may take as long as a call, and so may a node that stands still in the middle of a scan."""
+    """Return channel options that apply the call timeout to connecting, and to a node that stalls during a scan."""
     timeout_ms = round(timeout_seconds * 1000)
     return {
         "min_reconnect_backoff_ms": timeout_ms,
@@ -80,7 +89,7 @@ def _channel_options(timeout_seconds: float) -> dict[str, int]:
     }
 
 
-def _tls_in(directory: Path | None) -> Tls | None:
+def _load_tls(directory: Path | None) -> Tls | None:
     try:
         return None if directory is None else Tls(directory)
     except TlsError as error:
@@ -88,28 +97,41 @@ def _tls_in(directory: Path | None) -> Tls | None:
 
 
 @contextmanager
-def _errors_of(address: str) -> Iterator[None]:
-    """Turn errors of gRPC into those of :mod:`gossiper_tools.kvstore.errors`."""
+def _translate_errors(address: str) -> Iterator[None]:
+    """Translate gRPC errors into the exceptions of :mod:`gossiper_tools.kvstore.errors`."""
     try:
         yield
-    except grpc.RpcError as error:  # also those of grpc.aio
-        raise error_of(address, error) from None
+    except grpc.RpcError as error:  # This includes the errors of grpc.aio.
+        raise error_from_rpc(address, error) from None
 
 
 class KeyValueClient:
-    """A blocking client of one node; may be used from several threads. Use it in a with block, or call :meth:`close`.
+    """A blocking, thread-safe client for one node.
 
-    Each method raises :class:`gossiper_tools.kvstore.errors.KvStoreError`: UnreachableError if no answer comes, InvalidRequestError
-    for keys and values beyond :mod:`gossiper_tools.kvstore.limits`, or the error of the node.
+    Use it as a context manager, or call :meth:`close` when you are done. It connects on the first request.
+
+    Requests fail with a subclass of :class:`KvStoreError`: ``UnreachableError`` if the node does not respond,
+    ``InvalidRequestError`` if a key or value exceeds a limit in :mod:`gossiper_tools.kvstore.limits`, or the error
+    that the node raised.
 
     Args:
-        address: ``host:port`` of a node's client listener.
-        timeout_seconds: the deadline of each call. A :meth:`scan` may take longer, but ends when the node gives no sign
-            of life for this time and 10 s.
-        tls: directory with the certificate of this client, as ``gossiper tls client`` makes it. None: plain text.
+        address: The ``host:port`` of a node's client listener.
+        timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
+            is unresponsive for this long plus 10 seconds.
+        tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
+            connection is not encrypted.
 
     Raises:
-        InvalidRequestError: the certificate cannot be used.
+        InvalidRequestError: The certificate cannot be loaded.
+
+    Example:
+        This example needs a running cluster, such as the one that ``kvstore cluster`` starts.
+
+        >>> from gossiper_tools.kvstore import KeyValueClient
+        >>> with KeyValueClient("127.0.0.1:9042") as client:  # doctest: +SKIP
+        ...     version = client.put(b"city", b"Paris")
+        ...     client.get(b"city").value
+        b'Paris'
     """
 
     def __init__(
@@ -117,31 +139,31 @@ class KeyValueClient:
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        self._tls = _tls_in(tls)
+        self._tls = _load_tls(tls)
         self._credentials: grpc.ChannelCredentials | None = None
         self._connect()
 
     def _connect(self) -> None:
-        options = with_options(CHANNEL_OPTIONS, **_channel_options(self._timeout_seconds))
+        options = merge_options(CHANNEL_OPTIONS, **_channel_options(self._timeout_seconds))
         if self._tls is None:
             self._channel = grpc.insecure_channel(self.address, options=options)
         else:
             self._credentials = self._tls.credentials()
             self._channel = grpc.secure_channel(self.address, self._credentials, options=options)
-        self._connected = pb_grpc.KeyValueServiceStub(self._channel)
+        self._current_stub = pb_grpc.KeyValueServiceStub(self._channel)
 
     @property
     def _stub(self) -> pb_grpc.KeyValueServiceStub:
         if self._tls is not None and self._tls.credentials() is not self._credentials:
-            self._connect()  # calls of other threads end on the channel of before
-        return self._connected
+            self._connect()  # Calls in progress in other threads finish on the old channel.
+        return self._current_stub
 
     def __enter__(self) -> Self:
-        """It connects with the first call."""
+        """Return the client. It connects on the first request."""
         return self
 
     def __exit__(self, *_exc: object) -> None:
-        """Close."""
+        """Close the connection."""
         self.close()
 
     def close(self) -> None:
@@ -149,24 +171,70 @@ class KeyValueClient:
         self._channel.close()
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Write a value; returns its version. A majority of the replicas then has it on disk."""
+        """Store a value, and wait until a majority of the replicas have it on disk.
+
+        Args:
+            key: The key, 1 to 480 bytes long.
+            value: The value, at most 512 KiB long.
+
+        Returns:
+            The version of the new row.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return self.write((Mutation(key, value),))
 
     def delete(self, key: bytes) -> int:
-        """Delete a key, which need not exist; returns the version of the deletion."""
+        """Delete a key. It is not an error if the key does not exist.
+
+        Args:
+            key: The key to delete.
+
+        Returns:
+            The version of the tombstone.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return self.write((Mutation(key, deleted=True),))
 
     def write(self, mutations: Sequence[Mutation]) -> int:
-        """Write many in one call, in this order; returns the version of the last."""
-        request = _write_request(mutations)
-        with _errors_of(self.address):
+        """Apply several mutations in order, and wait until a majority of the replicas have them on disk.
+
+        The call is not a transaction: a reader may see some of the mutations before the others.
+
+        Args:
+            mutations: Between 1 and 1,000 mutations, with at most 2 MiB of keys and values in total.
+
+        Returns:
+            The version of the last mutation.
+
+        Raises:
+            InvalidRequestError: A limit was exceeded. Nothing was written.
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was written.
+            KvStoreError: The write failed or timed out. It may still take effect.
+        """
+        request = _build_write_request(mutations)
+        with _translate_errors(self.address):
             return self._stub.Write(request, timeout=self._timeout_seconds).last_version
 
     def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
-        """The newest value; None if there is none."""
-        request = _get_request(key, consistency)
-        with _errors_of(self.address):
-            return _value(key, self._stub.Get(request, timeout=self._timeout_seconds))
+        """Read the newest value of a key.
+
+        Args:
+            key: The key to read.
+            consistency: Whether to read a majority of the replicas, or only the replica of the connected node.
+
+        Returns:
+            The row, or None if the key does not exist or has been deleted.
+
+        Raises:
+            KvStoreError: The key is invalid, or the read failed or timed out.
+        """
+        request = _build_get_request(key, consistency)
+        with _translate_errors(self.address):
+            return _parse_get_response(key, self._stub.Get(request, timeout=self._timeout_seconds))
 
     def scan(
         self,
@@ -175,41 +243,90 @@ class KeyValueClient:
         consistency: Consistency = Consistency.QUORUM,
         include_tombstones: bool = False,
     ) -> Iterator[KeyValue]:
-        """Rows in the order of (token, key), the same on every node; ``rows_max`` 0 is no limit.
+        """Iterate over the rows in (token, key) order, which is the same on every node.
 
-        LOCAL reads only the replica of the node that is asked, for comparing replicas.
+        Args:
+            rows_max: The maximum number of rows, or 0 for no limit.
+            consistency: Whether to read a majority of the replicas, or only the replica of the connected node. Use
+                ``LOCAL`` to compare replicas.
+            include_tombstones: Whether to include deleted rows.
+
+        Yields:
+            The newest row of each key.
+
+        Raises:
+            KvStoreError: The scan failed or timed out.
         """
-        request = _scan_request(rows_max, consistency, include_tombstones)
+        request = _build_scan_request(rows_max, consistency, include_tombstones)
         call = self._stub.Scan(request, timeout=SCAN_SECONDS_MAX)
         try:
-            with _errors_of(self.address):
+            with _translate_errors(self.address):
                 for reply in call:
-                    yield from map(_key_value, reply.rows)
+                    yield from map(_row_from_pb, reply.rows)
         finally:
             call.cancel()
 
     def describe(self) -> pb.DescribeNodeResponse:
-        """The node's own description, and its view of the replicas."""
-        with _errors_of(self.address):
+        """Fetch the node's row counts and its view of the replicas.
+
+        Returns:
+            A message with the fields ``row_count``, ``tombstone_count`` and ``replicas``.
+
+        Raises:
+            KvStoreError: The node is unreachable or no longer serves clients.
+        """
+        with _translate_errors(self.address):
             return self._stub.DescribeNode(pb.DescribeNodeRequest(), timeout=self._timeout_seconds)
 
 
 class AsyncKeyValueClient:
-    """The same for an event loop; see :class:`KeyValueClient`. Use it in an ``async with`` block."""
+    """An asyncio client for one node, with the same methods and errors as :class:`KeyValueClient`.
+
+    Use it as an async context manager, or call :meth:`close` when you are done. It connects on the first request.
+
+    Args:
+        address: The ``host:port`` of a node's client listener.
+        timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
+            is unresponsive for this long plus 10 seconds.
+        tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
+            connection is not encrypted.
+
+    Raises:
+        InvalidRequestError: The certificate cannot be loaded.
+
+    Example:
+        >>> import asyncio
+        >>> from pathlib import Path
+        >>> from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
+        >>> config = KvStoreConfig(
+        ...     data_dir=Path("data"),
+        ...     replication_factor=1,
+        ...     listen_peers="127.0.0.1:0",
+        ...     listen_clients="127.0.0.1:0",
+        ...     listen_admin="127.0.0.1:0",
+        ... )
+        >>> async def main():
+        ...     async with KvStoreNode(config) as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        ...         await client.put(b"city", b"Paris")
+        ...         row = await client.get(b"city")
+        ...         print(row.value)
+        >>> asyncio.run(main())
+        b'Paris'
+    """
 
     def __init__(
         self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: Path | None = None
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        self._stubs = Channels(_tls_in(tls), pb_grpc.KeyValueServiceStub, **_channel_options(timeout_seconds))
+        self._stubs = Channels(_load_tls(tls), pb_grpc.KeyValueServiceStub, **_channel_options(timeout_seconds))
 
     async def __aenter__(self) -> Self:
-        """It connects with the first call."""
+        """Return the client. It connects on the first request."""
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
-        """Close."""
+        """Close the connection."""
         await self.close()
 
     async def close(self) -> None:
@@ -217,27 +334,73 @@ class AsyncKeyValueClient:
         await self._stubs.close()
 
     async def put(self, key: bytes, value: bytes) -> int:
-        """Write a value; returns its version."""
+        """Store a value, and wait until a majority of the replicas have it on disk.
+
+        Args:
+            key: The key, 1 to 480 bytes long.
+            value: The value, at most 512 KiB long.
+
+        Returns:
+            The version of the new row.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return await self.write((Mutation(key, value),))
 
     async def delete(self, key: bytes) -> int:
-        """Delete a key; returns the version of the deletion."""
+        """Delete a key. It is not an error if the key does not exist.
+
+        Args:
+            key: The key to delete.
+
+        Returns:
+            The version of the tombstone.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return await self.write((Mutation(key, deleted=True),))
 
     async def write(self, mutations: Sequence[Mutation]) -> int:
-        """Write many in one call, in this order; returns the version of the last."""
-        request = _write_request(mutations)
-        with _errors_of(self.address):
-            stub = await self._stubs.to(self.address)
+        """Apply several mutations in order, and wait until a majority of the replicas have them on disk.
+
+        The call is not a transaction: a reader may see some of the mutations before the others.
+
+        Args:
+            mutations: Between 1 and 1,000 mutations, with at most 2 MiB of keys and values in total.
+
+        Returns:
+            The version of the last mutation.
+
+        Raises:
+            InvalidRequestError: A limit was exceeded. Nothing was written.
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was written.
+            KvStoreError: The write failed or timed out. It may still take effect.
+        """
+        request = _build_write_request(mutations)
+        with _translate_errors(self.address):
+            stub = await self._stubs.get(self.address)
             reply: pb.WriteResponse = await stub.Write(request, timeout=self._timeout_seconds)
             return reply.last_version
 
     async def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
-        """The newest value; None if there is none."""
-        request = _get_request(key, consistency)
-        with _errors_of(self.address):
-            stub = await self._stubs.to(self.address)
-            return _value(key, await stub.Get(request, timeout=self._timeout_seconds))
+        """Read the newest value of a key.
+
+        Args:
+            key: The key to read.
+            consistency: Whether to read a majority of the replicas, or only the replica of the connected node.
+
+        Returns:
+            The row, or None if the key does not exist or has been deleted.
+
+        Raises:
+            KvStoreError: The key is invalid, or the read failed or timed out.
+        """
+        request = _build_get_request(key, consistency)
+        with _translate_errors(self.address):
+            stub = await self._stubs.get(self.address)
+            return _parse_get_response(key, await stub.Get(request, timeout=self._timeout_seconds))
 
     async def scan(
         self,
@@ -246,18 +409,38 @@ class AsyncKeyValueClient:
         consistency: Consistency = Consistency.QUORUM,
         include_tombstones: bool = False,
     ) -> AsyncIterator[KeyValue]:
-        """Rows in the order of (token, key); see :meth:`KeyValueClient.scan`."""
-        request = _scan_request(rows_max, consistency, include_tombstones)
-        with _errors_of(self.address):
-            stub = await self._stubs.to(self.address)
+        """Iterate over the rows in (token, key) order, which is the same on every node.
+
+        Args:
+            rows_max: The maximum number of rows, or 0 for no limit.
+            consistency: Whether to read a majority of the replicas, or only the replica of the connected node. Use
+                ``LOCAL`` to compare replicas.
+            include_tombstones: Whether to include deleted rows.
+
+        Yields:
+            The newest row of each key.
+
+        Raises:
+            KvStoreError: The scan failed or timed out.
+        """
+        request = _build_scan_request(rows_max, consistency, include_tombstones)
+        with _translate_errors(self.address):
+            stub = await self._stubs.get(self.address)
             async for reply in stub.Scan(request, timeout=SCAN_SECONDS_MAX):
                 for row in reply.rows:
-                    yield _key_value(row)
+                    yield _row_from_pb(row)
 
     async def describe(self) -> pb.DescribeNodeResponse:
-        """As :meth:`KeyValueClient.describe`."""
+        """Fetch the node's row counts and its view of the replicas.
+
+        Returns:
+            A message with the fields ``row_count``, ``tombstone_count`` and ``replicas``.
+
+        Raises:
+            KvStoreError: The node is unreachable or no longer serves clients.
+        """
         request = pb.DescribeNodeRequest()
-        with _errors_of(self.address):
-            stub = await self._stubs.to(self.address)
+        with _translate_errors(self.address):
+            stub = await self._stubs.get(self.address)
             reply: pb.DescribeNodeResponse = await stub.DescribeNode(request, timeout=self._timeout_seconds)
             return reply

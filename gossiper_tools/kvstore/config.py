@@ -1,9 +1,10 @@
-"""The settings of a node. Their names are the keys of the TOML file and, with dashes, the options of ``kvstore serve``.
+"""The settings of a node.
 
-Seconds and bytes are plain numbers with the unit in the name.
+Each setting is a key in the TOML file and, with dashes instead of underscores, an option of ``kvstore serve``.
+Durations and sizes are plain numbers, with the unit in the name of the setting.
 """
 
-# ruff: noqa: PLC0415 - `kvstore --help` needs the names of the settings, and not gRPC
+# ruff: noqa: PLC0415 - `kvstore --help` imports this module and should not have to import gRPC
 
 from __future__ import annotations
 
@@ -32,111 +33,157 @@ if TYPE_CHECKING:
     from gossiper import GossipConfig
     from peerkit.tls.credentials import Tls
 
-#: The ports that operators of Cassandra know.
+#: The default ports, which are the same as Cassandra's.
 PEERS_PORT: Final = 7000
 CLIENTS_PORT: Final = 9042
 ADMIN_PORT: Final = 7199
-#: The page of `kvstore cluster`.
+#: The default port of the web page that `kvstore cluster` serves.
 WEB_PORT: Final = 7300
 
-#: The one keyspace there is.
+#: The name of the store's only keyspace.
 KEYSPACE: Final = "kv"
-#: Published by a node, but not told at once: see :mod:`gossiper_tools.kvstore.bootstrap`.
-ROWS_WHOLE_UNTIL: Final = "kvstore.rows-whole-until"
+#: The gossip key for a node's checkpoint time (see :mod:`gossiper_tools.kvstore.bootstrap`). Changes are not pushed.
+ROWS_COMPLETE_UNTIL_KEY: Final = "kvstore.rows-whole-until"
 
 _DAY_SECONDS: Final = 86_400.0
 _YEAR_SECONDS: Final = 366 * _DAY_SECONDS
-#: The first automatic repair after a start waits until the peers are known.
-_FIRST_REPAIR_SECONDS: Final = 60.0
-#: Between two looks at the schedule of repairs.
-_REPAIR_CHECK_SECONDS: Final = 30.0
+#: The delay before the first scheduled repair, which gives the node time to discover its peers.
+_FIRST_REPAIR_DELAY_SECONDS: Final = 60.0
+#: The interval between checks of the repair schedule.
+_REPAIR_CHECK_INTERVAL_SECONDS: Final = 30.0
 
 
-def _setting(default: object, metavar: str, text: str) -> Any:
-    """A setting, with its text in ``kvstore serve --help``."""
-    return field(default=default, metadata={"metavar": metavar, "help": text})
+def _setting(default: object, metavar: str, help_text: str) -> Any:
+    """Return a dataclass field for a setting, with the metavar and help text for ``kvstore serve --help``."""
+    return field(default=default, metadata={"metavar": metavar, "help": help_text})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KvStoreConfig:
-    """Settings of one node. Only ``data_dir`` has no default.
+    """The settings of one node. Only ``data_dir`` is required.
+
+    Args:
+        data_dir: The directory for the rows, the gossip generation and the host ID. It is created if necessary.
+        cluster_name: The name of the cluster. Nodes with a different name are rejected.
+        listen_peers: The ``host:port`` to listen on for other nodes. Port 0 selects a free port.
+        listen_clients: The ``host:port`` to listen on for clients.
+        listen_admin: The ``host:port`` to listen on for nodetool. A port without a host selects a Unix socket that
+            only the same user can access.
+        listen_web: The ``[host:]port`` on which to serve the status page and ``/metrics``, or None to disable both.
+        advertise: The address at which other nodes reach this one, if it differs from ``listen_peers``.
+        advertise_clients: The address at which clients reach this node, if it differs from ``listen_clients``.
+        seeds: The peers to contact at startup, each as ``host:port``, ``file:PATH``, ``dns:NAME:PORT`` or
+            ``srv:NAME``. Without seeds, the node starts a new cluster.
+        datacenter: The name of the node's data center.
+        rack: The name of the node's rack.
+        replace: The host ID or address of a dead node that this node replaces.
+        replace_without_majority: Whether to replace the node even if a majority of the nodes are down. If they are
+            only partitioned away, both sides accept writes that the other never sees.
+        rejoin: Whether the node may rejoin a cluster that it has left.
+        replication_factor: The intended number of nodes. A majority of them must acknowledge each write.
+        write_timeout_seconds: The time allowed for a majority to acknowledge a write.
+        read_timeout_seconds: The time allowed for a majority to respond to a read.
+        map_bytes_max: The maximum size of the row store on disk, in bytes.
+        interval_seconds: The time between gossip rounds.
+        phi_threshold: The value of phi above which a node is suspected.
+        shutdown_grace_seconds: The time that a clean shutdown waits for requests and peers.
+        tls: The directory that holds the node certificate, as created by ``gossiper tls node``. If None, traffic is
+            not encrypted.
+        tls_optional: Whether to allow plaintext connections too, while a running cluster migrates to TLS.
+        repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
+        repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
+        repair_bytes_per_second: The maximum rate at which repairs stream data, or 0 for no limit.
+        scrub_period_seconds: The time in which every row is read and verified once, or 0 to disable scrubbing.
+        gossip: Additional settings for :class:`gossiper.GossipConfig`.
 
     Raises:
-        SettingsError: lists everything that is wrong.
+        SettingsError: One or more settings are invalid. The error lists all of them.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from gossiper_tools.kvstore import KvStoreConfig
+        >>> config = KvStoreConfig(data_dir=Path("data"), listen_peers="127.0.0.2:7000", seeds=("127.0.0.1:7000",))
+        >>> config.replication_factor
+        3
     """
 
     data_dir: Path = field(
-        metadata={"metavar": "DIR", "help": "Rows, generation and host id; made if missing. Required."}
+        metadata={"metavar": "DIR", "help": "Directory for the node's data, created if necessary. Required."}
     )
-    cluster_name: str = _setting("kvstore", "NAME", "Nodes of another cluster are refused.")
-    listen_peers: str = _setting(f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "For other nodes; port 0 takes a free port.")
-    listen_clients: str = _setting(f"127.0.0.1:{CLIENTS_PORT}", "HOST:PORT", "For applications and the other commands.")
+    cluster_name: str = _setting("kvstore", "NAME", "Name of the cluster. Nodes with a different name are rejected.")
+    listen_peers: str = _setting(
+        f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "Address to listen on for other nodes. Port 0 selects a free port."
+    )
+    listen_clients: str = _setting(f"127.0.0.1:{CLIENTS_PORT}", "HOST:PORT", "Address to listen on for clients.")
     listen_admin: str = _setting(
         str(ADMIN_PORT),
         "[HOST:]PORT",
-        "For nodetool. A port alone is a unix socket, which only the same user of this machine reaches.",
+        "Address to listen on for nodetool. A port without a host selects a Unix socket that only the same user "
+        "can access.",
     )
-    listen_web: str | None = _setting(None, "[HOST:]PORT", "Live page and /metrics, at http://127.0.0.1:PORT/.")
-    advertise: str | None = _setting(None, "HOST:PORT", "What other nodes use, if not --listen-peers.")
-    advertise_clients: str | None = _setting(None, "HOST:PORT", "What applications use, if not --listen-clients.")
+    listen_web: str | None = _setting(
+        None, "[HOST:]PORT", "Serve a status page and /metrics at http://127.0.0.1:PORT/."
+    )
+    advertise: str | None = _setting(None, "HOST:PORT", "Address that other nodes connect to, if not --listen-peers.")
+    advertise_clients: str | None = _setting(
+        None, "HOST:PORT", "Address that clients connect to, if not --listen-clients."
+    )
     seeds: tuple[str, ...] = _setting(
         (),
         "HOST:PORT,...",
-        "Peer addresses to ask first, or where they are: file:PATH, dns:NAME:PORT, srv:NAME. "
-        "Without seeds, this node begins a cluster.",
+        "Peers to contact at startup, or a source of their addresses: file:PATH, dns:NAME:PORT or srv:NAME. "
+        "Without seeds, this node starts a new cluster.",
     )
-    datacenter: str = _setting("datacenter1", "NAME", "Where the node is.")
-    rack: str = _setting("rack1", "NAME", "Where the node is in its data centre.")
-    replace: str | None = _setting(None, "HOST_ID", "Take the place of this dead node, by host id or address.")
+    datacenter: str = _setting("datacenter1", "NAME", "Data center of this node.")
+    rack: str = _setting("rack1", "NAME", "Rack of this node.")
+    replace: str | None = _setting(None, "HOST_ID", "Replace the dead node with this host ID or address.")
     replace_without_majority: bool = _setting(
         False,
         "",
-        "Replace it although most nodes are not alive. If they live on the other side of a broken network, "
-        "both sides take writes that the other never sees.",
+        "Replace the node even if a majority of the nodes are down. If they are only partitioned away, "
+        "both sides accept writes that the other never sees.",
     )
-    rejoin: bool = _setting(False, "", "Come back although this node has left the cluster.")
-    replication_factor: int = _setting(
-        3, "N", "Nodes that the cluster is meant to have: a majority of N must acknowledge a write."
-    )
-    write_timeout_seconds: float = _setting(2.0, "SECONDS", "How long a majority may take to acknowledge.")
-    read_timeout_seconds: float = _setting(5.0, "SECONDS", "How long a majority may take to answer.")
-    map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "The most room for rows on disk.")
+    rejoin: bool = _setting(False, "", "Rejoin a cluster that this node has left.")
+    replication_factor: int = _setting(3, "N", "Intended number of nodes. A majority of N must acknowledge each write.")
+    write_timeout_seconds: float = _setting(2.0, "SECONDS", "How long to wait for a majority to acknowledge a write.")
+    read_timeout_seconds: float = _setting(5.0, "SECONDS", "How long to wait for a majority to respond to a read.")
+    map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "Maximum size of the row store on disk.")
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
-    phi_threshold: float = _setting(8.0, "PHI", "Suspect a node above this value of phi.")
-    shutdown_grace_seconds: float = _setting(2.0, "SECONDS", "How long a clean stop waits for requests and peers.")
-    tls: Path | None = _setting(  # noqa: RUF009 - it makes a field
-        None, "DIR", "Certificate of this node, as `gossiper tls node` makes it. Without it all is plain text."
+    phi_threshold: float = _setting(8.0, "PHI", "Suspect a node when its phi exceeds this value.")
+    shutdown_grace_seconds: float = _setting(2.0, "SECONDS", "How long a clean shutdown waits for requests and peers.")
+    tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
+        None, "DIR", "Node certificate directory, created by `gossiper tls node`. Without it, traffic is not encrypted."
     )
-    tls_optional: bool = _setting(False, "", "Speak plain text, too, while a running cluster changes over to TLS.")
+    tls_optional: bool = _setting(False, "", "Also allow plaintext, while a running cluster migrates to TLS.")
     repair_period_seconds: float = _setting(
-        REPAIR_PERIOD_SECONDS, "SECONDS", "Repair every range so often; 0: only when asked."
+        REPAIR_PERIOD_SECONDS, "SECONDS", "Time between scheduled repairs of each range. 0 disables scheduled repairs."
     )
-    repair_window: str | None = _setting(None, "HH:MM-HH:MM", "Begin automatic repairs only then, in local time.")
+    repair_window: str | None = _setting(None, "HH:MM-HH:MM", "Start scheduled repairs only in this local time window.")
     repair_bytes_per_second: float = _setting(
-        REPAIR_BYTES_PER_SECOND, "BYTES", "The most that repairs move; 0: no limit."
+        REPAIR_BYTES_PER_SECOND, "BYTES", "Maximum streaming rate of repairs. 0 means no limit."
     )
     scrub_period_seconds: float = _setting(
-        SCRUB_PERIOD_SECONDS, "SECONDS", "Read and check all rows once in this time; 0: never."
+        SCRUB_PERIOD_SECONDS, "SECONDS", "Read and verify every row once per period. 0 disables scrubbing."
     )
     gossip: Mapping[str, object] = field(
         default_factory=dict,
-        metadata={"metavar": "", "help": "Other settings of gossiper.GossipConfig. In the file only."},
+        metadata={"metavar": "", "help": "Additional settings for gossiper.GossipConfig. Only available in the file."},
     )
 
     def __post_init__(self) -> None:
-        """Check everything at once."""
-        faults = self._faults()
-        if faults:
-            raise SettingsError(faults)
+        """Validate the settings and report all errors together."""
+        errors = self._find_errors()
+        if errors:
+            raise SettingsError(errors)
 
-    def _faults(self) -> list[str]:
-        faults: list[str] = []
+    def _find_errors(self) -> list[str]:
+        errors: list[str] = []
         try:
             self.gossip_config()
         except SettingsError as error:
-            faults += error.faults
-        faults += self._listener_faults()
-        for key, least, most, off in (
+            errors += error.problems
+        errors += self._find_listener_errors()
+        for key, minimum, maximum, zero_hint in (
             ("replication_factor", 1, REPLICATION_FACTOR_MAX, ""),
             ("write_timeout_seconds", 0.001, 3600, ""),
             ("read_timeout_seconds", 0.001, 3600, ""),
@@ -146,33 +193,35 @@ class KvStoreConfig:
             ("scrub_period_seconds", SCRUB_PERIOD_SECONDS_MIN, _YEAR_SECONDS, "0 (off) or "),
         ):
             value = getattr(self, key)
-            if not least <= value <= most and not (off and value == 0):
-                faults.append(f"{key}: must be {off}{least:.10g} to {most:.0f}, is {value}")
-        return faults + self._window_faults()
+            if not minimum <= value <= maximum and not (zero_hint and value == 0):
+                errors.append(f"{key}: must be {zero_hint}between {minimum:.10g} and {maximum:.0f}, got {value}")
+        return errors + self._find_window_errors()
 
-    def _listener_faults(self) -> list[str]:
-        faults = []
-        taken: dict[str, str] = {self.listen_peers: "listen_peers"}  # the gossiper checks this one
+    def _find_listener_errors(self) -> list[str]:
+        errors = []
+        keys_by_endpoint: dict[str, str] = {self.listen_peers: "listen_peers"}  # GossipConfig validates listen_peers.
         for key in ("listen_clients", "listen_admin", "listen_web", "advertise_clients"):
-            text: str | None = getattr(self, key)
-            if text is None or (key in {"listen_admin", "listen_web"} and is_port(text)):
+            address: str | None = getattr(self, key)
+            if address is None or (key in {"listen_admin", "listen_web"} and is_port(address)):
                 continue
             try:
-                endpoint = canonical_endpoint(text)
+                endpoint = canonical_endpoint(address)
             except ValueError as error:
-                faults.append(f"{key}: {error}")
+                errors.append(f"{key}: {error}")
                 continue
-            if endpoint in taken and not endpoint.endswith(":0") and key != "advertise_clients":
-                faults.append(f"{key}: is the same as {taken[endpoint]}; each listener needs a port of its own")
-            taken.setdefault(endpoint, key)
+            if endpoint in keys_by_endpoint and not endpoint.endswith(":0") and key != "advertise_clients":
+                errors.append(
+                    f"{key}: {endpoint} is also used by {keys_by_endpoint[endpoint]}; give each listener its own port"
+                )
+            keys_by_endpoint.setdefault(endpoint, key)
         if self.advertise_clients is None and self.listen_clients.startswith(("0.0.0.0:", "[::]:")):
-            faults.append(
-                f"advertise_clients: needed because listen_clients ({self.listen_clients}) names no address that "
-                "applications can use"
+            errors.append(
+                f"advertise_clients: required because listen_clients ({self.listen_clients}) is a wildcard address, "
+                "which clients cannot connect to"
             )
-        return faults
+        return errors
 
-    def _window_faults(self) -> list[str]:
+    def _find_window_errors(self) -> list[str]:
         if self.repair_window is None:
             return []
         from antientropy.core.schedule import Window
@@ -184,17 +233,23 @@ class KvStoreConfig:
         if 0 < self.repair_period_seconds < _DAY_SECONDS:
             return [
                 (
-                    f"repair_window: needs repair_period_seconds of at least {_DAY_SECONDS:g} (it is "
-                    f"{self.repair_period_seconds:g}), because no repair begins outside of the window"
+                    f"repair_window: requires repair_period_seconds to be at least {_DAY_SECONDS:g} (got "
+                    f"{self.repair_period_seconds:g}), because repairs do not start outside the window"
                 )
             ]
         return []
 
     def gossip_config(self, *, states: Mapping[str, str] | None = None) -> GossipConfig:
-        """The settings of the gossiper; ``states`` are published from the start.
+        """Build the configuration of the node's gossiper.
+
+        Args:
+            states: The application states to publish at startup.
+
+        Returns:
+            The gossip settings.
 
         Raises:
-            SettingsError: with the names that the settings have here.
+            SettingsError: A gossip setting is invalid. The error uses the setting names of this class.
         """
         from gossiper import GossipConfig
 
@@ -209,31 +264,39 @@ class KvStoreConfig:
         values |= {
             "listen": self.listen_peers,
             "data_dir": self.data_dir / "gossip",
-            "quiet_keys": (ROWS_WHOLE_UNTIL,),
+            "quiet_keys": (ROWS_COMPLETE_UNTIL_KEY,),
             "replace_needs_majority": not self.replace_without_majority,
-            # A node that is DOWN may still have rows that were deleted. Only an operator knows that it will not return.
+            # A node that is down may hold rows that have since been deleted, so only an operator may remove it.
             "forget_seconds": 0,
             "states": states or {},
         }
         return build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
 
     def repair_config(self) -> RepairConfig:
-        """The settings of the repair service."""
+        """Build the configuration of the node's repair service.
+
+        Returns:
+            The repair settings.
+        """
         from antientropy.config import RepairConfig
-        from gossiper_tools.kvstore.versions import seconds_of, version_at
+        from gossiper_tools.kvstore.versions import version_at, version_to_seconds
 
         return RepairConfig(
             data_dir=self.data_dir / "repair",
             tls=self.tls,
             tls_optional=self.tls_optional,
             version_at=version_at,
-            version_time=seconds_of,
+            version_time=version_to_seconds,
             scrub_period_seconds=self.scrub_period_seconds,
             bytes_per_second=self.repair_bytes_per_second or None,
         )
 
     def scheduler_settings(self) -> SchedulerSettings:
-        """When repairs begin by themselves."""
+        """Build the configuration of the node's repair scheduler.
+
+        Returns:
+            The schedule, which is disabled if ``repair_period_seconds`` is 0.
+        """
         from antientropy.core.schedule import SchedulerSettings
 
         period_seconds = self.repair_period_seconds
@@ -241,24 +304,30 @@ class KvStoreConfig:
             enabled=period_seconds > 0,
             period_seconds=period_seconds or REPAIR_PERIOD_SECONDS,
             windows=(self.repair_window,) if self.repair_window and period_seconds else (),
-            initial_delay_seconds=min(_FIRST_REPAIR_SECONDS, period_seconds / 10),
-            check_interval_seconds=max(0.1, min(_REPAIR_CHECK_SECONDS, period_seconds / 10)),
+            initial_delay_seconds=min(_FIRST_REPAIR_DELAY_SECONDS, period_seconds / 10),
+            check_interval_seconds=max(0.1, min(_REPAIR_CHECK_INTERVAL_SECONDS, period_seconds / 10)),
         )
 
     def credentials(self) -> Tls | None:
-        """The certificate that ``tls`` names.
+        """Load the node's certificate from the ``tls`` directory.
+
+        Returns:
+            The TLS credentials, or None if ``tls`` is not set.
 
         Raises:
-            ConfigError: its files cannot be used.
+            ConfigError: The certificate files are missing or invalid.
         """
         return self.gossip_config().credentials()
 
 
 def load_config(path: Path | None, options: Mapping[str, Any]) -> KvStoreConfig:
-    """The settings from a TOML file (or none) and from the command line, which wins.
+    """Load the settings from an optional TOML file and from command-line options, which take precedence.
+
+    Returns:
+        The validated settings.
 
     Raises:
-        SettingsError: lists all faults of both; each names its source, the key and what is allowed.
+        SettingsError: One or more settings are invalid. Each entry gives the source, the key and the allowed values.
     """
     values = {} if path is None else read_toml(path)
     origins = {key: f"command line: {key}" for key in options}

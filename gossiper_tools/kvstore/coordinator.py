@@ -1,18 +1,19 @@
-"""The coordinator: what a node does with the reads and writes of its clients.
+"""Coordinates client reads and writes across the replicas.
 
-Every node of the cluster holds every row, and any node coordinates any request. Two majorities always share a replica,
-so whoever asks a majority meets all that another majority has acknowledged:
+Every node holds every row, and any node can coordinate any request. Any two majorities share at least one replica, so
+a request to a majority sees everything that another majority has acknowledged:
 
-* A **write** asks a majority which version of the key is the newest, dates the row after it, and sends it to all
-  replicas. It is acknowledged when a majority has the row on disk.
-* A **read** asks a majority for the row, and takes the newest. If they do not agree, a majority gets the newest row
-  before the client does: so what was read once is read from then on.
+* A **write** queries a majority for the newest version of the key, assigns a higher version to the new row, and sends
+  the row to all replicas. The write is acknowledged once a majority has the row on disk.
+* A **read** queries a majority for the row and picks the newest. If the replicas disagree, the newest row is written
+  back to a majority before it is returned (read repair), so a later read never returns an older row.
 
-This is the register of Attiya, Bar-Noy and Dolev ("Sharing Memory Robustly in Message-Passing Systems", 1995), one for
-each key. Clocks only help to choose versions; no promise rests on them.
+This implements one ABD register per key (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing
+Systems", 1995). Clocks are only used to choose versions, and no guarantee depends on them.
 
-The majority is one of ``max(replication_factor, replicas known)``: with replication factor 3, a node that has not met
-the others yet accepts nothing. Replicas that are DOWN are not asked. Only repair brings them what they missed.
+The majority is computed over ``max(replication_factor, known replicas)``. With a replication factor of 3, a node that
+has not discovered its peers yet therefore rejects requests. Replicas that are down are skipped, and receive the
+writes that they missed only through repair.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Final, Protocol, TypeVar
 from antientropy.core.hashing import token_of
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX
-from gossiper_tools.kvstore.batches import Batches
+from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.errors import (
     KvStoreError,
     NotEnoughReplicasError,
@@ -43,11 +44,11 @@ from gossiper_tools.kvstore.limits import (
     KEYS_PER_READ_MAX,
     MUTATIONS_BYTES_MAX,
     PAGE_ROWS_MAX,
-    READS_WAITING_MAX,
+    QUEUED_READS_MAX,
+    QUEUED_WRITE_BYTES_MAX,
     ROW_COST_BYTES,
     SCAN_SLICE_ROWS,
-    SPARE_AFTER_SECONDS,
-    WRITES_WAITING_BYTES_MAX,
+    SPECULATIVE_RETRY_SECONDS,
 )
 from gossiper_tools.kvstore.versions import version_at
 from peerkit.logs import LogLimiter, get_logger
@@ -55,22 +56,35 @@ from peerkit.logs import LogLimiter, get_logger
 _log = get_logger(__name__)
 _T = TypeVar("_T")
 
-#: Errors that a client gets as they are if all replicas fail with the same one.
-_COMMON: Final = (StorageError, OverloadedError, TooOldError)
+#: The errors that are passed through to the client if all failed replicas raised the same one.
+_PASS_THROUGH_ERRORS: Final = (StorageError, OverloadedError, TooOldError)
 
 
 class Consistency(Enum):
-    """How many replicas answer a read."""
+    """The consistency level of a read, which determines how many replicas must respond."""
 
     LOCAL = "local"
-    """Only that of the node that is asked: fast, but it may lack what this node missed."""
+    """Read only the replica of the coordinating node. This is fast, but may miss recent writes."""
     QUORUM = "quorum"
-    """A majority."""
+    """Read a majority of the replicas and return the newest row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A put or a delete, as a client asks for it. The coordinator adds the version."""
+    """A put or delete requested by a client. The coordinator assigns its version.
+
+    Args:
+        key: The key, 1 to 480 bytes long.
+        value: The new value, at most 512 KiB long. It must be empty if ``deleted`` is True.
+        deleted: Whether to delete the key.
+
+    Example:
+        >>> from gossiper_tools.kvstore import Mutation
+        >>> Mutation(b"city", b"Paris")
+        Mutation(key=b'city', value=b'Paris', deleted=False)
+        >>> Mutation(b"lake", deleted=True)
+        Mutation(key=b'lake', value=b'', deleted=True)
+    """
 
     key: bytes
     value: bytes = b""
@@ -79,154 +93,161 @@ class Mutation:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Some rows of a scan, in the order of (token, key); ``next_after_key`` is None on the last page."""
+    """One page of a scan, in (token, key) order. ``next_after_key`` is None on the last page."""
 
     rows: Sequence[Row]
     next_after_key: bytes | None
 
 
-def majority_of(replication_factor: int, replicas_known: int) -> tuple[int, int]:
-    """(how many must answer, of how many)."""
-    total = max(replication_factor, replicas_known)
+def compute_majority(replication_factor: int, known_replicas: int) -> tuple[int, int]:
+    """Return the number of replicas that form a majority, and the total number that it is based on."""
+    total = max(replication_factor, known_replicas)
     return total // 2 + 1, total
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The replicas of the cluster at one moment, as gossip has them."""
+    """A snapshot of the cluster's replicas and their liveness, according to gossip."""
 
     endpoints: tuple[str, ...]
-    """All of them, dead ones included, ordered."""
+    """The sorted endpoints of all replicas, including those that are down."""
     alive: frozenset[str]
     replication_factor: int
     awaiting_rows: frozenset[str] = frozenset()
-    """Replicas that have lost rows, and do not have them back yet."""
+    """The replicas that have lost rows and are still bootstrapping."""
 
     @property
     def majority(self) -> tuple[int, int]:
-        """(how many must answer, of how many)."""
-        return majority_of(self.replication_factor, len(self.endpoints))
+        """The number of replicas that form a majority, and the total number that it is based on."""
+        return compute_majority(self.replication_factor, len(self.endpoints))
 
-    def for_write(self) -> list[str]:
-        """The replicas to write to.
+    def select_write_replicas(self) -> list[str]:
+        """Return the replicas to write to.
 
         Raises:
-            NotEnoughReplicasError: fewer than a majority are alive.
-        """
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive.
+        """  # noqa: DOC501 - ruff mistakes the factory method for an exception
         required, total = self.majority
-        live = [endpoint for endpoint in self.endpoints if endpoint in self.alive]
-        if len(live) < required:
-            raise NotEnoughReplicasError.of(required, total, len(live))
-        return live
+        live_replicas = [endpoint for endpoint in self.endpoints if endpoint in self.alive]
+        if len(live_replicas) < required:
+            raise NotEnoughReplicasError.from_counts(required, total, len(live_replicas))
+        return live_replicas
 
-    def for_read(self) -> tuple[list[str], int]:
-        """The replicas to read from, and how many of them must answer.
+    def select_read_replicas(self) -> tuple[list[str], int]:
+        """Return the replicas to read from, and the number of them that must respond.
 
-        Replicas that await rows are left out if the others share a member with every majority: of two replicas both
-        must take a write, so one is enough for a read.
+        Bootstrapping replicas are skipped if the remaining ones intersect every majority. For example, with two
+        replicas both must acknowledge a write, so one is enough for a read.
         """
-        live = self.for_write()
+        live_replicas = self.select_write_replicas()
         required, total = self.majority
-        whole = [endpoint for endpoint in live if endpoint not in self.awaiting_rows]
-        if len(whole) < total - required + 1:
-            return live, required
-        return whole, min(required, len(whole))
+        complete_replicas = [endpoint for endpoint in live_replicas if endpoint not in self.awaiting_rows]
+        if len(complete_replicas) < total - required + 1:
+            return live_replicas, required
+        return complete_replicas, min(required, len(complete_replicas))
 
 
 class Replica(Protocol):
-    """The rows of one node, this one or another. Each method returns, or raises a :class:`KvStoreError`, in time."""
+    """A local or remote replica. Every method returns or raises :class:`KvStoreError` within a bounded time."""
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """For each key the version that a new row has to exceed, to be kept."""
+        """Return, for each key, the version that a new row must exceed to be stored."""
         ...
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """The rows of as many of the first keys as fit one answer, at least of one; None: there is none."""
+        """Return the rows for as many leading keys as fit in a response (at least one). A missing row is None."""
         ...
 
-    async def apply_rows(self, rows: Sequence[Row], *, again: bool) -> None:
-        """Make rows durable, unless newer ones are there. ``again``: another replica has had them for a while."""
+    async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
+        """Store rows durably, unless newer versions exist. Read repairs resend existing rows, which may be old."""
         ...
 
     async def scan_rows(self, after_key: bytes, rows_max: int) -> Page:
-        """One page of rows behind ``after_key`` (empty: from the beginning)."""
+        """Return the page of rows that follows ``after_key``, or the first page if ``after_key`` is empty."""
         ...
 
 
 class Coordinator:
-    """Serves reads and writes of clients; every node has one.
+    """Executes the reads and writes of one node's clients against the replicas.
 
     Args:
-        local_endpoint: this node.
-        placement: returns the placement as it is now.
-        replica: returns the replica at an endpoint.
-        wall: seconds since the epoch.
-        write_timeout_seconds: the deadline of a write. A client that has a shorter one goes away; the write does not.
-        read_timeout_seconds: the same for a read, and for each page of a scan.
+        local_endpoint: The endpoint of this node.
+        get_placement: Returns the current placement.
+        get_replica: Returns the replica at an endpoint.
+        wall_clock: Returns the current time in seconds since the epoch.
+        write_timeout_seconds: The deadline of a write. The write continues even if its client gives up earlier.
+        read_timeout_seconds: The deadline of a read, and of each page of a scan.
     """
 
     def __init__(
         self,
         *,
         local_endpoint: str,
-        placement: Callable[[], Placement],
-        replica: Callable[[str], Replica],
-        wall: Callable[[], float],
+        get_placement: Callable[[], Placement],
+        get_replica: Callable[[str], Replica],
+        wall_clock: Callable[[], float],
         write_timeout_seconds: float,
         read_timeout_seconds: float,
     ) -> None:
         self._local_endpoint = local_endpoint
-        self._placement = placement
-        self._replica = replica
-        self._wall = wall
+        self._get_placement = get_placement
+        self._get_replica = get_replica
+        self._wall_clock = wall_clock
         self._write_timeout_seconds = write_timeout_seconds
         self._read_timeout_seconds = read_timeout_seconds
-        self._writes = Batches(
-            self._write_all,
-            size_of=lambda mutations: sum(len(each.key) + len(each.value) + ROW_COST_BYTES for each in mutations),
+        self._writes = Batcher(
+            self._write_batch,
+            size_of=lambda mutations: sum(
+                len(mutation.key) + len(mutation.value) + ROW_COST_BYTES for mutation in mutations
+            ),
             batch_size_max=MUTATIONS_BYTES_MAX,
-            waiting_size_max=WRITES_WAITING_BYTES_MAX,
+            queue_size_max=QUEUED_WRITE_BYTES_MAX,
         )
-        self._reads = Batches(
-            self._read_all, size_of=lambda _key: 1, batch_size_max=KEYS_PER_READ_MAX, waiting_size_max=READS_WAITING_MAX
+        self._reads = Batcher(
+            self._read_batch, size_of=lambda _key: 1, batch_size_max=KEYS_PER_READ_MAX, queue_size_max=QUEUED_READS_MAX
         )
-        self._late_at: dict[str, float] = {}
-        """When a replica was late the last time: it is asked last."""
+        self._last_slow_at: dict[str, float] = {}
+        """The time at which each replica was last slow to respond. Recently slow replicas are queried last."""
         self._calls: set[asyncio.Task[object]] = set()
-        """Under way; some go on after their request was answered."""
+        """The replica calls in flight. Some outlive the client request that started them."""
         self._log_limiter = LogLimiter()
 
     async def close(self) -> None:
-        """Wait for all that is under way; everything has a deadline."""
+        """Wait for all requests and replica calls to finish. Each has a deadline, so the wait is bounded."""
         await self._writes.close()
         await self._reads.close()
         if self._calls:
             await asyncio.wait(self._calls)
 
-    # --- writes ---
+    # --- Writes ---
 
     async def write(self, mutations: Sequence[Mutation]) -> int:
-        """Write in this order; returns the version of the first, the others follow by one.
+        """Apply mutations in order.
+
+        Returns:
+            The version of the first mutation. The others have consecutive versions.
 
         Raises:
-            NotEnoughReplicasError: nothing was sent.
-            ReplicaFailureError: a majority cannot be reached any more. If all replicas failed with the same error, it
-                may be that one: see ``_COMMON``.
-            WriteTimeoutError: no majority acknowledged in time.
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was sent.
+            ReplicaFailureError: Too many replicas failed. If they all raised the same one of
+                ``_PASS_THROUGH_ERRORS``, that error is raised instead.
+            WriteTimeoutError: A majority did not acknowledge the write in time.
         """
-        return await self._writes.ask(mutations)
+        return await self._writes.submit(mutations)
 
-    async def _write_all(self, writes: Sequence[Sequence[Mutation]]) -> list[int]:
-        """Write what several clients want to have written; returns the first version of each."""
-        placement = self._placement()
+    async def _write_batch(self, writes: Sequence[Sequence[Mutation]]) -> list[int]:
+        """Execute a batch of client writes, and return the first version of each."""
+        placement = self._get_placement()
         keys = list({mutation.key: None for mutations in writes for mutation in mutations})
-        ends_at = asyncio.get_running_loop().time() + self._write_timeout_seconds
+        deadline = asyncio.get_running_loop().time() + self._write_timeout_seconds
         try:
-            known = await self._ask(*placement.for_read(), lambda replica: replica.read_versions(keys), ends_at)
+            replica_versions = await self._call_replicas(
+                *placement.select_read_replicas(), lambda replica: replica.read_versions(keys), deadline
+            )
         except TimeoutError as error:
             raise WriteTimeoutError(f"{error}; nothing was written") from None
-        newest = {key: max(versions) for key, *versions in zip(keys, *known, strict=True)}
-        now, first_versions, rows = version_at(self._wall()), [], []
+        newest = {key: max(versions) for key, *versions in zip(keys, *replica_versions, strict=True)}
+        now, first_versions, rows = version_at(self._wall_clock()), [], []
         for mutations in writes:
             first_version = max(now, 1 + max(newest[mutation.key] for mutation in mutations))
             first_versions.append(first_version)
@@ -234,78 +255,84 @@ class Coordinator:
                 rows.append(Row(mutation.key, version, mutation.value, mutation.deleted))
                 newest[mutation.key] = version
         try:
-            await self._apply(placement, rows, ends_at)
+            await self._replicate(placement, rows, deadline)
         except TimeoutError as error:
-            raise WriteTimeoutError(f"{error}; the write may still arrive") from None
+            raise WriteTimeoutError(f"{error}; the write may still be applied") from None
         return first_versions
 
-    async def _apply(self, placement: Placement, rows: Sequence[Row], ends_at: float, *, again: bool = False) -> None:
-        """Have rows on disk at a majority; all others get them, too."""
+    async def _replicate(
+        self, placement: Placement, rows: Sequence[Row], deadline: float, *, is_read_repair: bool = False
+    ) -> None:
+        """Send rows to all live replicas, and wait until a majority has them on disk."""
 
         async def apply(replica: Replica) -> None:
-            await replica.apply_rows(rows, again=again)
+            await replica.apply_rows(rows, is_read_repair=is_read_repair)
 
-        await self._ask(placement.for_write(), placement.majority[0], apply, ends_at, everybody=True)
+        await self._call_replicas(
+            placement.select_write_replicas(), placement.majority[0], apply, deadline, broadcast=True
+        )
 
-    # --- reads ---
+    # --- Reads ---
 
     async def read(self, key: bytes, consistency: Consistency) -> Row | None:
-        """The newest row of ``key``, which may be a tombstone; None if there is none.
+        """Return the newest row for ``key``, which may be a tombstone, or None if there is no row.
 
         Raises:
-            NotEnoughReplicasError, ReplicaFailureError, ReadTimeoutError: as their names say.
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive.
+            ReplicaFailureError: Too many replicas failed.
+            ReadTimeoutError: A majority did not respond in time.
         """
         if consistency is Consistency.LOCAL:
-            return (await self._replica(self._local_endpoint).read_rows([key]))[0]
-        return await self._reads.ask(key)
+            return (await self._get_replica(self._local_endpoint).read_rows([key]))[0]
+        return await self._reads.submit(key)
 
-    async def _read_all(self, keys: Sequence[bytes]) -> list[Row | None]:
-        """Read what several clients want to read."""
-        placement = self._placement()
-        ends_at = asyncio.get_running_loop().time() + self._read_timeout_seconds
+    async def _read_batch(self, keys: Sequence[bytes]) -> list[Row | None]:
+        """Execute a batch of client reads, and return the newest row for each key."""
+        placement = self._get_placement()
+        deadline = asyncio.get_running_loop().time() + self._read_timeout_seconds
         rows: dict[bytes, Row] = {}
-        missing = list(dict.fromkeys(keys))
+        remaining_keys = list(dict.fromkeys(keys))
 
         async def read(replica: Replica) -> Sequence[Row | None]:
-            return await replica.read_rows(missing)
+            return await replica.read_rows(remaining_keys)
 
-        while missing:
-            answers = await self._ask_to_read(placement, read, ends_at)
-            count = min(map(len, answers))
-            found = [{row.key: row for row in answer[:count] if row is not None} for answer in answers]
-            rows |= await self._agree(placement, found, ends_at)
-            missing = missing[count:]
+        while remaining_keys:
+            responses = await self._read_from_majority(placement, read, deadline)
+            count = min(map(len, responses))
+            replica_rows = [{row.key: row for row in response[:count] if row is not None} for response in responses]
+            rows |= await self._reconcile(placement, replica_rows, deadline)
+            remaining_keys = remaining_keys[count:]
         return [rows.get(key) for key in keys]
 
-    async def _ask_to_read(
-        self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], ends_at: float
+    async def _read_from_majority(
+        self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], deadline: float
     ) -> list[_T]:
         try:
-            return await self._ask(*placement.for_read(), call, ends_at)
+            return await self._call_replicas(*placement.select_read_replicas(), call, deadline)
         except TimeoutError as error:
             raise ReadTimeoutError(str(error)) from None
 
-    async def _agree(
-        self, placement: Placement, answers: Sequence[Mapping[bytes, Row]], ends_at: float
+    async def _reconcile(
+        self, placement: Placement, responses: Sequence[Mapping[bytes, Row]], deadline: float
     ) -> dict[bytes, Row]:
-        """The newest row of each key; on return a majority has it."""
+        """Return the newest row for each key, after writing it back to a majority if the replicas disagree."""
         newest: dict[bytes, Row] = {}
-        for answer in answers:
-            for key, row in answer.items():
-                known = newest.get(key)
-                if known is None or (row != known and row.wins_over(known)):
+        for response in responses:
+            for key, row in response.items():
+                current = newest.get(key)
+                if current is None or (row != current and row.wins_over(current)):
                     newest[key] = row
-        apart = [row for key, row in newest.items() if any(answer.get(key) != row for answer in answers)]
-        for row in apart:
-            if row.deleted and all(answer.get(row.key, row) == row for answer in answers):
-                # Some have purged the tombstone already, or the deletion failed: either way there is no row.
+        divergent_rows = [row for key, row in newest.items() if any(response.get(key) != row for response in responses)]
+        for row in divergent_rows:
+            if row.deleted and all(response.get(row.key, row) == row for response in responses):
+                # Either some replicas have purged the tombstone, or the delete failed. In both cases no row exists.
                 del newest[row.key]
-        behind = [row for row in apart if row.key in newest]
-        if behind:
+        rows_to_repair = [row for row in divergent_rows if row.key in newest]
+        if rows_to_repair:
             try:
-                await self._apply(placement, behind, ends_at, again=True)
+                await self._replicate(placement, rows_to_repair, deadline, is_read_repair=True)
             except TimeoutError as error:
-                raise ReadTimeoutError(f"{error}, to take the newest row") from None
+                raise ReadTimeoutError(f"read repair failed: {error}") from None
         return newest
 
     async def scan(
@@ -315,126 +342,141 @@ class Coordinator:
         consistency: Consistency = Consistency.QUORUM,
         include_tombstones: bool = False,
     ) -> AsyncIterator[Sequence[Row]]:
-        """Batches of rows in the order of (token, key); ``rows_max`` 0 is no limit.
+        """Yield batches of rows in (token, key) order, up to a total of ``rows_max`` rows (0 means no limit).
 
-        Rows that change meanwhile appear in their old or their new form.
+        A row that changes during the scan appears with either its old or its new value.
 
         Raises:
-            NotEnoughReplicasError, ReplicaFailureError, ReadTimeoutError: as their names say.
+            NotEnoughReplicasError: Fewer than a majority of the replicas are alive.
+            ReplicaFailureError: Too many replicas failed.
+            ReadTimeoutError: A majority did not respond in time.
         """
-        # Tombstones count too, so a page has more rows than the few that are wanted.
+        # Tombstones take up space in a page, so request a minimum page size even if only a few rows are needed.
         page_rows = min(max(rows_max, SCAN_SLICE_ROWS), PAGE_ROWS_MAX) if rows_max else PAGE_ROWS_MAX
-        left = rows_max
-        after: bytes | None = b""
-        while after is not None:
-            page = await self._scan_page(consistency, after, page_rows)
-            after = page.next_after_key
+        rows_remaining = rows_max
+        after_key: bytes | None = b""
+        while after_key is not None:
+            page = await self._scan_page(consistency, after_key, page_rows)
+            after_key = page.next_after_key
             rows = [row for row in page.rows if include_tombstones or not row.deleted]
             if rows_max:
-                rows = rows[:left]
-                left -= len(rows)
+                rows = rows[:rows_remaining]
+                rows_remaining -= len(rows)
             if rows:
                 yield rows
-            if rows_max and not left:
+            if rows_max and not rows_remaining:
                 return
 
     async def _scan_page(self, consistency: Consistency, after_key: bytes, rows_max: int) -> Page:
-        """The rows that follow, the newest of a majority; as far as the shortest of their pages goes."""
+        """Return the next page, merged from a majority of the replicas. It ends where their shortest page ends."""
         if consistency is Consistency.LOCAL:
-            return await self._replica(self._local_endpoint).scan_rows(after_key, rows_max)
-        placement = self._placement()
-        ends_at = asyncio.get_running_loop().time() + self._read_timeout_seconds
-        pages = await self._ask_to_read(placement, lambda replica: replica.scan_rows(after_key, rows_max), ends_at)
-        ends = [page.next_after_key for page in pages if page.next_after_key is not None]
-        end = min(ends, key=_place, default=None)
-        last = (TOKEN_MAX + 1, b"") if end is None else _place(end)
-        found = [{row.key: row for row in page.rows if _place(row.key) <= last} for page in pages]
-        newest = await self._agree(placement, found, ends_at)
-        return Page([newest[key] for key in sorted(newest, key=_place)], end)
+            return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
+        placement = self._get_placement()
+        deadline = asyncio.get_running_loop().time() + self._read_timeout_seconds
+        pages = await self._read_from_majority(
+            placement, lambda replica: replica.scan_rows(after_key, rows_max), deadline
+        )
+        end_keys = [page.next_after_key for page in pages if page.next_after_key is not None]
+        end_key = min(end_keys, key=_scan_position, default=None)
+        last_position = (TOKEN_MAX + 1, b"") if end_key is None else _scan_position(end_key)
+        replica_rows = [
+            {row.key: row for row in page.rows if _scan_position(row.key) <= last_position} for page in pages
+        ]
+        newest = await self._reconcile(placement, replica_rows, deadline)
+        return Page([newest[key] for key in sorted(newest, key=_scan_position)], end_key)
 
-    # --- both ---
+    # --- Replica calls ---
 
-    async def _ask(
+    async def _call_replicas(
         self,
         endpoints: Iterable[str],
         required: int,
         call: Callable[[Replica], Awaitable[_T]],
-        ends_at: float,
+        deadline: float,
         *,
-        everybody: bool = False,
+        broadcast: bool = False,
     ) -> list[_T]:
-        """The first ``required`` answers.
+        """Call replicas and return as soon as ``required`` of them have responded.
 
-        Asks as many replicas as have to answer, and a spare one for each that fails or is late; ``everybody``: all at
-        once. Calls that are no longer needed go on to their own deadline: grpc.aio leaks those that are cancelled
-        (https://github.com/grpc/grpc/issues/43360).
+        This calls ``required`` replicas, plus a spare for each one that fails or is slow. If ``broadcast`` is True, it
+        calls all of them concurrently. Calls that are no longer needed run until their own deadline, because grpc.aio
+        leaks canceled calls (https://github.com/grpc/grpc/issues/43360).
+
+        Returns:
+            The responses, in order of arrival.
 
         Raises:
-            KvStoreError: so many have failed that no majority is left.
-            TimeoutError: ``ends_at`` (of the loop's clock) has come.
-        """
+            KvStoreError: Too many replicas failed.
+            TimeoutError: The event loop's clock reached ``deadline``.
+        """  # noqa: DOC501 - ruff mistakes the factory function for an exception
         loop = asyncio.get_running_loop()
-        spare = deque(sorted(endpoints, key=self._preference))
+        spares = deque(sorted(endpoints, key=self._rank_replica))
         calls: dict[asyncio.Task[_T], str] = {}
-        answers: list[_T] = []
+        responses: list[_T] = []
         failures: dict[str, BaseException] = {}
-        wanted = len(spare) if everybody else required
-        while len(answers) < required:
-            while spare and len(calls) + len(answers) < wanted:
-                endpoint = spare.popleft()
-                calls[self._begin(endpoint, call, is_write=everybody)] = endpoint
-            if len(calls) + len(answers) < required:
-                raise _combined(failures, *self._placement().majority)
-            left_seconds = ends_at - loop.time()
-            wait_seconds = min(left_seconds, SPARE_AFTER_SECONDS) if spare else left_seconds
+        target_count = len(spares) if broadcast else required
+        while len(responses) < required:
+            while spares and len(calls) + len(responses) < target_count:
+                endpoint = spares.popleft()
+                calls[self._start_call(endpoint, call, is_write=broadcast)] = endpoint
+            if len(calls) + len(responses) < required:
+                raise _combine_errors(failures, *self._get_placement().majority)
+            remaining_seconds = deadline - loop.time()
+            wait_seconds = min(remaining_seconds, SPECULATIVE_RETRY_SECONDS) if spares else remaining_seconds
             done, _ = await asyncio.wait(calls, timeout=max(0.0, wait_seconds), return_when=asyncio.FIRST_COMPLETED)
             if not done:
-                if loop.time() >= ends_at:
-                    raise TimeoutError(f"only {len(answers)} of {required} replicas that are needed answered in time")
-                self._late_at.update(dict.fromkeys(calls.values(), loop.time()))
-                wanted += 1
+                if loop.time() >= deadline:
+                    raise TimeoutError(f"only {len(responses)} of {required} required replicas responded in time")
+                self._last_slow_at.update(dict.fromkeys(calls.values(), loop.time()))
+                target_count += 1
             for task in done:
                 endpoint = calls.pop(task)
                 error = task.exception()
                 if error is None:
-                    answers.append(task.result())
+                    responses.append(task.result())
                 else:
                     failures[endpoint] = error
-        return answers
+        return responses
 
-    def _preference(self, endpoint: str) -> tuple[bool, float, bool]:
-        """This node first, those that were late last; else whoever follows, so that not all ask the same one."""
-        return endpoint != self._local_endpoint, self._late_at.get(endpoint, 0.0), endpoint < self._local_endpoint
+    def _rank_replica(self, endpoint: str) -> tuple[bool, float, bool]:
+        """Return the sort key for choosing replicas: this node first, and recently slow ones last.
 
-    def _begin(self, endpoint: str, call: Callable[[Replica], Awaitable[_T]], *, is_write: bool) -> asyncio.Task[_T]:
+        Ties go to the endpoints that follow this one, which spreads the load across the replicas.
+        """
+        return endpoint != self._local_endpoint, self._last_slow_at.get(endpoint, 0.0), endpoint < self._local_endpoint
+
+    def _start_call(
+        self, endpoint: str, call: Callable[[Replica], Awaitable[_T]], *, is_write: bool
+    ) -> asyncio.Task[_T]:
         async def run() -> _T:
             try:
-                return await call(self._replica(endpoint))
+                return await call(self._get_replica(endpoint))
             except KvStoreError as error:
                 if is_write:
-                    message = "replica %s missed a write: %s; run `nodetool repair` when it is well again"
+                    message = "replica %s missed a write: %s; run `nodetool repair` after it has recovered"
                     self._log_limiter.log(_log, logging.WARNING, endpoint, message, endpoint, error)
                 raise
 
         task = asyncio.create_task(run())
         self._calls.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_call_done)
         return task
 
-    def _ended(self, call: asyncio.Task[_T]) -> None:
+    def _on_call_done(self, call: asyncio.Task[_T]) -> None:
         self._calls.discard(call)
         if not call.cancelled() and not isinstance(error := call.exception(), KvStoreError | None):
             _log.error("a call to a replica failed unexpectedly", exc_info=error)
 
 
-def _place(key: bytes) -> tuple[int, bytes]:
-    """Where a row stands in a scan."""
+def _scan_position(key: bytes) -> tuple[int, bytes]:
+    """Return the (token, key) pair that determines a row's position in a scan."""
     return token_of(key), key
 
 
-def _combined(failures: Mapping[str, BaseException], required: int, total: int) -> KvStoreError:
-    """One error for all; of their class if they agree and the class tells a client what to do."""
-    text = "; ".join(f"{endpoint}: {error}" for endpoint, error in sorted(failures.items()))
-    kinds = {type(error) for error in failures.values()}
-    kind = next(iter(kinds)) if len(kinds) == 1 else ReplicaFailureError
-    return (kind if kind in _COMMON else ReplicaFailureError)(f"needs {required} of {total} replicas: {text}")
+def _combine_errors(failures: Mapping[str, BaseException], required: int, total: int) -> KvStoreError:
+    """Combine the replicas' errors into one. It keeps their class if they share one that a client can act on."""
+    details = "; ".join(f"{endpoint}: {error}" for endpoint, error in sorted(failures.items()))
+    error_types = {type(error) for error in failures.values()}
+    common_type = next(iter(error_types)) if len(error_types) == 1 else ReplicaFailureError
+    error_type = common_type if common_type in _PASS_THROUGH_ERRORS else ReplicaFailureError
+    return error_type(f"too many replicas failed (need {required} of {total}): {details}")

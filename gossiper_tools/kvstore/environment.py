@@ -1,4 +1,4 @@
-"""The surroundings of a node: clock, disk and network. All else is the same in tests that simulate these."""
+"""A node's access to the clock, the disk and the network. Simulation tests replace only this layer."""
 
 from __future__ import annotations
 
@@ -24,70 +24,80 @@ from gossiper_tools.kvstore.limits import ADMIN_RPCS_MAX, CLIENT_RPCS_MAX
 from gossiper_tools.kvstore.peers import ReplicaService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.rpc.admission import OnMalformed
-from peerkit.rpc.channels import CONNECTION_AGE, ListenError, listen, new_server, stop_server
+from peerkit.rpc.channels import CONNECTION_AGE_OPTIONS, ListenError, listen, new_server, stop_server
 from peerkit.tls.credentials import CLIENT, OPERATOR
 
-#: Puts a service on a server; the generated ``add_...Servicer_to_server`` with its servicer.
+#: A function that adds a service to a gRPC server, typically by calling the generated ``add_...Servicer_to_server``.
 Register = Callable[[grpc.aio.Server], None]
-#: Ends a listener.
+#: A coroutine function that stops a listener.
 Stop = Callable[[], Awaitable[None]]
 
-#: Calls at once, who may make them, and how long connections last: a repair that an operator follows may take days.
+#: The concurrency limit, the permitted roles and the connection options of each listener. Admin connections have no
+#: maximum age, because an operator may follow a repair for days.
 _LISTENERS: Final[Mapping[str, tuple[int, Sequence[str], Mapping[str, int]]]] = {
-    "clients": (CLIENT_RPCS_MAX, (CLIENT, OPERATOR), CONNECTION_AGE),
+    "clients": (CLIENT_RPCS_MAX, (CLIENT, OPERATOR), CONNECTION_AGE_OPTIONS),
     "admin": (ADMIN_RPCS_MAX, (OPERATOR,), {}),
 }
 
 
-class Machine:
-    """This machine. Tests override what they simulate. Used from the event loop of the node, but for ``open_store``.
+class Environment:
+    """Creates the components of a node that use the real clock, disk and network. Tests override what they simulate.
+
+    All methods except :meth:`open_store` are called from the node's event loop.
 
     Args:
-        wall: Seconds since the epoch; dates writes.
+        wall_clock: Returns the current time in seconds since the epoch. It is used to timestamp writes.
     """
 
-    def __init__(self, *, wall: Callable[[], float] = time.time) -> None:
-        self._wall = wall
-        self.random = Random()  # noqa: S311 - jitter
+    def __init__(self, *, wall_clock: Callable[[], float] = time.time) -> None:
+        self._wall_clock = wall_clock
+        self.random = Random()  # noqa: S311 - only used for jitter
 
-    def wall(self) -> float:
-        """Seconds since the epoch."""
-        return self._wall()
+    def wall_clock(self) -> float:
+        """Return the current time in seconds since the epoch."""
+        return self._wall_clock()
 
     def open_store(self, config: KvStoreConfig) -> NodeStore:
-        """The rows. May block; called from a worker thread.
+        """Open the row store. This may block, so it is called from a worker thread.
+
+        Returns:
+            The open store.
 
         Raises:
-            AntiEntropyError, OSError: why it cannot be used.
+            AntiEntropyError: The store is damaged or in use.
+            OSError: The directory cannot be accessed.
         """
         return LmdbRowStore(config.data_dir / "rows", map_bytes_max=config.map_bytes_max)
 
-    def gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
-        """A gossiper that has not started, on whose listener other nodes reach the two services too."""
-        # Each call of a client goes on to other nodes, and the event loop of a node never stands still for long.
+    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
+        """Create, but do not start, a gossiper whose listener also serves the replica and repair services."""
+        # The gossiper can share the node's event loop: every client request involves peers, and the loop rarely blocks.
         return AsyncGossiper(config, services=[replicas.register, repair.register], own_thread=False)
 
-    def replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
-        """Calls to the ``ReplicaService`` of other nodes."""
+    def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
+        """Create the transport for calls to the ``ReplicaService`` of other nodes."""
         return ReplicaTransport(config.credentials())
 
-    def repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
-        """A repair service that has not started."""
-        return RepairService({KEYSPACE: store}, membership, config, clock=self._wall)
+    def create_repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
+        """Create the repair service without starting it."""
+        return RepairService({KEYSPACE: store}, membership, config, clock=self._wall_clock)
 
     async def listen(
         self, name: str, config: KvStoreConfig, services: Sequence[Register], on_malformed: OnMalformed
     ) -> tuple[str, Stop]:
-        """Start a listener; returns its address with the real port, and what ends it.
+        """Start a gRPC listener.
 
         Args:
-            name: ``clients`` or ``admin``.
-            config: Has its address.
-            services: What is served there.
-            on_malformed: Told the method of each request that is none.
+            name: The listener to start, either ``clients`` or ``admin``.
+            config: The node's settings, which contain the address to listen on.
+            services: Functions that register the services to serve.
+            on_malformed: Called with the method name whenever a request cannot be parsed.
+
+        Returns:
+            The bound address, including the actual port, and a coroutine function that stops the listener.
 
         Raises:
-            StartError: the port is in use, or the address is not of this machine.
+            StartError: The port is in use, or the address does not belong to this machine.
         """
         address, tls = getattr(config, f"listen_{name}"), config.credentials()
         calls_max, roles, options = _LISTENERS[name]
@@ -95,8 +105,8 @@ class Machine:
         for register in services:
             register(server)
         try:
-            bound = await listen(server, address if is_port(address) else canonical_endpoint(address), tls)
+            bound_address = await listen(server, address if is_port(address) else canonical_endpoint(address), tls)
         except ListenError as error:
-            raise StartError(f"{error}, with --listen-{name}") from None
+            raise StartError(f"{error} (see --listen-{name})") from None
         await server.start()
-        return bound, partial(stop_server, server, config.shutdown_grace_seconds)
+        return bound_address, partial(stop_server, server, config.shutdown_grace_seconds)

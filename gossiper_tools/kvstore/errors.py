@@ -1,7 +1,7 @@
-"""The errors of the key-value store; the same classes on the server and in the client.
+"""The exceptions of the key-value store, shared by the server and the client.
 
-``reason`` is a short constant that travels as trailing metadata (``kvstore-reason``) beside the gRPC status, so a
-client raises the class that the server raised. Every text is one line that says what is wrong and the way out.
+Each class has a ``reason`` code, which is sent in the ``kvstore-reason`` trailing metadata along with the gRPC status.
+The client uses it to raise the same class as the server. Each message is one line that gives the problem and a remedy.
 """
 
 from __future__ import annotations
@@ -10,113 +10,115 @@ from typing import ClassVar
 
 
 class KvStoreError(Exception):
-    """The root of all errors of the key-value store."""
+    """The base class of all key-value store errors."""
 
     reason: ClassVar[str] = "internal"
     status: ClassVar[str] = ""
-    """Of gRPC; empty: the error does not cross the wire."""
+    """The name of the gRPC status code, or an empty string if the error is never sent to a client."""
     exit_status: ClassVar[int] = 1
-    """Of the command ``kvstore``."""
+    """The exit status of the ``kvstore`` command when it fails with this error."""
 
 
 class StartError(KvStoreError):
-    """The node cannot start: a port in use, a data directory that is full, read-only or used by another process."""
+    """The node cannot start, for example because a port is in use or the data directory is unusable."""
 
     reason = "start"
 
 
 class InvalidRequestError(KvStoreError):
-    """A request beyond a limit or without a key. Nothing was done."""
+    """The request is malformed or exceeds a limit. It had no effect."""
 
     reason = "invalid_request"
     status = "INVALID_ARGUMENT"
 
 
 class NotEnoughReplicasError(KvStoreError):
-    """Fewer replicas are alive than must answer. Nothing was sent to any of them."""
+    """Fewer replicas are alive than the request requires. It was not sent to any of them."""
 
     reason = "not_enough_replicas"
     status = "UNAVAILABLE"
 
     @classmethod
-    def of(cls, required: int, total: int, alive: int) -> NotEnoughReplicasError:
-        """The error for these numbers."""
-        return cls(f"needs {required} of {total} replicas, {alive} alive; see `nodetool status`")
+    def from_counts(cls, required: int, total: int, alive: int) -> NotEnoughReplicasError:
+        """Create the error for a request that needs ``required`` of ``total`` replicas when ``alive`` are up."""
+        return cls(f"not enough replicas: need {required} of {total}, {alive} alive; see `nodetool status`")
 
 
 class ReplicaFailureError(KvStoreError):
-    """So many replicas failed that a majority cannot be reached. A write may have reached some of them."""
+    """Too many replicas failed for the request to reach a majority. A write may have reached some of them."""
 
     reason = "replica_failure"
     status = "UNAVAILABLE"
 
 
 class WriteTimeoutError(KvStoreError):
-    """A majority did not acknowledge in time. The write may still arrive."""
+    """A majority of the replicas did not acknowledge the write in time. It may still be applied."""
 
     reason = "write_timeout"
     status = "DEADLINE_EXCEEDED"
 
 
 class ReadTimeoutError(KvStoreError):
-    """A majority did not answer in time."""
+    """A majority of the replicas did not respond to the read in time."""
 
     reason = "read_timeout"
     status = "DEADLINE_EXCEEDED"
 
 
 class StorageError(KvStoreError):
-    """The store of a replica refused a write, for example because its disk is full. Reads go on."""
+    """A replica's store failed, for example because its disk is full. A full disk does not affect reads."""
 
     reason = "storage"
     status = "RESOURCE_EXHAUSTED"
 
 
 class OverloadedError(KvStoreError):
-    """More is waiting than a named limit allows. Nothing of this call was done; try again later."""
+    """A queue or concurrency limit has been reached. The request had no effect and can be retried later."""
 
     reason = "overloaded"
     status = "RESOURCE_EXHAUSTED"
 
 
 class TooOldError(KvStoreError):
-    """A row is older than what repair has settled: it could be what a purged tombstone had deleted. Not applied."""
+    """A row was rejected because it predates a repair watermark and could resurrect deleted data."""
 
     reason = "too_old"
     status = "FAILED_PRECONDITION"
 
 
 class BootstrappingError(KvStoreError):
-    """A replica lacks rows that are on their way to it: it answers no reads. Others do."""
+    """The replica rejects reads because it is still fetching missing rows. Other replicas can serve them."""
 
     reason = "bootstrapping"
     status = "UNAVAILABLE"
 
 
 class WrongClusterError(KvStoreError):
-    """A node of another cluster, or of another keyspace. Nothing was applied."""
+    """The request came from a node of another cluster or keyspace. It had no effect."""
 
     reason = "wrong_cluster"
     status = "FAILED_PRECONDITION"
 
 
 class StoppingError(KvStoreError):
-    """The node is shutting down and takes no new work."""
+    """The node is shutting down and does not accept new requests."""
 
     reason = "stopping"
     status = "UNAVAILABLE"
 
 
 class InputError(KvStoreError):
-    """A file that cannot be read or written, or a line that is no row."""
+    """A file cannot be read or written, or one of its lines is not a valid row."""
 
 
 class UnreachableError(KvStoreError):
-    """Raised by clients only: no answer came from the node."""
+    """The node did not respond. This error is only raised on the client side."""
 
     reason = "unreachable"
     exit_status = 5
 
 
-BY_REASON: dict[str, type[KvStoreError]] = {each.reason: each for each in KvStoreError.__subclasses__() if each.status}
-"""The errors that cross the wire."""
+ERRORS_BY_REASON: dict[str, type[KvStoreError]] = {
+    cls.reason: cls for cls in KvStoreError.__subclasses__() if cls.status
+}
+"""The error classes that can be sent over gRPC, keyed by reason code."""

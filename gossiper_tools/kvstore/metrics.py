@@ -1,20 +1,20 @@
-"""The metrics of a replica, beside those of gossip and of repair."""
+"""The metrics that a replica exports in addition to the gossip and repair metrics."""
 
 from __future__ import annotations
 
 from types import MappingProxyType
 from typing import Final
 
-#: What each metric means; its labels stand in braces.
+#: The help text of each metric, keyed by its name. Label names follow in braces.
 TEXTS: Final = MappingProxyType(
     {
-        "kvstore_rows": "Rows on this node, deleted ones included.",
-        "kvstore_tombstones": "Rows that are deleted, and kept until all replicas know.",
-        "kvstore_stored_bytes": "Bytes of keys and values.",
-        "kvstore_rows_refused_total": "Rows of repairs that were refused.",
-        "kvstore_commits_total": "Transactions that were written to disk.",
-        "kvstore_commit_seconds_total": "How long they took.",
-        "kvstore_commit_failures_total": "Transactions that the disk refused.",
-        "kvstore_malformed_total{method}": "Requests that were no messages of this protocol.",
+        "kvstore_rows": "Number of rows on this node, including tombstones.",
+        "kvstore_tombstones": "Number of tombstones, which are kept until all replicas have them.",
+        "kvstore_stored_bytes": "Total size of the stored keys and values, in bytes.",
+        "kvstore_rows_refused_total": "Number of rows that the store rejected as too old.",
+        "kvstore_commits_total": "Number of write transactions, including failed ones.",
+        "kvstore_commit_seconds_total": "Total duration of the successful write transactions, in seconds.",
+        "kvstore_commit_failures_total": "Number of write transactions that failed.",
+        "kvstore_malformed_total{method}": "Number of requests that could not be parsed.",
     }
 )

@@ -1,6 +1,6 @@
-"""One node: it puts store, gossiper, repair and three listeners together, and starts and stops them in order.
+"""Assembles a node from a store, a gossiper, a repair service and three listeners, and starts and stops them in order.
 
-This is how an application embeds the two libraries; begin to read at :meth:`KvStoreNode._start`.
+This module shows how an application embeds the two libraries. Start reading at :meth:`KvStoreNode._start`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 from antientropy.admin import RepairAdmin, repair_overview
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreError, StoreInUseError
 from antientropy.metrics import TEXTS as REPAIR_TEXTS
-from antientropy.replica.watermarks import ReplicaMarks, record_birth
+from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from gossiper import (
@@ -34,11 +34,11 @@ from gossiper.core.endpoints import format_endpoint, is_port, parse_endpoint
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
-from gossiper_tools.kvstore.config import ROWS_WHOLE_UNTIL, KvStoreConfig
-from gossiper_tools.kvstore.coordinator import Coordinator, Replica, majority_of
-from gossiper_tools.kvstore.environment import Machine, Register
+from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
+from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
+from gossiper_tools.kvstore.environment import Environment, Register
 from gossiper_tools.kvstore.errors import NotEnoughReplicasError, StartError
-from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, own_token, whole_until_of
+from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, parse_complete_until, token_for_host
 from gossiper_tools.kvstore.peers import RemoteReplica, ReplicaService
 from gossiper_tools.kvstore.replica import LocalReplica
 from gossiper_tools.kvstore.service import KeyValueService
@@ -46,20 +46,27 @@ from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
 from peerkit.rpc.channels import ListenError, is_loopback
-from peerkit.rpc.health import answer_tools
+from peerkit.rpc.health import add_health_and_reflection
 
 _log = get_logger(__name__)
 
-#: What clients are told, by the reason why the node stops serving.
-_REFUSALS: Final = {
-    "leaving": "this node has left the cluster; ask another one",
-    "draining": "this node was drained; ask another one, or start it anew",
+#: The error message for clients, keyed by the reason why the node stopped serving them.
+_REJECTION_MESSAGES: Final = {
+    "leaving": "this node has left the cluster; connect to another node",
+    "draining": "this node was drained; connect to another node, or restart this one",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """Where a running node listens, with the real ports."""
+    """The addresses that a running node listens on, with the ports that were actually bound.
+
+    Attributes:
+        peers: The ``host:port`` that other nodes connect to.
+        clients: The ``host:port`` of the client listener.
+        admin: The address of the listener for nodetool.
+        web: The ``host:port`` of the status page, or None if it is disabled.
+    """
 
     peers: str
     clients: str
@@ -68,13 +75,38 @@ class NodeAddresses:
 
 
 class KvStoreNode:
-    """A node of a cluster. Use it as ``async with KvStoreNode(config) as node:``. It starts once.
+    """A node of a key-value store cluster that runs in the current event loop.
 
-    ``gossiper``, ``repair``, ``store`` and ``coordinator`` may be used in this process while it runs.
+    Use it as an async context manager, or call :meth:`start` and :meth:`stop`. A node can only be started once.
 
     Args:
-        config: its settings.
-        machine: clock, disk and network; default: those of this machine.
+        config: The node's settings.
+        environment: Provides the clock, the disk and the network. Defaults to the real ones.
+
+    Attributes:
+        gossiper: The node's gossiper. Like the other attributes, it is available while the node is running.
+        repair: The repair service.
+        store: The local row store.
+        coordinator: The coordinator, which executes reads and writes without a client connection.
+        addresses: The addresses that the node listens on.
+
+    Example:
+        >>> import asyncio
+        >>> from pathlib import Path
+        >>> from gossiper_tools.kvstore import KvStoreConfig, KvStoreNode, Mutation
+        >>> config = KvStoreConfig(
+        ...     data_dir=Path("data"),
+        ...     replication_factor=1,
+        ...     listen_peers="127.0.0.1:0",
+        ...     listen_clients="127.0.0.1:0",
+        ...     listen_admin="127.0.0.1:0",
+        ... )
+        >>> async def main():
+        ...     async with KvStoreNode(config) as node:
+        ...         await node.coordinator.write([Mutation(b"city", b"Paris")])
+        ...         print(node.store.row_count)
+        >>> asyncio.run(main())
+        1
     """
 
     gossiper: AsyncGossiper
@@ -83,68 +115,72 @@ class KvStoreNode:
     coordinator: Coordinator
     addresses: NodeAddresses
 
-    def __init__(self, config: KvStoreConfig, *, machine: Machine | None = None) -> None:
+    def __init__(self, config: KvStoreConfig, *, environment: Environment | None = None) -> None:
         self.config = config
         self.membership = ClusterMembership(lambda: self.gossiper, config.replication_factor)
-        self._machine = Machine() if machine is None else machine
+        self._environment = Environment() if environment is None else environment
         self._service: KeyValueService | None = None
         self._bootstrap: Bootstrap | None = None
         self._announcer: Announcer | None = None
-        self._following: asyncio.Task[None] | None = None
-        self._announcing: list[asyncio.Task[None]] = []
-        """Gets missing rows, and tells the cluster about this node; both end when the node leaves."""
+        self._event_task: asyncio.Task[None] | None = None
+        self._background_tasks: list[asyncio.Task[None]] = []
+        """The bootstrap and announcer tasks. Both are canceled when the node leaves the cluster."""
         self._stack = AsyncExitStack()
-        """Closes everything in reverse order."""
+        """The cleanup callbacks, which close the components in reverse order of creation."""
 
     async def __aenter__(self) -> Self:
-        """Start."""
+        """Start the node."""
         await self.start()
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
-        """Stop."""
+        """Stop the node."""
         await self.stop()
 
     async def start(self, *, on_locked: Callable[[], None] = lambda: None) -> None:
-        """Open the store, join the cluster, serve clients, and say so.
+        """Open the store, join the cluster, start serving clients, and announce that the node is ready.
 
         Args:
-            on_locked: called once no other process can use the data directory.
+            on_locked: Called once this process holds the lock on the data directory.
 
         Raises:
-            StartError: a port in use; a data directory that is full, read-only, damaged or used by another process; or
-                the cluster refuses this node.
+            StartError: A port is in use, the cluster rejected this node, or the data directory is full, read-only,
+                damaged or used by another process.
         """
         admin = self.config.listen_admin
         if self.config.tls is None and not is_port(admin) and not is_loopback(parse_endpoint(admin)[0]):
-            _log.warning("listen_admin is %s: who reaches it administers this node; set tls, or use 127.0.0.1", admin)
+            _log.warning(
+                "listen_admin is %s without TLS, so anyone who can connect can administer this node; set tls, or "
+                "listen on 127.0.0.1",
+                admin,
+            )
         try:
             await self._start(on_locked)
         except BaseException as error:
             await self._stack.aclose()
             if isinstance(error, StoreError):
-                raise StartError(f"the data directory {self.config.data_dir} cannot be used: {error}") from None
+                raise StartError(f"cannot use the data directory {self.config.data_dir}: {error}") from None
             raise
 
     async def _start(self, on_locked: Callable[[], None]) -> None:
         config = self.config
-        # The rows, and what writes them.
+        # Open the store and the local replica.
         store = self.store = await self._open_store()
         on_locked()
-        bootstrap = self._bootstrap = Bootstrap(store, self._machine.wall)
+        bootstrap = self._bootstrap = Bootstrap(store, self._environment.wall_clock)
         if config.rejoin:
-            bootstrap.check_return()
+            bootstrap.check_rejoin()
         await bootstrap.check_writable()
         replica = LocalReplica(store, bootstrap)
         self._stack.push_async_callback(replica.close)
 
-        # Repair, and gossip: the listener of the gossiper serves the calls of both.
-        repair = self.repair = self._machine.repair_service(store, self.membership, config.repair_config())
+        # Start gossip and repair, which share the gossiper's listener.
+        repair = self.repair = self._environment.create_repair_service(store, self.membership, config.repair_config())
         self._stack.push_async_callback(repair.stop)
-        self._replicas = ReplicaService(cluster_name=config.cluster_name, replica=replica)
-        gossiper = await self._start_gossiper(self._replicas)
-        await self._decide(bootstrap)
-        gossiper.metrics.add_source(partial(_samples, store, replica), metrics.TEXTS)
+        self._replica_service = ReplicaService(cluster_name=config.cluster_name, replica=replica)
+        gossiper = await self._start_gossiper(self._replica_service)
+        await self._initialize_bootstrap(bootstrap)
+        gossiper.metrics.add_source(partial(_collect_samples, store, replica), metrics.TEXTS)
         gossiper.metrics.add_source(repair.metrics.samples, REPAIR_TEXTS)
         await repair.start()
         scheduler = RepairScheduler(
@@ -152,21 +188,21 @@ class KvStoreNode:
             config.scheduler_settings(),
             self.membership,
             metrics=repair.metrics,
-            random=self._machine.random,
-            clock=self._machine.wall,
+            random=self._environment.random,
+            clock=self._environment.wall_clock,
         )
 
-        # Clients and operators.
-        transport = self._machine.replica_transport(config)
+        # Start the listeners for clients and operators.
+        transport = self._environment.create_replica_transport(config)
         self._stack.push_async_callback(transport.close)
         replicas: dict[str, Replica] = {gossiper.endpoint: replica}
         coordinator = self.coordinator = Coordinator(
             local_endpoint=gossiper.endpoint,
-            placement=self.membership.placement,
-            replica=lambda endpoint: (
+            get_placement=self.membership.placement,
+            get_replica=lambda endpoint: (
                 replicas.get(endpoint) or replicas.setdefault(endpoint, RemoteReplica(endpoint, transport, config))
             ),
-            wall=self._machine.wall,
+            wall_clock=self._environment.wall_clock,
             write_timeout_seconds=config.write_timeout_seconds,
             read_timeout_seconds=config.read_timeout_seconds,
         )
@@ -180,19 +216,19 @@ class KvStoreNode:
         web = self._serve_page(scheduler)
         self.addresses = NodeAddresses(peers=gossiper.endpoint, clients=clients, admin=admin, web=web)
 
-        # What goes on while the node runs.
+        # Announce the node and start the background tasks.
         announcer = self._announcer = Announcer(gossiper, store, replica, bootstrap)
-        await announcer.tell_health()
+        await announcer.publish_health()
         await self._announce_start(gossiper, bootstrap)
-        fills_added = config.repair_period_seconds > 0
-        getting_rows = bootstrap.run(repair, self.membership.placement, gossiper.endpoint, fills_added=fills_added)
-        self._announcing += [
-            asyncio.create_task(getting_rows, name="kvstore-bootstrap"),
+        fill_new_node = config.repair_period_seconds > 0
+        fetch_rows = bootstrap.run(repair, self.membership.placement, gossiper.endpoint, fill_new_node=fill_new_node)
+        self._background_tasks += [
+            asyncio.create_task(fetch_rows, name="kvstore-bootstrap"),
             asyncio.create_task(announcer.run(), name="kvstore-announcer"),
         ]
-        self._stack.push_async_callback(_cancel_all, self._announcing)
-        self._following = asyncio.create_task(self._follow(gossiper, transport), name="kvstore-events")
-        self._stack.push_async_callback(_cancel_all, [self._following])
+        self._stack.push_async_callback(_cancel_all, self._background_tasks)
+        self._event_task = asyncio.create_task(self._watch_events(gossiper, transport), name="kvstore-events")
+        self._stack.push_async_callback(_cancel_all, [self._event_task])
         await scheduler.start()
         self._stack.push_async_callback(scheduler.stop)
         _log.info("ready: peers %s, clients %s, admin %s, %d rows", gossiper.endpoint, clients, admin, store.row_count)
@@ -200,11 +236,11 @@ class KvStoreNode:
     async def _open_store(self) -> NodeStore:
         config = self.config
         try:
-            store = await asyncio.to_thread(self._machine.open_store, config)
+            store = await asyncio.to_thread(self._environment.open_store, config)
         except StoreInUseError:
             raise StartError(f"{config.data_dir} is used by another node; give each node its own --data-dir") from None
         except (AntiEntropyError, OSError) as error:
-            raise StartError(f"the data directory {config.data_dir} cannot be used: {error}") from None
+            raise StartError(f"cannot use the data directory {config.data_dir}: {error}") from None
         self._stack.callback(store.close)
         return store
 
@@ -214,7 +250,7 @@ class KvStoreNode:
             ApplicationState.LOAD.value: str(float(self.store.stored_bytes)),
             ApplicationState.RPC_READY.value: "false",
         }
-        gossiper = self.gossiper = self._machine.gossiper(
+        gossiper = self.gossiper = self._environment.create_gossiper(
             self.config.gossip_config(states=states), replicas, self.repair
         )
         try:
@@ -224,31 +260,34 @@ class KvStoreNode:
         self._stack.push_async_callback(gossiper.stop)
         return gossiper
 
-    async def _decide(self, bootstrap: Bootstrap) -> None:
-        """Find out whether rows are missing here, before a client can write."""
+    async def _initialize_bootstrap(self, bootstrap: Bootstrap) -> None:
+        """Determine whether this node is missing rows. This must happen before any client can write."""
         gossiper, repair_config = self.gossiper, self.config.repair_config()
-        marks = ReplicaMarks(self.store)
-        await asyncio.to_thread(record_birth, marks, repair_config, self._machine.wall())
-        await bootstrap.decide(
+        watermarks = WatermarkStore(self.store)
+        await asyncio.to_thread(initialize_watermarks, watermarks, repair_config, self._environment.wall_clock())
+        await bootstrap.initialize(
             host_id=gossiper.host_id,
             generation=gossiper.generation,
-            last_known=max(gossiper.generation_before, whole_until_of(gossiper.values_before)),
-            takes_over=gossiper.generation_before == gossiper.generation,
+            last_known=max(gossiper.previous_generation, parse_complete_until(gossiper.previous_values)),
+            is_replacement=gossiper.previous_generation == gossiper.generation,
         )
 
-    async def _listen(self, name: str, services: Iterable[Register], *names: str) -> str:
-        """Start a listener; returns its address with the real port."""
-        services = [*services, lambda server: answer_tools(server, self.gossiper.why_not_ready, *names)]
-        address, stop = await self._machine.listen(name, self.config, services, self._count_malformed)
+    async def _listen(self, name: str, services: Iterable[Register], *service_names: str) -> str:
+        """Start a listener and return its bound address."""
+        services = [
+            *services,
+            lambda server: add_health_and_reflection(server, self.gossiper.not_ready_reason, *service_names),
+        ]
+        address, stop = await self._environment.listen(name, self.config, services, self._count_malformed)
         self._stack.push_async_callback(stop)
         return address
 
     def _serve_page(self, scheduler: RepairScheduler) -> str | None:
-        """Serve the page for browsers, if it is wanted; returns its address."""
+        """Start serving the status page and return its address, or return None if the page is disabled."""
         if self.config.listen_web is None:
             return None
-        from gossiper.web import WebPage  # noqa: PLC0415 - only who wants it pays for the memory
-        from peerkit.http import WebListener  # noqa: PLC0415 - as above
+        from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
+        from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
 
         loop = asyncio.get_running_loop()
 
@@ -258,7 +297,7 @@ class KvStoreNode:
         try:
             listener = WebListener(WebPage(self.gossiper, repairs=repairs), self.config.listen_web)
         except ListenError as error:
-            raise StartError(f"{error}, with --listen-web") from None
+            raise StartError(f"{error} (see --listen-web)") from None
         self._stack.push_async_callback(asyncio.to_thread, listener.close)
         return listener.address
 
@@ -273,108 +312,121 @@ class KvStoreNode:
         await gossiper.publish(
             {
                 ApplicationState.NATIVE_ADDRESS_AND_PORT: clients,
-                ApplicationState.TOKENS: str(own_token(gossiper.host_id)),
+                ApplicationState.TOKENS: str(token_for_host(gossiper.host_id)),
                 ApplicationState.RPC_READY: "true",
-                ROWS_WHOLE_UNTIL: str(bootstrap.whole_until),
+                ROWS_COMPLETE_UNTIL_KEY: str(bootstrap.complete_until),
             }
         )
 
-    async def _follow(self, gossiper: AsyncGossiper, transport: ReplicaTransport) -> None:
-        """Connect anew to nodes that come back; ends with the gossiper."""
+    async def _watch_events(self, gossiper: AsyncGossiper, transport: ReplicaTransport) -> None:
+        """Reconnect to peers that recover or restart. Return when the gossiper stops."""
         async for event in gossiper.events():
             if isinstance(event, EndpointAlive | EndpointRestarted):
                 transport.reconnect(event.endpoint)
 
-    def order(self, word: str) -> None:
-        """Do what the parent process of a local cluster wants: "cut off" this node from the others, or "heal" that."""
-        if word in {"cut off", "heal"}:
-            _log.warning("%s, as the parent process wants", word)
-            cut = self.membership.cut_off = self._replicas.cut_off = word == "cut off"
-            self.gossiper.cut_off(cut=cut)
+    def handle_command(self, command: str) -> None:
+        """Execute a command from the parent process of a local cluster.
 
-    # --- the end ---
+        Args:
+            command: ``"cut off"`` to isolate this node from its peers, or ``"heal"`` to reconnect it. Any other
+                command is ignored.
+        """
+        if command in {"cut off", "heal"}:
+            _log.warning("received the command %r from the parent process", command)
+            is_cut_off = self.membership.cut_off = self._replica_service.cut_off = command == "cut off"
+            self.gossiper.cut_off(cut=is_cut_off)
 
-    async def wait_ended(self) -> None:
-        """Return when the gossiper has ended by itself; a node without one is of no use.
+    # --- Shutdown ---
+
+    async def wait_stopped(self) -> None:
+        """Wait until the gossiper stops. The node cannot operate without it, so the caller should then stop the node.
 
         Raises:
-            LifecycleError: why it ended, for example because an operator removed this node.
+            NotRunningError: The node has not been started.
+            LifecycleError: The gossiper stopped on its own, for example because an operator removed this node.
         """
-        if self._following is None:
-            raise NotRunningError("the node has not started")
-        await asyncio.wait([self._following])
+        if self._event_task is None:
+            raise NotRunningError("the node has not been started; call start() first")
+        await asyncio.wait([self._event_task])
         await self.gossiper.stop()
         if self.gossiper.failure is not None:
             raise LifecycleError(self.gossiper.failure)
 
     async def stop(self) -> None:
-        """Tell clients and peers, finish what is under way, close everything. Idempotent."""
+        """Notify clients and peers, finish the requests in progress, and close all resources. This is idempotent."""
         if self._service is not None:
             self._service.stop()
-        if self._following is not None:
-            await self._tell_not_ready()
-            if self._announcer is not None and not all(task.done() for task in self._announcing):  # it has not left
-                await self._announcer.tell_whole()
-            # The peer listener goes first: from now on the others know, and send no more rows here.
+        if self._event_task is not None:
+            await self._publish_not_ready()
+            # The tasks have already been canceled if the node has left the cluster.
+            if self._announcer is not None and not all(task.done() for task in self._background_tasks):
+                await self._announcer.publish_checkpoint()
+            # Stop the gossiper first, so that peers learn of the shutdown and stop sending rows to this node.
             await self.gossiper.stop()
         await self._stack.aclose()
 
-    async def _tell_not_ready(self) -> None:
+    async def _publish_not_ready(self) -> None:
         if not self.gossiper.info().gossip_active:
             return
         try:
             async with asyncio.timeout(self.config.shutdown_grace_seconds):
                 await self.gossiper.publish({ApplicationState.RPC_READY: "false"})
         except (GossipError, TimeoutError) as error:
-            _log.warning("RPC_READY=false was not published: %s", error)
+            _log.warning("failed to publish RPC_READY=false: %s", error)
 
-    # --- what nodetool asks of an application: see gossiper.admin ---
+    # --- Application hooks for nodetool (see gossiper.admin) ---
 
     def check_leave(self) -> None:
-        """Refuse to leave if the others could take no writes without this node.
+        """Check that the remaining nodes can still accept writes if this node leaves.
 
         Raises:
-            LifecycleError: too few of them are alive.
+            LifecycleError: Too few of the other nodes are alive.
         """
         placement = self.membership.placement()
         others = frozenset(placement.endpoints) - {self.gossiper.endpoint}
         alive = len(others & placement.alive)
-        required, total = majority_of(
+        required, total = compute_majority(
             max(self.config.replication_factor, placement.replication_factor - 1), len(others)
         )
         if alive < required:
             raise LifecycleError(
-                f"without this node writes would need {required} of {total} replicas, {alive} alive; add or start a "
-                "node first, or leave all the same (--force)"
+                f"cannot leave: without this node, writes would need {required} of {total} replicas, {alive} alive; "
+                "add or start a node first, or use --force to leave anyway"
             )
 
     def check_remove(self) -> None:
-        """Refuse to have others removed while this node cannot see a majority: they may live elsewhere, and write on.
+        """Check that this node can reach a majority before it removes another node.
+
+        Otherwise the unreachable nodes may be on the other side of a partition, where they still accept writes.
 
         Raises:
-            LifecycleError: too few are alive.
+            LifecycleError: Fewer than a majority of the replicas are alive.
         """
         try:
-            self.membership.placement().for_write()
+            self.membership.placement().select_write_replicas()
         except NotEnoughReplicasError as error:
             raise LifecycleError(
-                f"removing a node {error}: the others may live on the other side of a broken network. If they are gone "
-                "for good, nodetool assassinate --force removes them all the same; if not, writes will be lost"
+                f"cannot remove a node: {error}. The other nodes may be on the other side of a network partition, in "
+                "which case removing them loses writes. If they are permanently gone, use nodetool assassinate --force"
             ) from None
 
     async def stop_serving(self, reason: str) -> None:
-        """Refuse clients for good, and tell the cluster; ``reason`` is "leaving" or "draining"."""
+        """Permanently stop serving clients, and notify the cluster.
+
+        Args:
+            reason: Either ``"leaving"`` or ``"draining"``.
+        """
         if self._service is not None:
-            self._service.stop(_REFUSALS[reason])
-        await self._tell_not_ready()
+            self._service.stop(_REJECTION_MESSAGES[reason])
+        await self._publish_not_ready()
         if reason == "leaving":
-            # From now on the others write, and purge tombstones, without this node.
-            await _cancel_all(self._announcing)
+            # From now on, peers accept writes and purge tombstones without this node.
+            await _cancel_all(self._background_tasks)
             if self._bootstrap is not None:
-                await self._bootstrap.left()
+                await self._bootstrap.record_departure()
             with suppress(LifecycleError, NotRunningError):
                 self.gossiper.set_status(Status.LEAVING)
-        _log.info("clients are refused from now on: %s", _REFUSALS[reason])
+        _log.info("no longer serving clients: %s", _REJECTION_MESSAGES[reason])
 
 
 async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:
@@ -382,11 +434,11 @@ async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:
         task.cancel()
     for result in await asyncio.gather(*tasks, return_exceptions=True):
         if isinstance(result, Exception):
-            _log.error("a background task of the node had failed: %s", result, exc_info=result)
+            _log.error("a background task failed: %s", result, exc_info=result)
 
 
-def _samples(store: NodeStore, replica: LocalReplica) -> Iterable[Sample]:
-    """The metrics of the replica; none once the store is closed."""
+def _collect_samples(store: NodeStore, replica: LocalReplica) -> Iterable[Sample]:
+    """Yield the replica's metrics, or nothing if the store has been closed."""
     with suppress(StoreClosedError):
         yield Sample("kvstore_rows", store.row_count)
         yield Sample("kvstore_tombstones", store.tombstone_count)
@@ -397,8 +449,8 @@ def _samples(store: NodeStore, replica: LocalReplica) -> Iterable[Sample]:
         yield Sample("kvstore_commit_failures_total", replica.failures)
 
 
-def process_info(node: KvStoreNode) -> dict[str, Any]:
-    """The content of the file of ``serve --ready-file``."""
+def describe_process(node: KvStoreNode) -> dict[str, Any]:
+    """Return the description of the node that ``serve --ready-file`` writes as JSON."""
     return {
         **asdict(node.addresses),
         "pid": os.getpid(),

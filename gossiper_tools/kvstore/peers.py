@@ -1,4 +1,4 @@
-"""Calls between replicas: :class:`RemoteReplica` asks, :class:`ReplicaService` answers on the peer listener."""
+"""The client (:class:`RemoteReplica`) and the server (:class:`ReplicaService`) for calls between replicas."""
 
 from __future__ import annotations
 
@@ -19,24 +19,32 @@ from gossiper_tools.kvstore.replica import LocalReplica
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import abort, check_key, check_keys, found_of, found_to_pb, rows_of, rows_to_pb
+from gossiper_tools.kvstore.wire import (
+    abort,
+    check_key,
+    check_keys,
+    lookup_results_from_pb,
+    lookup_results_to_pb,
+    rows_from_pb,
+    rows_to_pb,
+)
 
-if TYPE_CHECKING:  # generic in the stubs only
+if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
     _Context = grpc.aio.ServicerContext[Any, Any]
 
 _Request = TypeVar("_Request", bound=Message)
 _Response = TypeVar("_Response", bound=Message)
-#: While this node is cut off, calls look so often whether it still is.
-_CUT_OFF_SECONDS: Final = 0.1
+#: The interval at which a blocked call checks whether this node is still isolated.
+_CUT_OFF_POLL_SECONDS: Final = 0.1
 
 
 class RemoteReplica:
-    """The replica of another node, as :class:`gossiper_tools.kvstore.coordinator.Replica` says.
+    """A :class:`~gossiper_tools.kvstore.coordinator.Replica` that forwards each call to another node.
 
     Args:
-        endpoint: where it is.
-        transport: carries the calls.
-        config: of this node; a node of another cluster refuses its calls.
+        endpoint: The endpoint of the other node.
+        transport: The transport that sends the calls.
+        config: The settings of this node, which provide the timeouts and the cluster name.
     """
 
     def __init__(self, endpoint: str, transport: ReplicaTransport, config: KvStoreConfig) -> None:
@@ -47,26 +55,28 @@ class RemoteReplica:
         self._bytes_in_flight = 0
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """As the Protocol says."""
+        """Return, for each key, the version that a new row must exceed to be stored."""
         request = pb.ReadVersionsRequest(cluster_name=self._cluster_name, keys=keys)
         reply: pb.ReadVersionsResponse = await self._call("ReadVersions", request)
         if len(reply.versions) != len(keys):
-            raise InvalidRequestError(f"{len(reply.versions)} versions came for {len(keys)} keys")
+            raise InvalidRequestError(f"invalid response: expected {len(keys)} versions, got {len(reply.versions)}")
         return reply.versions
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """As the Protocol says."""
+        """Return the rows for as many leading keys as fit in a response. A missing row is None."""
         request = pb.ReadRowsRequest(cluster_name=self._cluster_name, keys=keys)
         reply: pb.ReadRowsResponse = await self._call("ReadRows", request)
-        return found_of(keys, reply.found)
+        return lookup_results_from_pb(keys, reply.rows)
 
-    async def apply_rows(self, rows: Sequence[Row], *, again: bool) -> None:
-        """As the Protocol says."""
-        request = pb.ApplyRowsRequest(cluster_name=self._cluster_name, rows=rows_to_pb(rows), again=again)
+    async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
+        """Store rows durably on the other node, unless it has newer versions."""
+        request = pb.ApplyRowsRequest(
+            cluster_name=self._cluster_name, rows=rows_to_pb(rows), is_read_repair=is_read_repair
+        )
         size_bytes = request.ByteSize()
-        # A replica that hangs must not gather rows in memory here.
+        # Limit the memory that writes to an unresponsive replica can occupy on this node.
         if self._bytes_in_flight + size_bytes > REPLICA_BYTES_IN_FLIGHT_MAX:
-            raise OverloadedError(f"it has not answered writes of {self._bytes_in_flight} bytes yet")
+            raise OverloadedError(f"the replica has {self._bytes_in_flight} bytes of unacknowledged writes")
         self._bytes_in_flight += size_bytes
         try:
             await self._transport.call(self.endpoint, "ApplyRows", request, self._config.write_timeout_seconds)
@@ -74,81 +84,81 @@ class RemoteReplica:
             self._bytes_in_flight -= size_bytes
 
     async def scan_rows(self, after_key: bytes, rows_max: int) -> Page:
-        """As the Protocol says."""
+        """Return the page of rows that follows ``after_key``, or the first page if ``after_key`` is empty."""
         request = pb.ScanRowsRequest(cluster_name=self._cluster_name, after_key=after_key, rows_max=rows_max)
         reply: pb.ScanRowsResponse = await self._call("ScanRows", request)
-        return Page(rows_of(reply.rows), reply.next_after_key or None)
+        return Page(rows_from_pb(reply.rows), reply.next_after_key or None)
 
     async def _call(self, method: str, request: Message) -> Any:
         return await self._transport.call(self.endpoint, method, request, self._config.read_timeout_seconds)
 
 
-def _answer(
+def _rpc_handler(
     method: Callable[[ReplicaService, _Request], Awaitable[_Response]],
 ) -> Callable[[ReplicaService, _Request, _Context], Awaitable[_Response]]:
-    """Make a method of gRPC of one that takes the request, and raises our errors."""
+    """Wrap a method as a gRPC handler that checks the cluster name and converts KvStoreError into a status."""
 
     @wraps(method)
-    async def serve(service: ReplicaService, request: _Request, context: _Context) -> _Response:
-        while service.cut_off:  # noqa: ASYNC110 - the caller gives up long before an event would come
-            await asyncio.sleep(_CUT_OFF_SECONDS)
+    async def handler(service: ReplicaService, request: _Request, context: _Context) -> _Response:
+        while service.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
+            await asyncio.sleep(_CUT_OFF_POLL_SECONDS)
         try:
-            service.check_cluster(request.cluster_name)  # type: ignore[attr-defined]  # all requests have it
+            service.check_cluster(request.cluster_name)  # type: ignore[attr-defined]  # Every request has this field.
             return await method(service, request)
         except KvStoreError as error:
             await abort(context, error)
 
-    return serve
+    return handler
 
 
 class ReplicaService(pb_grpc.ReplicaServiceServicer):
-    """Offers the rows of this node to the coordinators of the others, on the peer listener beside gossip.
+    """Serves this node's replica to the coordinators of other nodes. It shares the peer listener with gossip.
 
     Args:
-        cluster_name: Calls that name another are refused.
-        replica: This node's rows.
+        cluster_name: The name of this cluster. Requests with a different name are rejected.
+        replica: The local replica.
     """
 
     def __init__(self, *, cluster_name: str, replica: LocalReplica) -> None:
         self._cluster_name = cluster_name
         self._replica: Replica = replica
         self.cut_off = False
-        """For demonstrations: nobody gets an answer."""
+        """Whether to block all calls, which simulates a network partition for demonstrations."""
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Serve on ``server``."""
+        """Add this service to ``server``."""
         pb_grpc.add_ReplicaServiceServicer_to_server(self, server)
 
     def check_cluster(self, cluster_name: str) -> None:
-        """Refuse nodes of another cluster.
+        """Check that a request comes from a node of this cluster.
 
         Raises:
-            WrongClusterError: the caller belongs to one.
+            WrongClusterError: The caller belongs to a different cluster.
         """
         if cluster_name != self._cluster_name:
-            raise WrongClusterError(f"this is cluster {self._cluster_name!r}, not {cluster_name!r}")
+            raise WrongClusterError(f"cluster name mismatch: expected {self._cluster_name!r}, got {cluster_name!r}")
 
-    @_answer
+    @_rpc_handler
     async def ReadVersions(self, request: pb.ReadVersionsRequest) -> pb.ReadVersionsResponse:  # noqa: N802 - generated name
-        """How new a write has to be."""
+        """Return, for each key, the version that a new row must exceed."""
         check_keys(request.keys)
         return pb.ReadVersionsResponse(versions=await self._replica.read_versions(request.keys))
 
-    @_answer
+    @_rpc_handler
     async def ReadRows(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:  # noqa: N802 - generated name
-        """The rows with some keys."""
+        """Return the rows for the requested keys."""
         check_keys(request.keys)
-        return pb.ReadRowsResponse(found=found_to_pb(await self._replica.read_rows(request.keys)))
+        return pb.ReadRowsResponse(rows=lookup_results_to_pb(await self._replica.read_rows(request.keys)))
 
-    @_answer
+    @_rpc_handler
     async def ApplyRows(self, request: pb.ApplyRowsRequest) -> pb.ApplyRowsResponse:  # noqa: N802 - generated name
-        """Put rows that win."""
-        await self._replica.apply_rows(rows_of(request.rows), again=request.again)
+        """Store the rows that are newer than the local ones."""
+        await self._replica.apply_rows(rows_from_pb(request.rows), is_read_repair=request.is_read_repair)
         return pb.ApplyRowsResponse()
 
-    @_answer
+    @_rpc_handler
     async def ScanRows(self, request: pb.ScanRowsRequest) -> pb.ScanRowsResponse:  # noqa: N802 - generated name
-        """One page."""
+        """Return one page of rows."""
         if request.after_key:
             check_key(request.after_key)
         rows_max = min(request.rows_max or PAGE_ROWS_MAX, PAGE_ROWS_MAX)

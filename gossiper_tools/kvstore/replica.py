@@ -1,7 +1,7 @@
-"""The rows of this node, as a coordinator anywhere sees them.
+"""The local replica, which serves reads and writes from this node's store to any coordinator.
 
-Writes that arrive while a transaction is under way share the next one: a durable commit costs an fsync, whatever it
-holds. A write is acknowledged after the commit that holds it.
+Writes use group commit. Those that arrive during a transaction share the next one, because a durable commit costs one
+fsync regardless of its size. A write is acknowledged after its transaction has committed.
 """
 
 from __future__ import annotations
@@ -15,102 +15,112 @@ from contextlib import contextmanager
 from typing import Final
 
 from antientropy.core.rows import Row
-from antientropy.core.tombstones import FLOORS_MARK, is_below
+from antientropy.core.tombstones import is_below
 from antientropy.errors import RowRefusedError, StoreClosedError, StoreError
-from antientropy.stores.base import limits_of_marks
-from gossiper_tools.kvstore.batches import Batches
+from antientropy.stores.base import EnforcedWatermarks
+from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
 from gossiper_tools.kvstore.coordinator import Page
 from gossiper_tools.kvstore.errors import KvStoreError, StoppingError, StorageError, TooOldError
 from gossiper_tools.kvstore.limits import (
-    ANSWER_BYTES_MAX,
     COMMIT_BYTES_MAX,
-    FAULT_SECONDS_MIN,
+    DISK_RECOVERY_SECONDS,
     PAGE_BYTES_MAX,
+    QUEUED_WRITE_BYTES_MAX,
     REASON_LENGTH_MAX,
+    RESPONSE_BYTES_MAX,
     ROW_COST_BYTES,
     SCAN_SLICE_ROWS,
-    WRITES_WAITING_BYTES_MAX,
 )
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
 
-#: Read at once: with values of the greatest size half a message.
+#: The number of rows read from the store at a time. With maximum-size values this is half a gRPC message.
 _READ_SLICE_ROWS: Final = 4
-_TOO_OLD: Final = (
-    "a row is older than what repair has settled, and could be what a purged tombstone had deleted; try again"
+_TOO_OLD_MESSAGE: Final = (
+    "a row was rejected because it is older than the repair watermark and could resurrect deleted data; try again"
 )
 
 
 def rows_size(rows: Sequence[Row]) -> int:
-    """Keys, values and what rows cost besides, in bytes."""
+    """Return the total size of the rows in bytes, including a fixed overhead per row."""
     return sum(len(row.key) + len(row.value) + ROW_COST_BYTES for row in rows)
 
 
 class LocalReplica:
-    """A :class:`gossiper_tools.kvstore.coordinator.Replica` on a store in this process.
+    """A :class:`~gossiper_tools.kvstore.coordinator.Replica` backed by a store in this process.
 
     Args:
-        store: the rows.
-        bootstrap: knows whether rows are missing.
+        store: The row store.
+        bootstrap: Tracks whether the store is missing rows.
     """
 
     def __init__(self, store: NodeStore, bootstrap: Bootstrap) -> None:
         self._store = store
         self._bootstrap = bootstrap
-        self._commits = Batches(
+        self._commit_batcher = Batcher(
             self._commit,
             size_of=rows_size,
             batch_size_max=COMMIT_BYTES_MAX,
-            waiting_size_max=WRITES_WAITING_BYTES_MAX,
+            queue_size_max=QUEUED_WRITE_BYTES_MAX,
         )
         self._is_closed = False
         self._log_limiter = LogLimiter()
         self._commit_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="kvstore-commit")
         self.commits = 0
-        """Transactions so far, failed ones included."""
+        """The number of transactions so far, including failed ones."""
         self.commit_seconds = 0.0
-        """What they took, failed ones not included."""
+        """The total duration of the successful transactions."""
         self.failures = 0
-        """Transactions that failed."""
-        self._fault = ""
-        self._failed_at = self._well_at = -math.inf
-        """The last failure of the disk, and when it counts as well again."""
+        """The number of failed transactions."""
+        self._disk_error = ""
+        self._failed_at = self._healthy_at = -math.inf
+        """The time of the last disk failure, and the time from which the disk counts as healthy again."""
 
     async def close(self) -> None:
-        """Commit what is waiting. Later writes are refused."""
+        """Commit the queued writes and reject all further ones."""
         self._is_closed = True
-        await self._commits.close()
+        await self._commit_batcher.close()
         self._commit_thread.shutdown()
 
-    # --- reads; short ones are faster than the way to another thread ---
+    # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """See :class:`gossiper_tools.kvstore.coordinator.Replica`.
+        """Return the version that a new row must exceed to be stored, for each key.
 
         Raises:
-            StorageError: they cannot be read.
-            BootstrappingError: some rows are missing here.
+            StorageError: The store cannot be read.
+            BootstrappingError: This replica is missing rows.
         """
         await self._bootstrap.check_readable()
-        with _storage_errors("not read"):
+        with _translate_store_errors("read failed"):
             return self._store.versions_to_exceed(keys)
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """See :class:`gossiper_tools.kvstore.coordinator.Replica`; raises as :meth:`read_versions` does."""
+        """Return the rows for as many leading keys as fit in a response. A missing row is None.
+
+        Raises:
+            StorageError: The store cannot be read.
+            BootstrappingError: This replica is missing rows.
+        """
         await self._bootstrap.check_readable()
         rows: list[Row | None] = []
         size_bytes = 0
-        with _storage_errors("not read"):
-            while len(rows) < len(keys) and size_bytes < ANSWER_BYTES_MAX:
-                some = self._store.get_many(keys[len(rows) : len(rows) + _READ_SLICE_ROWS])
-                size_bytes += sum(len(row.value) for row in some if row is not None)
-                rows += some
+        with _translate_store_errors("read failed"):
+            while len(rows) < len(keys) and size_bytes < RESPONSE_BYTES_MAX:
+                chunk = self._store.get_many(keys[len(rows) : len(rows) + _READ_SLICE_ROWS])
+                size_bytes += sum(len(row.value) for row in chunk if row is not None)
+                rows += chunk
         return rows
 
     async def scan_rows(self, after_key: bytes, rows_max: int) -> Page:
-        """See :class:`gossiper_tools.kvstore.coordinator.Replica`; raises as :meth:`read_versions` does."""
+        """Return the page of rows that follows ``after_key``, or the first page if ``after_key`` is empty.
+
+        Raises:
+            StorageError: The store cannot be read.
+            BootstrappingError: This replica is missing rows.
+        """
         await self._bootstrap.check_readable()
         return await asyncio.to_thread(self._scan, after_key, rows_max)
 
@@ -119,94 +129,101 @@ class LocalReplica:
         size_bytes = 0
         while len(rows) < rows_max:
             limit = min(SCAN_SLICE_ROWS, rows_max - len(rows))
-            with _storage_errors("not read"):
-                some = self._store.scan(after_key=after_key or None, limit=limit)
-            for row in some:
+            with _translate_store_errors("read failed"):
+                chunk = self._store.scan(after_key=after_key or None, limit=limit)
+            for row in chunk:
                 rows.append(row)
                 after_key = row.key
                 size_bytes += len(row.key) + len(row.value)
                 if size_bytes >= PAGE_BYTES_MAX:
                     return Page(rows, after_key)
-            if len(some) < limit:
+            if len(chunk) < limit:
                 return Page(rows, None)
         return Page(rows, after_key)
 
-    # --- writes ---
+    # --- Writes ---
 
-    async def apply_rows(self, rows: Sequence[Row], *, again: bool = False) -> None:
-        """See :class:`gossiper_tools.kvstore.coordinator.Replica`.
+    async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool = False) -> None:
+        """Store rows durably, unless newer versions exist.
 
         Raises:
-            OverloadedError: too much is waiting; nothing was written.
-            StorageError: the transaction that held these rows failed; nothing of it was written.
-            TooOldError: a row was refused, because it is older than what repair has settled; the others are written.
-            StoppingError: the node stops.
+            OverloadedError: The commit queue is full. Nothing was written.
+            StorageError: The transaction that contained the rows failed. None of them were written.
+            TooOldError: A row is older than the repair watermark. The other rows may have been written.
+            StoppingError: The node is shutting down.
         """
-        await self._bootstrap.until_decided()
+        await self._bootstrap.wait_initialized()
         if self._is_closed:
             raise StoppingError("the node is shutting down")
-        if again:
-            await self._apply_again(rows)
+        if is_read_repair:
+            await self._apply_read_repair(rows)
         else:
-            await self._commits.ask(rows)
+            await self._commit_batcher.submit(rows)
 
-    async def _apply_again(self, rows: Sequence[Row]) -> None:
-        """Rows that a read has found elsewhere: as those of a repair they may be older than the last repair.
+    async def _apply_read_repair(self, rows: Sequence[Row]) -> None:
+        """Store rows that a read found on another replica.
 
-        Only what may be what a purged tombstone had deleted is refused.
+        Like rows streamed by a repair, they may predate the last repair, so the write fence does not apply to them.
+
+        Raises:
+            TooOldError: A row is below the purge watermark, so it could resurrect deleted data.
         """
-        with _storage_errors("not written"):
-            floors = limits_of_marks({FLOORS_MARK: self._store.read_mark(FLOORS_MARK)})[0].tolist()
-            if any(is_below(row.token, row.version, floors) for row in rows):
-                raise TooOldError(_TOO_OLD)
+        with _translate_store_errors("write failed"):
+            purge_watermarks = EnforcedWatermarks(self._store.read_mark).purge_watermarks.tolist()
+            if any(is_below(row.token, row.version, purge_watermarks) for row in rows):
+                raise TooOldError(_TOO_OLD_MESSAGE)
             await asyncio.to_thread(self._store.apply, rows, from_repair=True)
 
     async def _commit(self, writes: list[Sequence[Row]]) -> Sequence[KvStoreError | None]:
-        """One transaction for all; an answer for each."""
+        """Commit a batch of writes, and return an error or None for each."""
         self.commits += 1
         loop = asyncio.get_running_loop()
-        begun = loop.time()
+        started_at = loop.time()
         try:
-            refused = await loop.run_in_executor(self._commit_thread, self._apply_all, writes)
-        except Exception as error:  # noqa: BLE001 - whatever the store raises belongs to those who wait for it
+            rejections = await loop.run_in_executor(self._commit_thread, self._apply_all, writes)
+        except Exception as error:  # noqa: BLE001 - every store error is reported to the waiting callers
             self.failures += 1
-            # LMDB calls the first short write to a full disk an input/output error, so this is not only StoreFullError.
+            # LMDB reports the first short write to a full disk as an I/O error, so StoreFullError is not enough.
             if isinstance(error, StoreError) and not isinstance(error, RowRefusedError | StoreClosedError):
-                self._fault = f"writes fail: {error}"[:REASON_LENGTH_MAX]
-                self._failed_at, self._well_at = loop.time(), math.inf
-            # Others may acknowledge these writes, so no client has to see that this disk is in need.
-            message = "%d rows were not written: %s"
+                self._disk_error = f"writes are failing: {error}"[:REASON_LENGTH_MAX]
+                self._failed_at, self._healthy_at = loop.time(), math.inf
+            # Log the failure here, because clients never see it if the other replicas acknowledge the writes.
+            message = "failed to write %d rows: %s"
             self._log_limiter.log(_log, logging.ERROR, type(error).__name__, message, sum(map(len, writes)), error)
-            raise StorageError(f"not written: {error}") from None
-        self.commit_seconds += loop.time() - begun
-        # On a disk at its limit small writes succeed and large ones fail: the cluster need not hear of each.
-        self._well_at = min(self._well_at, self._failed_at + FAULT_SECONDS_MIN)
-        return [TooOldError(_TOO_OLD) if is_refused else None for is_refused in refused]
+            raise StorageError(f"write failed: {error}") from None
+        self.commit_seconds += loop.time() - started_at
+        # On a nearly full disk, small writes succeed and large ones fail. The delay keeps the health from flapping.
+        self._healthy_at = min(self._healthy_at, self._failed_at + DISK_RECOVERY_SECONDS)
+        return [TooOldError(_TOO_OLD_MESSAGE) if is_rejected else None for is_rejected in rejections]
 
     def _apply_all(self, writes: list[Sequence[Row]]) -> list[bool]:
-        """Whether the store has refused a row of a write. Such a write must not be acknowledged.
+        """Apply writes to the store, and detect rejected rows.
 
-        Nobody else makes the store refuse: repair has rules of its own.
+        Only these writes increase the store's count of rejected rows, because repair follows its own rules.
+
+        Returns:
+            For each write, whether any of its rows was rejected. Such a write must not be acknowledged.
         """
-        if not self._refuses([row for rows in writes for row in rows]):
+        if not self._apply_and_detect_rejection([row for rows in writes for row in rows]):
             return [False] * len(writes)
-        return [self._refuses(rows) for rows in writes]
+        return [self._apply_and_detect_rejection(rows) for rows in writes]
 
-    def _refuses(self, rows: Sequence[Row]) -> bool:
-        before = self._store.rows_refused
+    def _apply_and_detect_rejection(self, rows: Sequence[Row]) -> bool:
+        """Apply rows, and return True if the store rejected any of them."""
+        rejected_before = self._store.rows_refused
         self._store.apply(rows)
-        return self._store.rows_refused > before
+        return self._store.rows_refused > rejected_before
 
     @property
-    def fault(self) -> str:
-        """Why the disk takes no rows; empty: it does."""
-        return self._fault if asyncio.get_running_loop().time() < self._well_at else ""
+    def disk_error(self) -> str:
+        """The reason why writes to disk are failing, or an empty string if the disk is healthy."""
+        return self._disk_error if asyncio.get_running_loop().time() < self._healthy_at else ""
 
 
 @contextmanager
-def _storage_errors(what: str) -> Iterator[None]:
-    """Turn errors of the store into those of :mod:`gossiper_tools.kvstore.errors`."""
+def _translate_store_errors(prefix: str) -> Iterator[None]:
+    """Translate store errors into StorageError, with ``prefix`` at the start of the message."""
     try:
         yield
     except StoreError as error:
-        raise StorageError(f"{what}: {error}") from None
+        raise StorageError(f"{prefix}: {error}") from None

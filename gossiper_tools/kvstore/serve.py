@@ -1,4 +1,4 @@
-"""The process of one node: logging, signals, the ready file, exit statuses."""
+"""Runs a node as a process, and handles its signals, ready file and exit status."""
 
 from __future__ import annotations
 
@@ -17,109 +17,117 @@ from typing import Final
 
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.errors import StartError
-from gossiper_tools.kvstore.node import KvStoreNode, process_info
+from gossiper_tools.kvstore.node import KvStoreNode, describe_process
 from peerkit.files import replace_file
 from peerkit.logs import get_logger
 
 _log = get_logger(__name__)
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-#: macOS has no limit by its own words, and takes no greater one than this.
-_FILES_MACOS: Final = 10_240
-#: What a shell says of a process that a signal ended.
+#: The highest open-file limit that macOS accepts, although it reports the hard limit as unlimited.
+_MACOS_OPEN_FILES_MAX: Final = 10_240
+#: Shells report a process that was killed by a signal with this exit status plus the signal number.
 _SIGNAL_STATUS_BASE: Final = 128
 
 
 def run_node(config: KvStoreConfig, *, ready_file: Path | None, stop_on_stdin_eof: bool) -> None:
-    """Run a node until it is told to stop.
+    """Run a node until it receives a stop signal.
 
     Raises:
-        KvStoreError, GossipError: it cannot start, or the cluster has removed it.
+        KvStoreError: The node cannot start.
+        GossipError: The gossiper stopped, for example because the node was removed from the cluster.
     """
-    # Each connection takes a file, and the usual limit is low for reasons of old (select).
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    # Each connection uses a file descriptor, and the default soft limit is only low for compatibility with select().
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES_MACOS if hard == resource.RLIM_INFINITY else hard, hard))
+        resource.setrlimit(
+            resource.RLIMIT_NOFILE,
+            (_MACOS_OPEN_FILES_MAX if hard_limit == resource.RLIM_INFINITY else hard_limit, hard_limit),
+        )
     asyncio.run(_serve(config, ready_file, stop_on_stdin_eof))
 
 
 async def _serve(config: KvStoreConfig, ready_file: Path | None, stop_on_stdin_eof: bool) -> None:
-    stopping = asyncio.Event()
+    stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in _STOP_SIGNALS:
-        loop.add_signal_handler(number, _on_signal, number, stopping)
+    for signal_number in _STOP_SIGNALS:
+        loop.add_signal_handler(signal_number, _on_signal, signal_number, stop_requested)
     node = KvStoreNode(config)
     if stop_on_stdin_eof:
-        _watch_stdin(loop, stopping, node.order)
-    owned: list[Path] = []
+        _watch_stdin(loop, stop_requested, node.handle_command)
+    owned_files: list[Path] = []
 
     def on_locked() -> None:
         if ready_file is not None:
-            # An old one would say that this process is ready. Before the lock it may be that of another process.
+            # A stale file would signal that this process is ready. Without the lock, it might belong to a live process.
             _unlink(ready_file)
-            owned.append(ready_file)
+            owned_files.append(ready_file)
 
-    starting = asyncio.create_task(node.start(on_locked=on_locked), name="kvstore-start")
-    interrupted = asyncio.create_task(stopping.wait(), name="kvstore-stop-requested")
+    start_task = asyncio.create_task(node.start(on_locked=on_locked), name="kvstore-start")
+    stop_task = asyncio.create_task(stop_requested.wait(), name="kvstore-stop-requested")
     try:
-        await asyncio.wait({starting, interrupted}, return_when=asyncio.FIRST_COMPLETED)
-        if not starting.done():
-            _log.info("stopped before it was ready")
-            starting.cancel()
+        await asyncio.wait({start_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+        if not start_task.done():
+            _log.info("stopped before startup had finished")
+            start_task.cancel()
             with suppress(asyncio.CancelledError):
-                await starting
+                await start_task
             return
-        await starting
+        await start_task
         _write_ready_file(ready_file, node)
-        await _until_stopped(node, interrupted)
+        await _wait_for_stop(node, stop_task)
     finally:
-        interrupted.cancel()
+        stop_task.cancel()
         await node.stop()
-        for path in owned:
+        for path in owned_files:
             _unlink(path)
     _log.info("stopped")
 
 
-async def _until_stopped(node: KvStoreNode, interrupted: asyncio.Task[bool]) -> None:
-    """Wait for a signal, or for the gossiper to give up by itself."""
-    ended = asyncio.create_task(node.wait_ended(), name="kvstore-gossip-ended")
+async def _wait_for_stop(node: KvStoreNode, stop_task: asyncio.Task[bool]) -> None:
+    """Wait until a stop is requested or the gossiper stops on its own."""
+    gossiper_task = asyncio.create_task(node.wait_stopped(), name="kvstore-gossip-ended")
     try:
-        await asyncio.wait({interrupted, ended}, return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            await ended
+        await asyncio.wait({stop_task, gossiper_task}, return_when=asyncio.FIRST_COMPLETED)
+        if gossiper_task.done():
+            await gossiper_task
     finally:
-        ended.cancel()
+        gossiper_task.cancel()
 
 
-def _on_signal(number: int, stopping: asyncio.Event) -> None:
-    name = signal.Signals(number).name
-    if stopping.is_set():
-        _log.warning("%s again: aborted without a goodbye", name)
+def _on_signal(signal_number: int, stop_requested: asyncio.Event) -> None:
+    name = signal.Signals(signal_number).name
+    if stop_requested.is_set():
+        _log.warning("received %s again; aborting without a clean shutdown", name)
         logging.shutdown()
-        os._exit(_SIGNAL_STATUS_BASE + number)
-    _log.info("%s: announcing the shutdown and leaving; once more aborts", name)
-    stopping.set()
+        os._exit(_SIGNAL_STATUS_BASE + signal_number)
+    _log.info("received %s; shutting down (send it again to abort)", name)
+    stop_requested.set()
 
 
-def _watch_stdin(loop: asyncio.AbstractEventLoop, stopping: asyncio.Event, on_order: Callable[[str], None]) -> None:
-    """Stop at the end of stdin: the parent, which holds the other end of the pipe, has gone, however it went.
+def _watch_stdin(
+    loop: asyncio.AbstractEventLoop, stop_requested: asyncio.Event, on_command: Callable[[str], None]
+) -> None:
+    """Pass commands from stdin to ``on_command``, and request a stop when stdin is closed.
+
+    The parent process holds the other end of the pipe, so stdin is closed when the parent exits for any reason.
 
     Raises:
-        StartError: stdin is no pipe; the end of a file says nothing of a parent.
+        StartError: Stdin is not a pipe or socket, so reaching its end would not mean that the parent has exited.
     """
     descriptor = sys.stdin.fileno()
     mode = os.fstat(descriptor).st_mode
     if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)):
-        raise StartError("--stop-on-stdin-eof: stdin is not a pipe; it is meant for a parent process that holds one")
+        raise StartError("--stop-on-stdin-eof requires stdin to be a pipe that the parent process keeps open")
 
     def on_readable() -> None:
-        if order := os.read(descriptor, 4096):
-            on_order(order.decode(errors="replace").strip())
+        if data := os.read(descriptor, 4096):
+            on_command(data.decode(errors="replace").strip())
             return
         loop.remove_reader(descriptor)
-        if not stopping.is_set():
-            _log.info("end of stdin: announcing the shutdown and leaving")
-            stopping.set()
+        if not stop_requested.is_set():
+            _log.info("stdin was closed; shutting down")
+            stop_requested.set()
 
     loop.add_reader(descriptor, on_readable)
 
@@ -128,9 +136,9 @@ def _write_ready_file(path: Path | None, node: KvStoreNode) -> None:
     if path is None:
         return
     try:
-        replace_file(path, json.dumps(process_info(node)).encode() + b"\n")
+        replace_file(path, json.dumps(describe_process(node)).encode() + b"\n")
     except OSError as error:
-        raise StartError(f"the ready file {path} cannot be written: {error.strerror or error}") from None
+        raise StartError(f"cannot write the ready file {path}: {error.strerror or error}") from None
 
 
 def _unlink(path: Path) -> None:

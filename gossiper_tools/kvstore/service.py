@@ -1,4 +1,4 @@
-"""The service for applications, on the client listener."""
+"""The gRPC service that a node offers to applications on its client listener."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from gossiper_tools.kvstore.errors import InvalidRequestError, KvStoreError, Ove
 from gossiper_tools.kvstore.limits import PAGE_BYTES_MAX, SCANS_MAX, SCANS_PER_HOST_MAX
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import abort, check_key, mutations_of, rows_to_pb
-from peerkit.rpc.admission import host_of
+from gossiper_tools.kvstore.wire import abort, check_key, mutations_from_pb, rows_to_pb
+from peerkit.rpc.admission import get_peer_host
 from peerkit.tracing import span
 
-if TYPE_CHECKING:  # generic in the stubs only
+if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
     _Context = grpc.aio.ServicerContext[Any, Any]
 
 _Request = TypeVar("_Request")
@@ -34,132 +34,135 @@ _CONSISTENCY: Final[dict[int, Consistency]] = {
 }
 
 
-def _answer(
+def _rpc_handler(
     method: Callable[[KeyValueService, _Request], Awaitable[_Response]],
 ) -> Callable[[KeyValueService, _Request, _Context], Awaitable[_Response]]:
-    """Make a method of gRPC of one that takes the request, and raises our errors."""
+    """Wrap a method as a traced gRPC handler that checks for shutdown and converts KvStoreError into a status."""
 
     @wraps(method)
-    async def serve(service: KeyValueService, request: _Request, context: _Context) -> _Response:
-        with _span(method.__name__, context):
+    async def handler(service: KeyValueService, request: _Request, context: _Context) -> _Response:
+        with _start_span(method.__name__, context):
             try:
                 service.check_running()
                 return await method(service, request)
             except KvStoreError as error:
                 await abort(context, error)
 
-    return serve
+    return handler
 
 
-def _span(method: str, context: _Context) -> AbstractContextManager[Any]:
-    return span(f"kvstore {method}", caller=context.invocation_metadata() or ())
+def _start_span(method: str, context: _Context) -> AbstractContextManager[Any]:
+    return span(f"kvstore {method}", caller_metadata=context.invocation_metadata() or ())
 
 
 class KeyValueService(pb_grpc.KeyValueServiceServicer):
-    """Checks requests and lets the coordinator do the work."""
+    """Validates client requests and passes them to the coordinator."""
 
     def __init__(self, coordinator: Coordinator, placement: Callable[[], Placement], store: NodeStore) -> None:
         self._coordinator = coordinator
         self._placement = placement
         self._store = store
-        self._refusal = ""
+        self._rejection_message = ""
         self._scans: Counter[str] = Counter()
-        """Scans under way, by the host of the client."""
+        """The number of scans in progress, keyed by client host."""
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Serve on ``server``."""
+        """Add this service to ``server``."""
         pb_grpc.add_KeyValueServiceServicer_to_server(self, server)
 
-    def stop(self, refusal: str = "this node is shutting down; ask another one") -> None:
-        """Refuse new calls from now on, with this text; calls under way go on. The first text stays."""
-        self._refusal = self._refusal or refusal
+    def stop(self, message: str = "this node is shutting down; connect to another node") -> None:
+        """Reject new calls with ``message``, and let calls in progress finish. The first message given is kept."""
+        self._rejection_message = self._rejection_message or message
 
     def check_running(self) -> None:
-        """Refuse calls after :meth:`stop`.
+        """Check that the service still accepts calls.
 
         Raises:
-            StoppingError: with the text that was given there.
+            StoppingError: :meth:`stop` has been called.
         """
-        if self._refusal:
-            raise StoppingError(self._refusal)
+        if self._rejection_message:
+            raise StoppingError(self._rejection_message)
 
-    @_answer
+    @_rpc_handler
     async def Write(self, request: pb.WriteRequest) -> pb.WriteResponse:  # noqa: N802 - generated name
-        """Write many mutations."""
-        mutations = mutations_of(request)
-        first = await self._coordinator.write(mutations)
-        return pb.WriteResponse(first_version=first, last_version=first + len(mutations) - 1)
+        """Apply a sequence of mutations."""
+        mutations = mutations_from_pb(request)
+        first_version = await self._coordinator.write(mutations)
+        return pb.WriteResponse(first_version=first_version, last_version=first_version + len(mutations) - 1)
 
-    @_answer
+    @_rpc_handler
     async def Get(self, request: pb.GetRequest) -> pb.GetResponse:  # noqa: N802 - generated name
         """Read the newest value of a key."""
         check_key(request.key)
-        row = await self._coordinator.read(request.key, _consistency(request.consistency))
+        row = await self._coordinator.read(request.key, _parse_consistency(request.consistency))
         if row is None:
             return pb.GetResponse()
         return pb.GetResponse(found=not row.deleted, value=row.value, version=row.version)
 
-    @_answer
+    @_rpc_handler
     async def DescribeNode(self, _request: pb.DescribeNodeRequest) -> pb.DescribeNodeResponse:  # noqa: N802 - generated name
         """Describe this node and its view of the replicas."""
         placement = self._placement()
         return pb.DescribeNodeResponse(
-            replicas=[pb.ReplicaView(endpoint=each, alive=each in placement.alive) for each in placement.endpoints],
+            replicas=[
+                pb.ReplicaView(endpoint=endpoint, alive=endpoint in placement.alive) for endpoint in placement.endpoints
+            ],
             row_count=self._store.row_count,
             tombstone_count=self._store.tombstone_count,
         )
 
     async def Scan(self, request: pb.ScanRequest, context: _Context) -> AsyncIterator[pb.ScanResponse]:  # noqa: N802 - generated name
-        """All rows."""
+        """Stream rows in (token, key) order."""
         try:
-            with _span("Scan", context), self._scanning(host_of(context.peer())):
-                async for rows in self._scanned(request):
-                    for chunk in chunks_of(rows):
+            with _start_span("Scan", context), self._track_scan(get_peer_host(context.peer())):
+                async for rows in self._start_scan(request):
+                    for chunk in split_into_chunks(rows):
                         yield pb.ScanResponse(rows=rows_to_pb(chunk))
         except KvStoreError as error:
             await abort(context, error)
 
     @contextmanager
-    def _scanning(self, host: str) -> Iterator[None]:
-        """Count a scan.
+    def _track_scan(self, host: str) -> Iterator[None]:
+        """Count a scan against the concurrency limits for the duration of the block.
 
         Raises:
-            OverloadedError: there are too many.
+            OverloadedError: Too many scans are in progress, either in total or for ``host``.
         """
         if self._scans.total() >= SCANS_MAX or self._scans[host] >= SCANS_PER_HOST_MAX:
             raise OverloadedError(
-                f"{self._scans.total()} scans run here, {self._scans[host]} of them for {host}; try again later"
+                f"too many concurrent scans ({self._scans.total()} in total, {self._scans[host]} from {host}); "
+                "try again later"
             )
         self._scans[host] += 1
         try:
             yield
         finally:
             self._scans[host] -= 1
-            self._scans += Counter()  # forgets hosts without any
+            self._scans += Counter()  # Drops the hosts whose count is zero.
 
-    def _scanned(self, request: pb.ScanRequest) -> AsyncIterator[Sequence[Row]]:
+    def _start_scan(self, request: pb.ScanRequest) -> AsyncIterator[Sequence[Row]]:
         self.check_running()
         return self._coordinator.scan(
             rows_max=request.rows_max,
-            consistency=_consistency(request.consistency),
+            consistency=_parse_consistency(request.consistency),
             include_tombstones=request.include_tombstones,
         )
 
 
-def chunks_of(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """Slices that fit a message each: a merge of several pages may not."""
-    begin = size_bytes = 0
+def split_into_chunks(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    """Split rows into chunks that each fit in a message. A page merged from several replicas may be too large."""
+    start = size_bytes = 0
     for index, row in enumerate(rows):
         size_bytes += len(row.key) + len(row.value)
         if size_bytes >= PAGE_BYTES_MAX:
-            yield rows[begin : index + 1]
-            begin, size_bytes = index + 1, 0
-    if begin < len(rows):
-        yield rows[begin:]
+            yield rows[start : index + 1]
+            start, size_bytes = index + 1, 0
+    if start < len(rows):
+        yield rows[start:]
 
 
-def _consistency(value: int) -> Consistency:
+def _parse_consistency(value: int) -> Consistency:
     consistency = _CONSISTENCY.get(value)
     if consistency is None:
-        raise InvalidRequestError(f"consistency {value} is not known here")
+        raise InvalidRequestError(f"unknown consistency level {value}; expected LOCAL or QUORUM")
     return consistency

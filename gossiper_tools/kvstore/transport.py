@@ -1,4 +1,4 @@
-"""How calls between replicas travel."""
+"""The gRPC transport for calls between replicas."""
 
 from __future__ import annotations
 
@@ -10,42 +10,47 @@ from google.protobuf.message import Message
 
 from gossiper_tools.kvstore.errors import UnreachableError
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import error_of
+from gossiper_tools.kvstore.wire import error_from_rpc
 from peerkit.rpc.channels import Channels
 from peerkit.tls.credentials import Tls
 
 
 class ReplicaTransport:
-    """One warm channel to each replica. Tests override it.
+    """Sends calls to other replicas over one persistent channel each. Simulation tests override it.
 
     Args:
-        tls: For encrypted connections.
+        tls: The credentials for encrypted connections, or None for plaintext.
     """
 
     def __init__(self, tls: Tls | None = None) -> None:
         self._stubs = Channels(tls, pb_grpc.ReplicaServiceStub)
 
     async def call(self, endpoint: str, method: str, request: Message, timeout_seconds: float) -> Any:
-        """Call a method of ``ReplicaService`` on a replica; returns its answer.
+        """Call a ``ReplicaService`` method on another node.
+
+        Returns:
+            The response message.
 
         Raises:
-            KvStoreError: what the replica answered; UnreachableError when nothing came in time.
-        """
+            UnreachableError: The replica did not respond in time.
+            KvStoreError: The replica returned an error.
+            asyncio.CancelledError: The calling task was canceled.
+        """  # noqa: DOC501 - ruff mistakes the factory function for an exception
         try:
-            return await getattr(await self._stubs.to(endpoint), method)(request, timeout=timeout_seconds)
+            return await getattr(await self._stubs.get(endpoint), method)(request, timeout=timeout_seconds)
         except grpc.aio.AioRpcError as error:
-            raise error_of(endpoint, error) from None
+            raise error_from_rpc(endpoint, error) from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            # gRPC says so, too, when a channel was closed under a call.
-            raise UnreachableError(f"{endpoint} has come back; the call went to it as it was before") from None
+            # The task itself was not canceled. gRPC also raises CancelledError if the channel is closed during a call.
+            raise UnreachableError(f"the call was interrupted because the connection to {endpoint} was reset") from None
 
     def reconnect(self, endpoint: str) -> None:
-        """Forget the channel to an endpoint, which has come back.
+        """Discard the channel to an endpoint that has recovered, so that the next call opens a new one.
 
-        A channel whose connection was refused waits before it tries again, and fails calls meanwhile.
+        After a refused connection, a channel backs off before it retries, and fails all calls in the meantime.
         """
         self._stubs.forget(endpoint)
 

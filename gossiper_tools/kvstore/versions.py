@@ -1,8 +1,9 @@
-"""Versions of rows: one 64-bit integer that sorts as time does.
+"""Row versions, which are 64-bit integers that sort chronologically.
 
-48 bits of milliseconds since the epoch, then a counter of 16 bits. A coordinator takes the time of its clock, or the
-version after the newest that a majority knows of the key, whichever is greater (:mod:`gossiper_tools.kvstore.coordinator`). So a write
-wins over all that were acknowledged before it, whatever the clocks say; a version may run ahead of the time.
+A version consists of 48 bits of milliseconds since the epoch, followed by a 16-bit counter. A coordinator uses either
+its current time or the successor of the newest version that a majority has for the key, whichever is greater (see
+:mod:`gossiper_tools.kvstore.coordinator`). A write therefore supersedes all writes acknowledged before it, regardless
+of clock skew. As a consequence, a version can be ahead of the clock.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ _MS_MAX: Final = 2**48 - 1
 
 
 def version_at(seconds: float) -> int:
-    """The least version of a moment, in seconds since the epoch."""
+    """Return the lowest version for a time given in seconds since the epoch."""
     return min(max(int(seconds * 1000), 0), _MS_MAX) << _COUNTER_BITS
 
 
-def seconds_of(version: int) -> float:
-    """The moment of a version, in seconds since the epoch."""
+def version_to_seconds(version: int) -> float:
+    """Return the timestamp of a version, in seconds since the epoch."""
     return (version >> _COUNTER_BITS) / 1000

@@ -1,6 +1,6 @@
-"""Protobuf to values and back, with every check of what comes in; and how errors cross gRPC.
+"""Converts between protobuf messages and Python values, validates incoming data, and maps errors to gRPC statuses.
 
-A message is checked whole before any of it is used.
+A message is validated in full before any part of it is used.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import grpc
 from antientropy.core.rows import Row
 from gossiper_tools.kvstore.coordinator import Mutation
 from gossiper_tools.kvstore.errors import (
-    BY_REASON,
+    ERRORS_BY_REASON,
     InvalidRequestError,
     KvStoreError,
     OverloadedError,
@@ -28,89 +28,89 @@ from gossiper_tools.kvstore.limits import (
 )
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.versions import VERSION_MAX
-from peerkit.rpc.channels import connection_fault
+from peerkit.rpc.channels import describe_connection_error
 
-#: The trailing metadata that names the error class.
+#: The trailing metadata key that carries an error's reason code.
 REASON_KEY: Final = "kvstore-reason"
 
-#: Status texts travel in HTTP/2 trailers, which end at 8 KiB; longer ones would lose the whole status.
+#: The maximum length of a status message. HTTP/2 trailers are limited to 8 KiB, beyond which the status is lost.
 _DETAIL_CHARACTERS_MAX: Final = 1_000
 
 
 async def abort(context: grpc.aio.ServicerContext[object, object], error: KvStoreError) -> NoReturn:
-    """End a call with an error; the class travels with it."""
-    text = str(error)
-    if len(text) > _DETAIL_CHARACTERS_MAX:
-        text = f"{text[:_DETAIL_CHARACTERS_MAX]}..."
+    """Abort a call with an error's gRPC status, message and reason code."""
+    details = str(error)
+    if len(details) > _DETAIL_CHARACTERS_MAX:
+        details = f"{details[:_DETAIL_CHARACTERS_MAX]}..."
     status = grpc.StatusCode[error.status or "INTERNAL"]
-    await context.abort(status, text, trailing_metadata=((REASON_KEY, error.reason),))
-    raise AssertionError("abort raises")
+    await context.abort(status, details, trailing_metadata=((REASON_KEY, error.reason),))
+    raise AssertionError("unreachable: context.abort() always raises")
 
 
-def error_of(address: str, error: grpc.RpcError | grpc.aio.AioRpcError) -> KvStoreError:
-    """The error of ours for a failed call to the node at ``address``."""
+def error_from_rpc(address: str, error: grpc.RpcError | grpc.aio.AioRpcError) -> KvStoreError:
+    """Convert the gRPC error of a failed call to ``address`` into a KvStoreError."""
     code: grpc.StatusCode = error.code()
     details: str = error.details() or ""
-    # Both kinds of error give (key, value) pairs; the types of gRPC name two kinds of pairs.
+    # Both error types return (key, value) pairs, but the gRPC stubs declare different types for them.
     metadata: Iterable[tuple[str, str | bytes]] = error.trailing_metadata() or ()  # type: ignore[assignment]
     reason = next((str(value) for key, value in metadata if key == REASON_KEY), "")
-    if reason in BY_REASON:
-        return BY_REASON[reason](details)
+    if reason in ERRORS_BY_REASON:
+        return ERRORS_BY_REASON[reason](details)
     if code is grpc.StatusCode.UNAVAILABLE:
-        return UnreachableError(f"cannot reach {address}: {connection_fault(details)}")
+        return UnreachableError(f"cannot reach {address}: {describe_connection_error(details)}")
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return UnreachableError(f"no answer from {address} in time; is it overloaded or stopped?")
+        return UnreachableError(f"timed out waiting for {address}; the node may be overloaded or paused")
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        return UnreachableError(f"{address} is no client port of kvstore; see the addresses that `kvstore serve` logs")
+        return UnreachableError(f"{address} is not a kvstore client port; use the one that `kvstore serve` logs")
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return OverloadedError(details)
-    return KvStoreError(f"{address} answered {code.name}: {details}")
+    return KvStoreError(f"{address} returned {code.name}: {details}")
 
 
 def check_key(key: bytes) -> None:
-    """Check a key.
+    """Validate a key.
 
     Raises:
-        InvalidRequestError: it is empty or too long.
+        InvalidRequestError: The key is empty or too long.
     """
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise InvalidRequestError(f"a key has 1 to {KEY_BYTES_MAX} bytes, this one has {len(key)}")
+        raise InvalidRequestError(f"a key must be 1 to {KEY_BYTES_MAX} bytes long, got {len(key)}")
 
 
 def check_mutations(mutations: Sequence[Mutation]) -> None:
-    """Check the mutations of one call.
+    """Validate the mutations of one call.
 
     Raises:
-        InvalidRequestError: a limit of :mod:`gossiper_tools.kvstore.limits`.
+        InvalidRequestError: A mutation is malformed, or a limit in :mod:`gossiper_tools.kvstore.limits` is exceeded.
     """
     if not 1 <= len(mutations) <= MUTATIONS_PER_CALL_MAX:
-        raise InvalidRequestError(f"a call has 1 to {MUTATIONS_PER_CALL_MAX} mutations, this one has {len(mutations)}")
+        raise InvalidRequestError(f"a write must contain 1 to {MUTATIONS_PER_CALL_MAX} mutations, got {len(mutations)}")
     total_bytes = 0
     for mutation in mutations:
         check_key(mutation.key)
         if len(mutation.value) > VALUE_BYTES_MAX:
             raise InvalidRequestError(
-                f"a value has at most {VALUE_BYTES_MAX} bytes, this one has {len(mutation.value)}"
+                f"a value must be at most {VALUE_BYTES_MAX} bytes long, got {len(mutation.value)}"
             )
         if mutation.deleted and mutation.value:
-            raise InvalidRequestError("a deletion has no value")
+            raise InvalidRequestError(f"a delete must not have a value, got {len(mutation.value)} bytes")
         total_bytes += len(mutation.key) + len(mutation.value)
     if total_bytes > MUTATIONS_BYTES_MAX:
         raise InvalidRequestError(
-            f"keys and values of a call have at most {MUTATIONS_BYTES_MAX} bytes, these have {total_bytes}; "
+            f"the keys and values of a write must total at most {MUTATIONS_BYTES_MAX} bytes, got {total_bytes}; "
             "send smaller batches"
         )
 
 
-def mutations_of(request: pb.WriteRequest) -> tuple[Mutation, ...]:
-    """The checked mutations of a client's call.
+def mutations_from_pb(request: pb.WriteRequest) -> tuple[Mutation, ...]:
+    """Return the validated mutations of a client's write request.
 
     Raises:
-        InvalidRequestError: a limit of :mod:`gossiper_tools.kvstore.limits`.
+        InvalidRequestError: A mutation is malformed, or a limit in :mod:`gossiper_tools.kvstore.limits` is exceeded.
     """
     if len(request.mutations) > MUTATIONS_PER_CALL_MAX:
         raise InvalidRequestError(
-            f"a call has 1 to {MUTATIONS_PER_CALL_MAX} mutations, this one has {len(request.mutations)}"
+            f"a write must contain 1 to {MUTATIONS_PER_CALL_MAX} mutations, got {len(request.mutations)}"
         )
     mutations = tuple(Mutation(item.key, item.value, item.deleted) for item in request.mutations)
     check_mutations(mutations)
@@ -118,57 +118,59 @@ def mutations_of(request: pb.WriteRequest) -> tuple[Mutation, ...]:
 
 
 def rows_to_pb(rows: Iterable[Row]) -> list[pb.Row]:
-    """Rows as messages."""
+    """Convert rows to protobuf messages."""
     return [pb.Row(key=row.key, version=row.version, value=row.value, deleted=row.deleted) for row in rows]
 
 
-def rows_of(messages: Sequence[pb.Row]) -> list[Row]:
-    """Checked rows of a peer's message.
+def rows_from_pb(messages: Sequence[pb.Row]) -> list[Row]:
+    """Return the validated rows from a peer's message.
 
     Raises:
-        InvalidRequestError: an impossible row; a well-behaved peer sends none.
+        InvalidRequestError: There are too many rows, or one is invalid. A well-behaved peer never causes this.
     """
     if len(messages) > ROWS_PER_CALL_MAX:
-        raise InvalidRequestError(f"a call has at most {ROWS_PER_CALL_MAX} rows, this one has {len(messages)}")
-    return [_row_of(message.key, message) for message in messages]
+        raise InvalidRequestError(f"a message must contain at most {ROWS_PER_CALL_MAX} rows, got {len(messages)}")
+    return [_row_from_pb(message.key, message) for message in messages]
 
 
-def found_to_pb(rows: Iterable[Row | None]) -> list[pb.Row]:
-    """Rows that were asked for by key, as messages without their keys."""
+def lookup_results_to_pb(rows: Iterable[Row | None]) -> list[pb.Row]:
+    """Convert the results of a lookup by key to protobuf messages. The keys are omitted, as the caller has them."""
     return [
         pb.Row() if row is None else pb.Row(version=row.version, value=row.value, deleted=row.deleted) for row in rows
     ]
 
 
-def found_of(keys: Sequence[bytes], messages: Sequence[pb.Row]) -> list[Row | None]:
-    """The checked rows of the first keys.
+def lookup_results_from_pb(keys: Sequence[bytes], messages: Sequence[pb.Row]) -> list[Row | None]:
+    """Return the validated results of a lookup, which correspond to the leading ``keys``. A missing row is None.
 
     Raises:
-        InvalidRequestError: an impossible row, or not the number of rows that there may be.
+        InvalidRequestError: A row is invalid, or the response has no rows or more rows than keys.
     """
     if not 1 <= len(messages) <= len(keys):
-        raise InvalidRequestError(f"{len(messages)} rows came for {len(keys)} keys")
-    return [_row_of(key, message) if message.version else None for key, message in zip(keys, messages, strict=False)]
+        raise InvalidRequestError(f"invalid response: expected 1 to {len(keys)} rows, got {len(messages)}")
+    return [
+        _row_from_pb(key, message) if message.version else None for key, message in zip(keys, messages, strict=False)
+    ]
 
 
-def _row_of(key: bytes, message: pb.Row) -> Row:
+def _row_from_pb(key: bytes, message: pb.Row) -> Row:
     check_key(key)
     if not 1 <= message.version < VERSION_MAX:
-        raise InvalidRequestError(f"a row cannot have the version {message.version}")
+        raise InvalidRequestError(f"a row version must be between 1 and {VERSION_MAX - 1}, got {message.version}")
     if len(message.value) > VALUE_BYTES_MAX:
-        raise InvalidRequestError(f"a value has at most {VALUE_BYTES_MAX} bytes, this one has {len(message.value)}")
+        raise InvalidRequestError(f"a value must be at most {VALUE_BYTES_MAX} bytes long, got {len(message.value)}")
     if message.deleted and message.value:
-        raise InvalidRequestError("a tombstone has no value")
+        raise InvalidRequestError(f"a tombstone must not have a value, got {len(message.value)} bytes")
     return Row(key, message.version, message.value, message.deleted)
 
 
 def check_keys(keys: Sequence[bytes]) -> None:
-    """Check the keys of one call.
+    """Validate the keys of one call.
 
     Raises:
-        InvalidRequestError: too many, or one that is no key.
+        InvalidRequestError: There are no keys or too many, or one of them is invalid.
     """
     if not 1 <= len(keys) <= ROWS_PER_CALL_MAX:
-        raise InvalidRequestError(f"a call has 1 to {ROWS_PER_CALL_MAX} keys, this one has {len(keys)}")
+        raise InvalidRequestError(f"a request must contain 1 to {ROWS_PER_CALL_MAX} keys, got {len(keys)}")
     for key in keys:
         check_key(key)

@@ -1,1 +1,1 @@
-"""The operator's command. It speaks to a node's administration listener through generated stubs, and nothing else."""
+"""The command-line tool for operators. It communicates with a node only through the admin listener's gRPC API."""

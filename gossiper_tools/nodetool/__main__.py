@@ -1,4 +1,4 @@
-"""The ``nodetool`` command, and ``python -m gossiper_tools.nodetool``."""
+"""The entry point of the ``nodetool`` command and of ``python -m gossiper_tools.nodetool``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a command of nodetool fails: errors that carry an exit status. Each is one line on standard error."""
+"""The errors of nodetool commands. Each has an exit status and is printed as one line on standard error."""
 
 from __future__ import annotations
 
@@ -8,47 +8,47 @@ import click
 
 
 class ExitStatus(IntEnum):
-    """Listed in ``nodetool --help``; 141 (nobody reads the output any more) comes from :mod:`peerkit.cli`."""
+    """The exit statuses listed in ``nodetool --help``, except 141 (broken pipe), which :mod:`peerkit.cli` returns."""
 
-    DONE = 0
+    SUCCESS = 0
     FAILED = 1
     USAGE = 2
     #: A preview or a validation found differences, and ``--exit-code`` was given.
     DIFFERENCES = 3
-    PARTLY_DONE = 4
+    PARTIAL_SUCCESS = 4
     UNREACHABLE = 5
     INTERRUPTED = 130
 
 
 class NodetoolError(click.ClickException):
-    """The command failed; ``message`` says why, and what to do next."""
+    """A command failed. ``message`` gives the reason and what to do next."""
 
     def __init__(self, message: str, status: ExitStatus = ExitStatus.FAILED) -> None:
         super().__init__(message)
         self.exit_status = int(status)
 
 
-class UnwrittenError(NodetoolError):
-    """The output cannot be written, for example to a full disk. ``aftermath`` says what became of the operation."""
+class OutputError(NodetoolError):
+    """The output cannot be written, for example to a full disk. ``outcome`` describes the state of the operation."""
 
-    def __init__(self, error: OSError, aftermath: str = "") -> None:
+    def __init__(self, error: OSError, outcome: str = "") -> None:
         reason = error.strerror or str(error)
-        super().__init__(f"the output cannot be written: {reason}{'; ' * bool(aftermath)}{aftermath}")
+        super().__init__(f"cannot write the output: {reason}{'; ' * bool(outcome)}{outcome}")
 
 
 class UnreachableError(NodetoolError):
-    """The node cannot be reached, does not answer in time, or is not ready."""
+    """The node cannot be reached, does not respond in time, or is not ready."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, ExitStatus.UNREACHABLE)
 
 
-class NotOfferedError(NodetoolError):
-    """The node does not have the service, for example a gossiper without repair."""
+class UnsupportedServiceError(NodetoolError):
+    """The node does not implement the service, for example because it runs gossip without repair."""
 
 
 class InterruptedCommandError(NodetoolError):
-    """Ctrl-C; the message says what became of the operation."""
+    """The user pressed Ctrl-C. The message describes the state of the operation."""
 
     def __init__(self, message: str = "interrupted") -> None:
         super().__init__(message, ExitStatus.INTERRUPTED)

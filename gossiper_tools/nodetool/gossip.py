@@ -1,6 +1,6 @@
-"""Gossip on one node: ``statusgossip``, ``disablegossip``, ``getseeds`` and the like.
+"""Commands that inspect and control gossip on one node, such as ``statusgossip``, ``disablegossip`` and ``getseeds``.
 
-Texts are Cassandra's where it has the command.
+Commands that also exist in Cassandra print the same text as they do there.
 """
 
 from __future__ import annotations
@@ -11,70 +11,71 @@ import click
 
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import one_line
+from gossiper_tools.nodetool.render import to_single_line
 from peerkit.cli import seconds
-from peerkit.logs import printable
+from peerkit.logs import escape_unprintable
 
 
 @node_command("nodetool statusgossip", "nodetool statusgossip --output json | jq .gossip_active")
 def statusgossip(options: Options) -> None:
     """Show whether gossip is running on the node."""
     with connect(options) as node:
-        info = node.ask("GetNodeInfo")
+        info = node.query("GetNodeInfo")
     text = "running" if info.gossip_active else "not running"
     options.show({"endpoint": info.endpoint, "gossip_active": info.gossip_active}, text)
 
 
 @node_command("nodetool disablegossip")
 def disablegossip(options: Options) -> None:
-    """Stop gossip on the node; the other nodes see it DOWN. Undo it with enablegossip.
+    """Stop gossip on the node.
 
-    The node goes on serving clients.
+    The other nodes mark it as down, but it continues to serve clients. Use enablegossip to resume gossip.
     """
     with connect(options) as node:
-        answer = node.order("DisableGossip")
-    options.show({"endpoint": answer.endpoint, "gossip_active": False, "changed": answer.changed})
+        response = node.execute("DisableGossip")
+    options.show({"endpoint": response.endpoint, "gossip_active": False, "changed": response.changed})
 
 
 @node_command("nodetool enablegossip")
 def enablegossip(options: Options) -> None:
-    """Start gossip on the node again.
+    """Resume gossip on the node.
 
-    A node that was drained or has left the cluster has to be started again instead.
+    This does not work on a node that was drained or has left the cluster. Restart such a node instead.
     """
     with connect(options) as node:
-        answer = node.order("EnableGossip")
-    content = {"endpoint": answer.endpoint, "gossip_active": True, "changed": answer.changed}
-    options.show({**content, "generation": answer.generation})
+        response = node.execute("EnableGossip")
+    content = {"endpoint": response.endpoint, "gossip_active": True, "changed": response.changed}
+    options.show({**content, "generation": response.generation})
 
 
-def _listed(label: str, seeds: Sequence[str]) -> str:
+def _format_seeds(label: str, seeds: Sequence[str]) -> str:
     if not seeds:
-        return "This node has no seed except itself"
-    return f"{label}, excluding the current node's IP: {printable(' '.join(seeds))}"
+        return "This node has no seeds other than itself"
+    return f"{label}, excluding the current node's IP: {escape_unprintable(' '.join(seeds))}"
 
 
 @node_command("nodetool getseeds", "nodetool getseeds --output json | jq -r '.seeds[]'")
 def getseeds(options: Options) -> None:
-    """Show the seeds that the node uses, except itself."""
+    """Show the node's seeds, excluding the node itself."""
     with connect(options) as node:
-        answer = node.ask("GetSeeds")
-    options.show({"seeds": list(answer.seeds)}, _listed("Current list of seed node IPs", answer.seeds))
+        response = node.query("GetSeeds")
+    options.show({"seeds": list(response.seeds)}, _format_seeds("Current list of seed node IPs", response.seeds))
 
 
 @node_command("nodetool reloadseeds", "nodetool reloadseeds --output json | jq .added")
 def reloadseeds(options: Options) -> None:
-    """Read the seeds from files and DNS again, now.
+    """Reload the seeds from files and DNS.
 
-    If a source cannot be read, its earlier seeds stay, and the exit status is 4.
-    """
+    If a source cannot be read, the node keeps that source's previous seeds, and the exit status is 4.
+    """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:
-        answer = node.order("ReloadSeeds")
-    content = {key: list(getattr(answer, key)) for key in ("seeds", "added", "removed", "faults")}
-    options.show(content, _listed("Updated seed node IP list", answer.seeds))
-    if answer.faults:
-        faults = "; ".join(map(one_line, answer.faults))
-        raise NodetoolError(f"Failed to reload the seed node list. {faults}", ExitStatus.PARTLY_DONE)
+        response = node.execute("ReloadSeeds")
+    content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed")}
+    content["faults"] = list(response.errors)
+    options.show(content, _format_seeds("Updated seed node IP list", response.seeds))
+    if response.errors:
+        faults = "; ".join(map(to_single_line, response.errors))
+        raise NodetoolError(f"Failed to reload the seed node list. {faults}", ExitStatus.PARTIAL_SUCCESS)
 
 
 @node_command("nodetool waitsettled", "nodetool waitsettled --wait-seconds 120 && deploy.sh")
@@ -83,15 +84,15 @@ def reloadseeds(options: Options) -> None:
     type=seconds,
     default=60.0,
     metavar="SECONDS",
-    help="Exit 1 if it has not settled by then.  [default: 60]",
+    help="Exit with status 1 if gossip has not settled within this time.  [default: 60]",
 )
 def waitsettled(options: Options, wait_seconds: float) -> None:
-    """Wait until the node sees no more changes.
+    """Wait for gossip to settle.
 
-    It has settled when the same nodes are known and alive in three gossip rounds.
-    """
+    Gossip has settled when the set of known and live nodes stays the same for three rounds.
+    """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:
-        settled = node.order("WaitSettled", wait_seconds, timeout_seconds=wait_seconds).settled
-    options.show({"settled": settled}, "settled" if settled else "")
-    if not settled:
+        is_settled = node.execute("WaitSettled", wait_seconds, timeout_seconds=wait_seconds).settled
+    options.show({"settled": is_settled}, "settled" if is_settled else "")
+    if not is_settled:
         raise NodetoolError(f"gossip has not settled after {wait_seconds:g} s; see 'nodetool status'")

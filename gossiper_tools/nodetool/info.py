@@ -1,4 +1,4 @@
-"""One node: ``info``, ``failuredetector``, ``replicas``."""
+"""Commands that describe a single node: ``info``, ``failuredetector`` and ``replicas``."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ import click
 from gossiper_tools.nodetool.members import Member
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
-    AddressBook,
-    address_order,
-    byte_size,
-    fields_of,
-    labelled,
-    table,
+    AddressFormatter,
+    address_sort_key,
+    format_bytes,
+    format_field,
+    format_table,
+    message_to_dict,
 )
-from gossiper_tools.nodetool.repair_report import ago
-from peerkit.logs import printable, rfc3339
+from gossiper_tools.nodetool.repair_report import format_age
+from peerkit.logs import escape_unprintable, format_rfc3339
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
@@ -38,130 +38,134 @@ _BOOTSTRAP_STATES: Final = {
 }
 
 
-def _own(view: GetClusterViewResponse) -> Member | None:
-    """The member that answered."""
+def _find_local_member(view: GetClusterViewResponse) -> Member | None:
+    """Return the member that represents the queried node, or None if the view does not contain it."""
     for endpoint in view.endpoints:
         if endpoint.endpoint == view.local_endpoint:
-            return Member.of(endpoint)
+            return Member.from_view(endpoint)
     return None
 
 
-def _number(value: float) -> str:
-    """Counters are whole numbers, nearly always."""
+def _format_counter(value: float) -> str:
+    """Format a counter value, without a decimal point if it is an integer."""
     return str(int(value)) if math.isfinite(value) and value == int(value) else f"{value:g}"
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
-    """The rows of the node's replica of a keyspace."""
+class ReplicaSummary:
+    """The row counts and the repair status of the node's replica of one keyspace."""
 
     keyspace: str
     row_count: int
     tombstone_count: int
     repaired_at: float | None
-    """Of the range whose last complete repair is longest ago, in seconds since the epoch; None: one never had any."""
+    """The oldest of the ranges' last repair times, in seconds since the epoch. None if a range was never repaired."""
     now: float
-    """By the node's clock."""
+    """The current time according to the node."""
     not_asked: tuple[str, ...] = ()
-    """Replicas that are down and may know of a repair."""
+    """The replicas that could not be queried, and that may have recorded a repair."""
 
     @classmethod
-    def of(cls, replica: DescribeReplicaResponse, summaries: SummarizeRepairsResponse | None) -> Holding:
-        """From what the node answered; None: it cannot say when it was repaired."""
-        held = (replica.keyspace, replica.row_count, replica.tombstone_count)
+    def from_responses(
+        cls, replica: DescribeReplicaResponse, summaries: SummarizeRepairsResponse | None
+    ) -> ReplicaSummary:
+        """Create the summary from the node's responses. ``summaries`` is None if the repair history is unavailable."""
+        counts = (replica.keyspace, replica.row_count, replica.tombstone_count)
         if summaries is None:
-            return cls(*held, None, 0.0)
-        ranges = [part for part in summaries.ranges if part.keyspace == replica.keyspace]
-        times = [part.repaired_at if part.HasField("repaired_at") else None for part in ranges]
-        known = [time for time in times if time is not None]
-        oldest = min(known) if known and len(known) == len(times) else None
-        not_asked = {name for part in ranges if not part.HasField("repaired_at") for name in part.not_asked}
-        return cls(*held, oldest, summaries.now, tuple(sorted(not_asked)))
+            return cls(*counts, None, 0.0)
+        ranges = [summary for summary in summaries.ranges if summary.keyspace == replica.keyspace]
+        times = [summary.repaired_at if summary.HasField("repaired_at") else None for summary in ranges]
+        known_times = [time for time in times if time is not None]
+        oldest = min(known_times) if known_times and len(known_times) == len(times) else None
+        not_asked = {name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked}
+        return cls(*counts, oldest, summaries.now, tuple(sorted(not_asked)))
 
-    def lines(self) -> list[str]:
-        """For people; rows are what a client sees, without tombstones."""
-        unknown = f"(unknown while {', '.join(map(printable, self.not_asked))} cannot be asked)"
-        never = unknown if self.not_asked else "(not all tokens yet)"
-        repaired = never if self.repaired_at is None else ago(self.repaired_at, self.now)
+    def format_lines(self) -> list[str]:
+        """Return the lines of the text output. The row count excludes tombstones, to match what clients see."""
+        unknown_text = f"(unknown while {', '.join(map(escape_unprintable, self.not_asked))} cannot be reached)"
+        unrepaired_text = unknown_text if self.not_asked else "(not fully repaired yet)"
+        last_repair = unrepaired_text if self.repaired_at is None else format_age(self.repaired_at, self.now)
         return [
-            labelled("Rows", f"{self.row_count - self.tombstone_count:,}"),
-            labelled("Tombstones", f"{self.tombstone_count:,}"),
-            labelled("Last repair", repaired),
+            format_field("Rows", f"{self.row_count - self.tombstone_count:,}"),
+            format_field("Tombstones", f"{self.tombstone_count:,}"),
+            format_field("Last repair", last_repair),
         ]
 
-    def fields(self) -> dict[str, object]:
-        """For programs."""
+    def to_json(self) -> dict[str, object]:
+        """Return the fields of the JSON output."""
         return {
             "row_count": self.row_count - self.tombstone_count,
             "tombstone_count": self.tombstone_count,
-            "repaired_at": rfc3339(self.repaired_at or 0),
+            "repaired_at": format_rfc3339(self.repaired_at or 0),
         }
 
 
-def info_text(
+def format_info(
     info: GetNodeInfoResponse,
-    own: Member | None,
-    holdings: Sequence[Holding] = (),
+    local_member: Member | None,
+    replica_summaries: Sequence[ReplicaSummary] = (),
     *,
     show_tokens: bool = False,
     show_counters: bool = False,
 ) -> str:
-    """Cassandra's ``nodetool info`` without the lines of a JVM; what only this system has comes after the token."""
-    values = {} if own is None else own.values
-    tokens = [] if own is None else own.tokens
+    """Format ``info`` as Cassandra does, without the JVM lines. Our additional lines follow the tokens."""
+    values = {} if local_member is None else local_member.values
+    tokens = [] if local_member is None else local_member.tokens
     lines = [
-        labelled("ID", printable(info.host_id)),
-        labelled("Gossip active", str(info.gossip_active).lower()),
-        labelled("Native Transport active", str(values.get("RPC_READY") == "true").lower()),
-        labelled("Load", byte_size(None if own is None else own.load_bytes)),
-        labelled("Generation No", info.generation),
-        labelled("Uptime (seconds)", int(info.uptime_seconds)),
-        labelled("Resident Memory (MB)", f"{info.memory_resident_bytes / (1 << 20):.2f}"),
-        labelled("Data Center", printable(info.datacenter)),
-        labelled("Rack", printable(info.rack)),
+        format_field("ID", escape_unprintable(info.host_id)),
+        format_field("Gossip active", str(info.gossip_active).lower()),
+        format_field("Native Transport active", str(values.get("RPC_READY") == "true").lower()),
+        format_field("Load", format_bytes(None if local_member is None else local_member.load_bytes)),
+        format_field("Generation No", info.generation),
+        format_field("Uptime (seconds)", int(info.uptime_seconds)),
+        format_field("Resident Memory (MB)", f"{info.memory_resident_bytes / (1 << 20):.2f}"),
+        format_field("Data Center", escape_unprintable(info.datacenter)),
+        format_field("Rack", escape_unprintable(info.rack)),
     ]
     if not tokens:
-        lines.append(labelled("Token", "(node is not joined to the cluster)"))
+        lines.append(format_field("Token", "(node is not joined to the cluster)"))
     elif show_tokens:
-        lines += [labelled("Token", printable(token)) for token in tokens]
+        lines += [format_field("Token", escape_unprintable(token)) for token in tokens]
     elif len(tokens) == 1:
-        lines.append(labelled("Token", printable(tokens[0])))
+        lines.append(format_field("Token", escape_unprintable(tokens[0])))
     else:
-        lines.append(labelled("Token", f"(invoke with -T/--tokens to see all {len(tokens)} tokens)"))
-    status = "" if own is None else own.status
+        lines.append(format_field("Token", f"(invoke with -T/--tokens to see all {len(tokens)} tokens)"))
+    status = "" if local_member is None else local_member.status
     lines += [
-        labelled("Bootstrap state", _BOOTSTRAP_STATES.get(status, "NEEDS_BOOTSTRAP")),
-        labelled("Endpoint", printable(info.endpoint)),
-        labelled("Heartbeat", info.heartbeat),
-        labelled("Gossip interval (s)", f"{info.interval_seconds:g}"),
-        labelled("Seeds", printable(" ".join(info.seeds)) or "(none)"),
-        labelled("Release version", printable(info.release_version)),
-        labelled("Status", printable(info.status) or "(none)"),
-        labelled("Health", "serving" if info.serving else f"not serving: {printable(info.health_reason)}"),
+        format_field("Bootstrap state", _BOOTSTRAP_STATES.get(status, "NEEDS_BOOTSTRAP")),
+        format_field("Endpoint", escape_unprintable(info.endpoint)),
+        format_field("Heartbeat", info.heartbeat),
+        format_field("Gossip interval (s)", f"{info.interval_seconds:g}"),
+        format_field("Seeds", escape_unprintable(" ".join(info.seeds)) or "(none)"),
+        format_field("Release version", escape_unprintable(info.release_version)),
+        format_field("Status", escape_unprintable(info.status) or "(none)"),
+        format_field("Health", "serving" if info.serving else f"not serving: {escape_unprintable(info.health_reason)}"),
     ]
-    for holding in holdings:
-        lines += [labelled("Keyspace", printable(holding.keyspace))] if len(holdings) > 1 else []
-        lines += holding.lines()
+    for summary in replica_summaries:
+        lines += [format_field("Keyspace", escape_unprintable(summary.keyspace))] if len(replica_summaries) > 1 else []
+        lines += summary.format_lines()
     if info.failure:
-        lines.append(labelled("Stopped because", printable(info.failure)))
+        lines.append(format_field("Stopped because", escape_unprintable(info.failure)))
     if show_counters:
-        lines += [f"{printable(counter.name)} {_number(counter.value)}" for counter in info.counters]
+        lines += [f"{escape_unprintable(counter.name)} {_format_counter(counter.value)}" for counter in info.counters]
     return "\n".join(lines)
 
 
-def info_content(info: GetNodeInfoResponse, own: Member | None, holdings: Sequence[Holding] = ()) -> dict[str, Any]:
-    """The same for programs."""
-    load_bytes = None if own is None else own.load_bytes
+def info_to_json(
+    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary] = ()
+) -> dict[str, Any]:
+    """Return the JSON output of ``info``."""
+    load_bytes = None if local_member is None else local_member.load_bytes
     return {
-        **fields_of(info),
-        "native_transport_active": own is not None and own.values.get("RPC_READY") == "true",
+        **message_to_dict(info),
+        "native_transport_active": local_member is not None and local_member.values.get("RPC_READY") == "true",
         "load_bytes": None if load_bytes is None else int(load_bytes),
-        "generation_time": rfc3339(info.generation),
+        "generation_time": format_rfc3339(info.generation),
         "memory_resident_bytes": int(info.memory_resident_bytes),
-        "tokens": [] if own is None else own.tokens,
+        "tokens": [] if local_member is None else local_member.tokens,
         "counters": {counter.name: counter.value for counter in info.counters},
-        **(holdings[0].fields() if len(holdings) == 1 else {}),
-        "keyspaces": [{"keyspace": holding.keyspace, **holding.fields()} for holding in holdings],
+        **(replica_summaries[0].to_json() if len(replica_summaries) == 1 else {}),
+        "keyspaces": [{"keyspace": summary.keyspace, **summary.to_json()} for summary in replica_summaries],
     }
 
 
@@ -169,22 +173,24 @@ def info_content(info: GetNodeInfoResponse, own: Member | None, holdings: Sequen
 @click.option("-T", "--tokens", "show_tokens", is_flag=True, help="Show all tokens.")
 @click.option("-c", "--counters", "show_counters", is_flag=True, help="Show all counters of the node, one per line.")
 def info(options: Options, *, show_tokens: bool, show_counters: bool) -> None:
-    """Show the node itself: identity, load, uptime."""
+    """Show the node's identity, load and uptime."""
     with connect(options) as node:
-        own_info = node.ask("GetNodeInfo")
-        own = _own(node.ask("GetClusterView"))
-        replicas = node.replicas_if_any()
-        summaries = node.summaries_if_any() if replicas else None
-    holdings = [Holding.of(replica, summaries) for replica in replicas]
-    text = info_text(own_info, own, holdings, show_tokens=show_tokens, show_counters=show_counters)
-    options.show(info_content(own_info, own, holdings), text)
+        node_info = node.query("GetNodeInfo")
+        local_member = _find_local_member(node.query("GetClusterView"))
+        replicas = node.describe_replicas()
+        summaries = node.try_summarize_repairs() if replicas else None
+    replica_summaries = [ReplicaSummary.from_responses(replica, summaries) for replica in replicas]
+    text = format_info(node_info, local_member, replica_summaries, show_tokens=show_tokens, show_counters=show_counters)
+    options.show(info_to_json(node_info, local_member, replica_summaries), text)
 
 
-def failuredetector_text(response: GetFailureDetectorResponse, book: AddressBook) -> str:
-    """Phi of each endpoint."""
-    endpoints = sorted(response.endpoints, key=lambda view: address_order(view.endpoint))
+def format_failuredetector(response: GetFailureDetectorResponse, addresses: AddressFormatter) -> str:
+    """Format the phi of each endpoint as a table."""
+    endpoints = sorted(response.endpoints, key=lambda view: address_sort_key(view.endpoint))
     return "\n".join(
-        table([("Endpoint", "Phi"), *((book.plain(view.endpoint), f"{view.phi:.8f}") for view in endpoints)])
+        format_table(
+            [("Endpoint", "Phi"), *((addresses.format(view.endpoint), f"{view.phi:.8f}") for view in endpoints)]
+        )
     )
 
 
@@ -192,57 +198,58 @@ def failuredetector_text(response: GetFailureDetectorResponse, book: AddressBook
     "nodetool failuredetector", "nodetool failuredetector --output json | jq '.endpoints[] | {endpoint, phi}'"
 )
 def failuredetector(options: Options) -> None:
-    """Show phi, the suspicion, of every other endpoint.
+    """Show the suspicion level (phi) of every other endpoint.
 
-    Above the threshold (8 by default) an endpoint is suspected. A few nodes, its monitors, look after each endpoint; on
-    the other nodes phi may be low although the monitors hold it for DOWN. 'nodetool why' explains a single endpoint.
+    An endpoint is suspected when its phi exceeds the threshold (8 by default). Each endpoint is monitored by only a few
+    nodes, so phi may be low on this node even though the monitors consider the endpoint down. Use 'nodetool why' to
+    investigate a single endpoint.
     """
     with connect(options) as node:
-        response = node.ask("GetFailureDetector")
-        own_info = node.ask("GetNodeInfo")
-    if not own_info.gossip_active:
-        click.echo("nodetool: gossip is off on this node, so these values are old (see 'nodetool status')", err=True)
+        response = node.query("GetFailureDetector")
+        node_info = node.query("GetNodeInfo")
+    if not node_info.gossip_active:
+        click.echo("nodetool: gossip is off on this node, so these values are stale (see 'nodetool status')", err=True)
     if response.local_pause_remaining_seconds > 0:
         click.echo(
-            f"nodetool: for another {response.local_pause_remaining_seconds:.1f} s this node holds nobody for down, "
-            "because its own process had stood still",
+            f"nodetool: this node will not mark any peer down for another {response.local_pause_remaining_seconds:.1f} "
+            "s, because its own process was paused",
             err=True,
         )
-    # Its own address is not among the rows, but decides as in `status` whether a host is shared.
-    book = options.book([own_info.endpoint, *(view.endpoint for view in response.endpoints)])
-    content = fields_of(response)
-    content["endpoints"].sort(key=lambda endpoint: address_order(endpoint["endpoint"]))
-    options.show(content, failuredetector_text(response, book))
+    # Include the node's own address, although it has no row, so that ports are shown exactly when `status` shows them.
+    addresses = options.address_formatter([node_info.endpoint, *(view.endpoint for view in response.endpoints)])
+    content = message_to_dict(response)
+    content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
+    options.show(content, format_failuredetector(response, addresses))
 
 
-def replicas_text(replica: DescribeReplicaResponse, book: AddressBook) -> str:
-    """The replica, in the manner of ``nodetool info``."""
+def format_replica(replica: DescribeReplicaResponse, addresses: AddressFormatter) -> str:
+    """Format the description of a replica in the style of ``nodetool info``."""
     rows: Sequence[tuple[str, Any]] = (
-        ("Keyspace", printable(replica.keyspace)),
+        ("Keyspace", escape_unprintable(replica.keyspace)),
         ("Live rows", replica.row_count - replica.tombstone_count),
         ("Tombstones", replica.tombstone_count),
         ("Rows in the tree", replica.row_count),
         ("Root hash", replica.root_digest.hex()),
         ("Tree depth", replica.tree_depth),
-        ("Stored", byte_size(replica.stored_bytes)),
+        ("Stored", format_bytes(replica.stored_bytes)),
         ("Replication factor", replica.replication_factor),
-        ("Replicas", ", ".join(map(book.plain, replica.replicas))),
+        ("Replicas", ", ".join(map(addresses.format, replica.replicas))),
     )
-    return "\n".join(labelled(label, value) for label, value in rows)
+    return "\n".join(format_field(label, value) for label, value in rows)
 
 
 @node_command("nodetool replicas", "nodetool replicas --output json | jq -r .root_digest")
 @click.argument("keyspace", default="")
 def replicas(options: Options, keyspace: str) -> None:
-    """Show how many rows the node holds, and their hash.
+    """Show the node's row counts and root hash.
 
-    Replicas with equal root hashes hold equal rows.
+    Replicas with the same root hash hold the same rows.
     """
     with connect(options) as node:
-        replica = node.ask_repair("DescribeReplica", keyspace=keyspace)
+        replica = node.call_repair("DescribeReplica", keyspace=keyspace)
     content = {
-        **fields_of(replica),
+        **message_to_dict(replica),
         "live_row_count": replica.row_count - replica.tombstone_count,
         "root_digest": replica.root_digest.hex(),
     }
-    options.show(content, replicas_text(replica, options.book(replica.replicas)))
+    options.show(content, format_replica(replica, options.address_formatter(replica.replicas)))

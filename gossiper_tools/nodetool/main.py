@@ -1,4 +1,4 @@
-"""The ``nodetool`` command: the group of all commands, and its help."""
+"""Defines the top-level ``nodetool`` command group and its help, and registers all subcommands."""
 
 from __future__ import annotations
 
@@ -8,23 +8,20 @@ from typing import Final
 
 import click
 
-from gossiper_tools.nodetool import gossip, netstats, repair, repair_admin, user_events, why
-from gossiper_tools.nodetool import info as node
-from gossiper_tools.nodetool import status as cluster
-from gossiper_tools.nodetool import topology as membership
+from gossiper_tools.nodetool import gossip, info, netstats, repair, repair_admin, status, topology, user_events, why
 from gossiper_tools.nodetool.options import node_options
-from peerkit.cli import CommandGroup, examples, run_command
+from peerkit.cli import CommandGroup, format_examples, run_command
 
 _EPILOG = """\b
 Exit status:
-  0    done
-  1    it was tried and failed
-  2    wrong usage, or a name that is not there
+  0    success
+  1    the operation failed
+  2    invalid usage, or an unknown name or ID
   3    replicas differ (repair --preview or --validate with --exit-code)
-  4    partly done: not all replicas were repaired, not all nodes know it
-  5    the node cannot be reached, is silent, or is not ready
+  4    partial success: some replicas or nodes were not reached
+  5    the node is unreachable, unresponsive or not ready
   130  interrupted
-  141  whoever read the output has gone
+  141  the output pipe was closed
 
 \b
 Examples:
@@ -38,7 +35,7 @@ Examples:
 """
 
 
-#: They take a node out.
+#: Commands that take a node out of service, and are therefore never suggested as the correction of a typo.
 _NEVER_SUGGESTED: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate")
 
 
@@ -51,21 +48,21 @@ _NEVER_SUGGESTED: Final = ("disablegossip", "decommission", "drain", "removenode
 @node_options
 @click.version_option(package_name="gossiper")
 def nodetool() -> None:
-    """Ask a running node about its cluster, and have it repair its replicas, leave, remove others.
+    """Inspect a cluster, repair replicas and remove nodes.
 
-    The options below may also stand after the command.
+    The options below can be given before or after the command.
     """
 
 
-@nodetool.command("help", epilog=examples("nodetool help repair_admin throttle"))
+@nodetool.command("help", epilog=format_examples("nodetool help repair_admin throttle"))
 @click.argument("command", nargs=-1)
 @click.pass_context
 def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
-    """Show this help, or that of a command."""
+    """Show help for nodetool or for a command."""
     context = ctx.parent or ctx
     for name in command:
         if not isinstance(context.command, click.Group):
-            raise click.UsageError(f"{context.command_path} has no commands of its own", context)
+            raise click.UsageError(f"{context.command_path} has no subcommands", context)
         _, inner, _ = context.command.resolve_command(context, [name])
         if inner is not None:
             context = click.Context(inner, info_name=name, parent=context)
@@ -73,14 +70,14 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 
 
 for _command in (
-    cluster.status,
+    status.status,
     why.why,
-    cluster.describecluster,
-    cluster.gossipinfo,
-    node.info,
-    node.failuredetector,
+    status.describecluster,
+    status.gossipinfo,
+    info.info,
+    info.failuredetector,
     netstats.netstats,
-    node.replicas,
+    info.replicas,
     repair.repair,
     repair_admin.repair_admin,
     gossip.statusgossip,
@@ -91,16 +88,16 @@ for _command in (
     gossip.waitsettled,
     user_events.event,
     user_events.query,
-    membership.decommission,
-    membership.drain,
-    membership.removenode,
-    membership.assassinate,
+    topology.decommission,
+    topology.drain,
+    topology.removenode,
+    topology.assassinate,
 ):
     nodetool.add_command(_command)
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Run nodetool with ``args`` (default: those of the process) and return its exit status."""
+    """Run nodetool with ``args`` (default: ``sys.argv[1:]``) and return its exit status."""
     return run_command(nodetool, "nodetool", args)
 
 

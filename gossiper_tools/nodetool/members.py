@@ -1,4 +1,4 @@
-"""The endpoints of a cluster in nodetool's terms: one line each of ``status``."""
+"""Interprets the gossip state of each endpoint as a cluster member, for ``status``, ``info`` and other commands."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from gossiper_tools.nodetool.render import LIVENESS, address_order
+from gossiper_tools.nodetool.render import LIVENESS_LABELS, address_sort_key
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import EndpointView, GetClusterViewResponse
 
-_STATE_LETTERS: Final = {
+_STATE_LABELS: Final = {
     "NORMAL": ("N", "normal"),
     "shutdown": ("N", "normal"),
     "hibernate": ("N", "normal"),
@@ -22,54 +22,54 @@ _STATE_LETTERS: Final = {
     "BOOT_REPLACE": ("J", "joining"),
     "MOVING": ("M", "moving"),
 }
-#: Said by endpoints that have stopped, whatever was last heard of them.
-_STOPPED: Final = frozenset({"shutdown", "hibernate", "removing"})
-#: No longer members, only remembered for a while.
-_GONE: Final = frozenset({"LEFT", "removed"})
+#: The statuses of stopped nodes. These are shown as down, regardless of the failure detector's verdict.
+_STOPPED_STATUSES: Final = frozenset({"shutdown", "hibernate", "removing"})
+#: The statuses of former members, which gossip remembers for a limited time.
+_DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One endpoint of a cluster view in nodetool's terms."""
+    """An endpoint from a cluster view, with its application states parsed for display."""
 
     view: EndpointView
     values: Mapping[str, str]
 
     @classmethod
-    def of(cls, view: EndpointView) -> Member:
-        """The member that ``view`` describes."""
+    def from_view(cls, view: EndpointView) -> Member:
+        """Create a member from the view of its endpoint."""
         return cls(view, {state.key: state.value for state in view.states})
 
     @property
     def endpoint(self) -> str:
-        """``host:port``, canonical."""
+        """The canonical ``host:port`` of the member."""
         return self.view.endpoint
 
     @property
     def status(self) -> str:
-        """First piece of STATUS; "" while it is not known."""
+        """The first field of the STATUS state, or an empty string if it is not known yet."""
         return self.values.get("STATUS", "").partition(",")[0]
 
     @property
     def liveness(self) -> tuple[str, str]:
-        """Letter and word: up, down, or unknown (heard of, not confirmed)."""
-        if self.status in _STOPPED:
+        """The liveness as a letter and a word: up, down, suspect, or unknown for an unconfirmed endpoint."""
+        if self.status in _STOPPED_STATUSES:
             return "D", "down"
-        return LIVENESS.get(self.view.liveness, ("?", "unknown"))
+        return LIVENESS_LABELS.get(self.view.liveness, ("?", "unknown"))
 
     @property
     def state(self) -> tuple[str, str]:
-        """Letter and word: normal, leaving, joining, moving; unknown while no STATUS has come."""
-        return _STATE_LETTERS.get(self.status, ("?", "unknown"))
+        """The state as a letter and a word: normal, leaving, joining, moving, or unknown if STATUS is missing."""
+        return _STATE_LABELS.get(self.status, ("?", "unknown"))
 
     @property
     def alive(self) -> bool:
-        """True for UP, and for a node that is only suspected."""
+        """Whether the member is up or merely suspected."""
         return self.liveness[1] in {"up", "suspect"}
 
     @property
     def load_bytes(self) -> float | None:
-        """LOAD as a number; None if it is missing or no number."""
+        """The LOAD state in bytes, or None if it is missing or invalid."""
         try:
             load = float(self.values["LOAD"])
         except (KeyError, ValueError):
@@ -78,50 +78,51 @@ class Member:
 
     @property
     def tokens(self) -> list[str]:
-        """TOKENS, which are separated by commas."""
+        """The tokens in the comma-separated TOKENS state."""
         return [token for token in self.values.get("TOKENS", "").split(",") if token]
 
     @property
     def datacenter(self) -> str:
-        """DC; Cassandra's word for a node that has not said."""
+        """The member's data center, or Cassandra's placeholder if it has not published one."""
         return self.values.get("DC", "UNKNOWN_DC")
 
     @property
     def rack(self) -> str:
-        """RACK; Cassandra's word for a node that has not said."""
+        """The member's rack, or Cassandra's placeholder if it has not published one."""
         return self.values.get("RACK", "UNKNOWN_RACK")
 
     @property
     def host_id(self) -> str | None:
-        """HOST_ID."""
+        """The member's host ID, or None if it has not published one."""
         return self.values.get("HOST_ID")
 
     @property
     def serving(self) -> bool:
-        """False if the node says that it cannot serve."""
+        """Whether the member can serve requests, which is assumed unless it reports otherwise."""
         return self.values.get("HEALTH", "serving").partition(",")[0] == "serving"
 
     @property
     def health_reason(self) -> str | None:
-        """Why it cannot serve; None if it can, or does not say."""
+        """The reason why the member cannot serve requests, or None if it is serving or gave no reason."""
         return None if self.serving else self.values["HEALTH"].partition(",")[2] or None
 
 
-def members_of(view: GetClusterViewResponse) -> list[Member]:
-    """The endpoints that belong to the cluster, by address; those that have left are not among them."""
-    members = [Member.of(endpoint) for endpoint in view.endpoints]
+def list_members(view: GetClusterViewResponse) -> list[Member]:
+    """Return the current members of the cluster, sorted by address. Endpoints that have left are excluded."""
+    members = [Member.from_view(endpoint) for endpoint in view.endpoints]
     return sorted(
-        (member for member in members if member.status not in _GONE), key=lambda member: address_order(member.endpoint)
+        (member for member in members if member.status not in _DEPARTED_STATUSES),
+        key=lambda member: address_sort_key(member.endpoint),
     )
 
 
-def owned_shares(replica: DescribeReplicaResponse | None, members: Sequence[Member]) -> dict[str, float] | None:
-    """The share of all rows that each endpoint holds, 0 to 1; None if the node that answered holds no replica.
+def compute_ownership(replica: DescribeReplicaResponse | None, members: Sequence[Member]) -> dict[str, float] | None:
+    """Return the fraction of all rows that each endpoint holds, or None if the queried node has no replica.
 
-    Endpoints with tokens hold rows; those without (a bare gossiper that has joined) hold none.
+    Only endpoints with tokens hold rows. An endpoint without tokens, such as a standalone gossiper, holds none.
     """
     if replica is None or replica.replication_factor == 0:
         return None
-    holders = {member.endpoint for member in members if member.tokens} or {member.endpoint for member in members}
-    share = min(1.0, replica.replication_factor / max(1, len(holders)))
-    return {member.endpoint: share if member.endpoint in holders else 0.0 for member in members}
+    token_owners = {member.endpoint for member in members if member.tokens} or {member.endpoint for member in members}
+    share = min(1.0, replica.replication_factor / max(1, len(token_owners)))
+    return {member.endpoint: share if member.endpoint in token_owners else 0.0 for member in members}

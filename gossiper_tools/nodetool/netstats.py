@@ -1,7 +1,7 @@
-"""``netstats``: what gossip costs on the network, by kind and form of message, and how many exchanges fell back.
+"""The ``netstats`` command, which shows gossip traffic by message kind and form, and the number of fallbacks.
 
-Cassandra's command of this name shows streams and message pools; here there is gossip to show. Numbers are the node's
-counters since its process began.
+Cassandra's command of the same name shows streams and message pools instead. All counts are cumulative since the
+node's process started.
 """
 
 from __future__ import annotations
@@ -11,34 +11,34 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import byte_size, labelled, table
-from peerkit.logs import printable
+from gossiper_tools.nodetool.render import format_bytes, format_field, format_table
+from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
     from gossiper.v1.admin_pb2 import GetNodeInfoResponse
 
-_SERIES: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
-_LABEL: Final = re.compile(r'(\w+)="([^"]*)"')
-#: In the order of an exchange; whatever a newer node counts beside them comes last.
+_SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
+_LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')
+#: The message kinds, in the order in which an exchange uses them. Unknown kinds from a newer node are listed last.
 _KINDS: Final = ("syn", "ack", "ack2", "ack2_reply", "echo_request", "echo_reply")
 _FORMS: Final = ("compact", "plain", "unknown")
-#: Of messages of one kind and form.
-_NUMBERS: Final = ("sent_count", "sent_bytes", "received_count", "received_bytes")
-_EXCHANGES: Final = ("compact", "plain")
+#: The counters that are kept for each combination of message kind and form.
+_TRAFFIC_COUNTERS: Final = ("sent_count", "sent_bytes", "received_count", "received_bytes")
+_EXCHANGE_FORMS: Final = ("compact", "plain")
 
 
 class NetworkStatistics:
-    """The counters of a node that concern its network."""
+    """The network statistics of a node, extracted from its counters."""
 
     def __init__(self, info: GetNodeInfoResponse) -> None:
         traffic: dict[tuple[str, str], Counter[str]] = {}
-        self.exchanges: dict[str, int] = dict.fromkeys(_EXCHANGES, 0)
-        self.fell_back = 0
-        """Exchanges that began compact and ended plain; they are counted as both."""
-        self.refused: dict[str, int] = {}
+        self.exchanges: dict[str, int] = dict.fromkeys(_EXCHANGE_FORMS, 0)
+        self.fallback_count = 0
+        """The number of exchanges that fell back from the compact to the plain form. They count toward both forms."""
+        self.rejections: dict[str, int] = {}
         self.send_failures: dict[str, int] = {}
         for counter in info.counters:
-            name, labels = _series(counter.name)
+            name, labels = _parse_series(counter.name)
             value = int(counter.value)
             match name:
                 case "gossiper_messages_total" | "gossiper_message_bytes_total":
@@ -47,68 +47,73 @@ class NetworkStatistics:
                 case "gossiper_exchanges_total":
                     self.exchanges[labels.get("kind", "unknown")] = value
                 case "gossiper_exchanges_ended_plain_total":
-                    self.fell_back = value
+                    self.fallback_count = value
                 case "gossiper_refused_total":
-                    self.refused[labels.get("reason", "unknown")] = value
+                    self.rejections[labels.get("reason", "unknown")] = value
                 case "gossiper_send_failures_total":
                     self.send_failures[labels.get("reason", "unknown")] = value
         order = {key: index for index, key in enumerate(_KINDS + _FORMS)}
-        last = len(order)
+        unknown_rank = len(order)
         self.messages = dict(
-            sorted(traffic.items(), key=lambda item: (*(order.get(word, last) for word in item[0]), *item[0]))
+            sorted(traffic.items(), key=lambda item: (*(order.get(word, unknown_rank) for word in item[0]), *item[0]))
         )
 
     @property
     def exchange_count(self) -> int:
-        """All exchanges."""
-        return sum(self.exchanges.values()) - min(self.fell_back, self.exchanges["plain"])
+        """The total number of exchanges, with each fallback counted once."""
+        return sum(self.exchanges.values()) - min(self.fallback_count, self.exchanges["plain"])
 
     def ratio(self, count: int) -> float:
-        """The share of all exchanges; 0 when there was none."""
+        """Return ``count`` as a fraction of all exchanges, or 0 if there were none."""
         return count / self.exchange_count if self.exchange_count else 0.0
 
     def total(self) -> Counter[str]:
-        """All kinds and forms together."""
+        """Return the counters summed over all message kinds and forms."""
         return sum(self.messages.values(), Counter())
 
 
-def _series(text: str) -> tuple[str, dict[str, str]]:
-    """Name and labels of a counter, as Prometheus writes them."""
-    match = _SERIES.fullmatch(text)
-    return (match[1], dict(_LABEL.findall(match[2] or ""))) if match else (text, {})
+def _parse_series(text: str) -> tuple[str, dict[str, str]]:
+    """Parse a Prometheus series name into the metric name and its labels."""
+    match = _SERIES_PATTERN.fullmatch(text)
+    return (match[1], dict(_LABEL_PATTERN.findall(match[2] or ""))) if match else (text, {})
 
 
-def netstats_text(info: GetNodeInfoResponse) -> str:
-    """Two tables, as people compare them."""
+def format_netstats(info: GetNodeInfoResponse) -> str:
+    """Format the statistics as a table of exchanges and a table of messages."""
     statistics = NetworkStatistics(info)
-    lines = [f"Mode: {printable(info.status) or 'STARTING'}"]
+    lines = [f"Mode: {escape_unprintable(info.status) or 'STARTING'}"]
     if not info.gossip_active:
         lines.append("Gossip is not running.")
     rows = [("Exchanges", "Count", "Share")]
-    rows += [_exchange_row(kind, count, statistics) for kind, count in statistics.exchanges.items()]
-    rows.append(_exchange_row("fell back", statistics.fell_back, statistics))
-    lines += ["", *table(rows)]
+    rows += [_format_exchange_row(kind, count, statistics) for kind, count in statistics.exchanges.items()]
+    rows.append(_format_exchange_row("fell back", statistics.fallback_count, statistics))
+    lines += ["", *format_table(rows)]
     messages: list[tuple[str, ...]] = [("Messages", "Form", "Sent", "Bytes sent", "Received", "Bytes received")]
-    messages += [_row(kind, form, one) for (kind, form), one in statistics.messages.items()]
-    messages.append(_row("total", "", statistics.total()))
-    lines += ["", *table(messages)]
-    for label, counts in (("Refused", statistics.refused), ("Not delivered", statistics.send_failures)):
-        listed = ", ".join(f"{printable(reason)} {count}" for reason, count in counts.items())
-        lines += ([""] if label == "Refused" else []) + [labelled(label, listed or 0, 14)]
+    messages += [
+        _format_message_row(kind, form, traffic_counts) for (kind, form), traffic_counts in statistics.messages.items()
+    ]
+    messages.append(_format_message_row("total", "", statistics.total()))
+    lines += ["", *format_table(messages)]
+    for label, counts in (("Rejected", statistics.rejections), ("Not delivered", statistics.send_failures)):
+        summary = ", ".join(f"{escape_unprintable(reason)} {count}" for reason, count in counts.items())
+        lines += ([""] if label == "Rejected" else []) + [format_field(label, summary or 0, 14)]
     return "\n".join(lines)
 
 
-def _exchange_row(kind: str, count: int, statistics: NetworkStatistics) -> tuple[str, str, str]:
-    return printable(kind), str(count), f"{statistics.ratio(count):.1%}"
+def _format_exchange_row(kind: str, count: int, statistics: NetworkStatistics) -> tuple[str, str, str]:
+    return escape_unprintable(kind), str(count), f"{statistics.ratio(count):.1%}"
 
 
-def _row(kind: str, form: str, one: Counter[str]) -> tuple[str, ...]:
-    counts = (byte_size(one[name]) if name.endswith("bytes") else str(one[name]) for name in _NUMBERS)
-    return (printable(kind), printable(form), *counts)
+def _format_message_row(kind: str, form: str, traffic_counts: Counter[str]) -> tuple[str, ...]:
+    counts = (
+        format_bytes(traffic_counts[name]) if name.endswith("bytes") else str(traffic_counts[name])
+        for name in _TRAFFIC_COUNTERS
+    )
+    return (escape_unprintable(kind), escape_unprintable(form), *counts)
 
 
-def netstats_content(info: GetNodeInfoResponse) -> dict[str, Any]:
-    """The same for programs."""
+def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
+    """Return the JSON output of ``netstats``."""
     statistics = NetworkStatistics(info)
     return {
         "endpoint": info.endpoint,
@@ -119,31 +124,32 @@ def netstats_content(info: GetNodeInfoResponse) -> dict[str, Any]:
             for kind, count in statistics.exchanges.items()
         ],
         "exchange_count": statistics.exchange_count,
-        "fell_back_count": statistics.fell_back,
-        "fell_back_ratio": statistics.ratio(statistics.fell_back),
+        "fell_back_count": statistics.fallback_count,
+        "fell_back_ratio": statistics.ratio(statistics.fallback_count),
         "messages": [
-            {"kind": kind, "form": form, **_numbers(one)} for (kind, form), one in statistics.messages.items()
+            {"kind": kind, "form": form, **_traffic_to_json(traffic_counts)}
+            for (kind, form), traffic_counts in statistics.messages.items()
         ],
-        **{f"total_{key}": value for key, value in _numbers(statistics.total()).items()},
-        "refused": _reasons(statistics.refused),
-        "send_failures": _reasons(statistics.send_failures),
+        **{f"total_{key}": value for key, value in _traffic_to_json(statistics.total()).items()},
+        "refused": _reasons_to_json(statistics.rejections),
+        "send_failures": _reasons_to_json(statistics.send_failures),
     }
 
 
-def _numbers(one: Counter[str]) -> dict[str, int]:
-    return {name: one[name] for name in _NUMBERS}
+def _traffic_to_json(traffic_counts: Counter[str]) -> dict[str, int]:
+    return {name: traffic_counts[name] for name in _TRAFFIC_COUNTERS}
 
 
-def _reasons(counts: dict[str, int]) -> list[dict[str, Any]]:
+def _reasons_to_json(counts: dict[str, int]) -> list[dict[str, Any]]:
     return [{"reason": reason, "count": count} for reason, count in counts.items()]
 
 
 @node_command("nodetool netstats", "nodetool netstats --output json | jq .fell_back_ratio")
 def netstats(options: Options) -> None:
-    """Show what gossip costs in messages and bytes.
+    """Show gossip traffic in messages and bytes.
 
-    Bytes are those of the messages before compression, without what gRPC and TCP add.
+    Sizes are measured before compression, and exclude gRPC and TCP overhead.
     """
     with connect(options) as node:
-        info = node.ask("GetNodeInfo")
-    options.show(netstats_content(info), netstats_text(info))
+        info = node.query("GetNodeInfo")
+    options.show(netstats_to_json(info), format_netstats(info))

@@ -1,4 +1,4 @@
-"""The options that every command takes, before or after its name, and how a command shows its answer."""
+"""The options that all commands share, and the helpers that connect to a node and print a command's result."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import click
 
 from gossiper_tools.nodetool.errors import UnreachableError
-from gossiper_tools.nodetool.render import AddressBook, resolved_name
-from peerkit.cli import examples, seconds, show
-from peerkit.logs import rfc3339
+from gossiper_tools.nodetool.render import AddressFormatter, resolve_host_name
+from peerkit.cli import format_examples, print_result, seconds
+from peerkit.logs import format_rfc3339
 
 if TYPE_CHECKING:
-    from gossiper_tools.nodetool.connection import Node
+    from gossiper_tools.nodetool.connection import NodeClient
 
-#: The environment variable with a directory of certificates, as for ``kvstore``.
-TLS: Final = "KVSTORE_TLS"
-#: Cassandra's port for administration (JMX there).
+#: The environment variable that names the certificate directory. ``kvstore`` uses the same one.
+TLS_ENV_VAR: Final = "KVSTORE_TLS"
+#: The default admin port, which is the same as Cassandra's JMX port.
 PORT_DEFAULT: Final = 7199
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
-#: Between two looks of ``--watch``.
-FOLLOW_SECONDS: Final = 1.0
+#: The refresh interval of ``--watch``.
+WATCH_INTERVAL_SECONDS: Final = 1.0
 #: The longest host name DNS allows (RFC 1035).
 HOST_LENGTH_MAX: Final = 253
-_HOST: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.-]+)?")
+_HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.-]+)?")
 
-_COMMON_OPTIONS: Final = """
+_COMMON_OPTIONS_HELP: Final = """
 
 \b
 For -h, -p, --tls, --timeout, -pp and --output see 'nodetool --help'."""
@@ -44,78 +44,80 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 @dataclass(slots=True)
 class Options:
-    """Which node is asked, and how its answer is shown."""
+    """The common options, which select the node to connect to and the output format."""
 
     host: str = ""
-    """Empty: this machine."""
+    """The host of the node, or an empty string for this machine."""
     port: int = PORT_DEFAULT
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
     print_port: bool = False
     output: Literal["text", "json"] = "text"
-    tls: Path | None = field(default_factory=lambda: Path(os.environ[TLS]) if os.environ.get(TLS) else None)
+    tls: Path | None = field(
+        default_factory=lambda: Path(os.environ[TLS_ENV_VAR]) if os.environ.get(TLS_ENV_VAR) else None
+    )
     resolve_ip: bool = False
 
-    def book(self, endpoints: Iterable[str]) -> AddressBook:
-        """How the endpoints of one output are written."""
-        resolve = resolved_name if self.resolve_ip else None
-        return AddressBook(endpoints, print_port=self.print_port, resolve=resolve)
+    def address_formatter(self, endpoints: Iterable[str]) -> AddressFormatter:
+        """Create the formatter for the endpoints that appear in one output."""
+        resolve = resolve_host_name if self.resolve_ip else None
+        return AddressFormatter(endpoints, print_port=self.print_port, resolve=resolve)
 
     @property
     def json(self) -> bool:
-        """True if standard output carries one JSON object."""
+        """Whether the result is printed as a JSON object."""
         return self.output == "json"
 
     def show(self, content: Mapping[str, Any], text: str = "") -> None:
-        """Print ``content`` as JSON with the time, or ``text`` if there is any."""
-        show(self.output, {"time": rfc3339(time.time()), **content}, text)
+        """Print ``content`` with a timestamp if JSON output is selected. Otherwise print ``text``, unless empty."""
+        print_result(self.output, {"time": format_rfc3339(time.time()), **content}, text)
 
-    def follow(self, look: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
-        """Show what ``look`` returns, until Ctrl-C: in place, or in a pipe each time the text has changed."""
+    def watch(self, poll: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
+        """Print the result of ``poll`` until Ctrl-C. A terminal is updated in place, and a pipe gets each change."""
         from rich.live import Live  # noqa: PLC0415 - slow to import
-        from rich.text import Text  # noqa: PLC0415 - as above
+        from rich.text import Text  # noqa: PLC0415 - slow to import
 
-        content, text = look()
-        shown = ""
+        content, text = poll()
+        last_text = ""
         in_place = sys.stdout.isatty() and not self.json
         with suppress(KeyboardInterrupt), Live(auto_refresh=False) if in_place else nullcontext() as live:
             while True:
                 if live is not None:
                     live.update(Text.from_ansi(text, no_wrap=True), refresh=True)
-                elif text != shown:
+                elif text != last_text:
                     self.show(content, f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S}\n{text}")
                     sys.stdout.flush()
-                shown = text
-                time.sleep(FOLLOW_SECONDS)
+                last_text = text
+                time.sleep(WATCH_INTERVAL_SECONDS)
                 try:
-                    content, text = look()
-                except UnreachableError as error:  # it may be back soon
+                    content, text = poll()
+                except UnreachableError as error:  # Keep polling, because the node may be restarting.
                     content, text = {"error": error.message}, error.message
 
 
 pass_options = click.make_pass_decorator(Options, ensure=True)
 
 
-def connect(options: Options) -> Node:
-    """A connection to the node that the options name; to be used in a with block."""
-    from gossiper_tools.nodetool.connection import Node  # noqa: PLC0415 - gRPC takes longer to import than `--help` may take
+def connect(options: Options) -> NodeClient:
+    """Connect to the node that the options select. Use the result as a context manager."""
+    from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
 
-    return Node(options.host, options.port, options.timeout_seconds, options.tls)
+    return NodeClient(options.host, options.port, options.timeout_seconds, options.tls)
 
 
-def _host(text: str) -> str:
+def _parse_host(text: str) -> str:
     host = text[1:-1] if text.startswith("[") and text.endswith("]") else text
-    if len(host) > HOST_LENGTH_MAX or not _HOST.fullmatch(host):
-        raise click.BadParameter(f"{text!r} is not a host name or an IP address; the port goes into -p")
+    if len(host) > HOST_LENGTH_MAX or not _HOST_PATTERN.fullmatch(host):
+        raise click.BadParameter(f"{text!r} is not a host name or an IP address; use -p to specify the port")
     return host
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65535):
-        raise click.BadParameter(f"{text!r} is not a port, a number from 1 to 65535")
+        raise click.BadParameter(f"{text!r} is not a valid port; expected a number from 1 to 65535")
     return int(text)
 
 
-def _remember(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+def _store_option(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
     if value is not None and param.name is not None:
         setattr(ctx.ensure_object(Options), param.name, value)
     return value
@@ -126,21 +128,21 @@ resolve_option: Final = click.option(
     "--resolve-ip",
     is_flag=True,
     default=None,
-    callback=_remember,
+    callback=_store_option,
     expose_value=False,
-    help="Show names instead of addresses.",
+    help="Show host names instead of IP addresses.",
 )
 
 
 def node_options(command: _F, *, hidden: bool = False) -> _F:
-    """Add the common options. An option after the name of the command wins over the same one before it."""
-    common: dict[str, Any] = {"callback": _remember, "expose_value": False, "hidden": hidden}
+    """Add the common options to a command. An option after the command name overrides the same option before it."""
+    common: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
     for option in (
         click.option(
             "--output",
             type=click.Choice(["text", "json"]),
             metavar="[text|json]",
-            help="Form of the output.  [default: text]",
+            help="Output format.  [default: text]",
             **common,
         ),
         click.option(
@@ -148,7 +150,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             "--print-port",
             is_flag=True,
             default=None,
-            help="Show addresses with their port (always done when two endpoints share a host).",
+            help="Show ports in addresses. This is automatic if two endpoints share a host.",
             **common,
         ),
         click.option(
@@ -156,26 +158,26 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             "timeout_seconds",
             type=seconds,
             metavar="SECONDS",
-            help=f"How long to wait for an answer.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
+            help=f"How long to wait for a response.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
             **common,
         ),
         click.option(
             "--tls",
             type=click.Path(path_type=Path, exists=True, file_okay=False),
             metavar="DIR",
-            help="Certificate of an operator: for a node on another machine, and to remove nodes where TLS is on.  "
-            f"[env var: {TLS}]",
+            help="Operator certificate directory. In a cluster with TLS, this is required to connect to a remote "
+            f"node or to remove nodes.  [env var: {TLS_ENV_VAR}]",
             **common,
         ),
         click.option(
-            "-p", "--port", type=_port, metavar="PORT", help=f"Its port.  [default: {PORT_DEFAULT}]", **common
+            "-p", "--port", type=_parse_port, metavar="PORT", help=f"Admin port.  [default: {PORT_DEFAULT}]", **common
         ),
         click.option(
             "-h",
             "--host",
-            type=_host,
+            type=_parse_host,
             metavar="HOST",
-            help="Host of the node's administration listener.  [default: this machine]",
+            help="Host of the node's admin listener.  [default: this machine]",
             **common,
         ),
     ):
@@ -184,15 +186,18 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
 
 
 def node_command(
-    *lines: str, group: click.Group | None = None, name: str | None = None
+    *examples: str, group: click.Group | None = None, name: str | None = None
 ) -> Callable[[Callable[..., Any]], click.Command]:
-    """Make a command that asks a node, with ``lines`` as examples. It gets the ``Options``.
+    """Return a decorator that turns a function into a command, with ``examples`` at the end of its help.
 
-    Its help names the common options in one line, so that a page of help fits a terminal.
+    The function receives the :class:`Options` as its first argument. The help summarizes the common options in one
+    line, so that it fits on a screen.
     """
 
     def decorate(function: Callable[..., Any]) -> click.Command:
-        make = click.command if group is None else group.command
-        return make(name, epilog=examples(*lines) + _COMMON_OPTIONS)(node_options(pass_options(function), hidden=True))
+        command_decorator = click.command if group is None else group.command
+        return command_decorator(name, epilog=format_examples(*examples) + _COMMON_OPTIONS_HELP)(
+            node_options(pass_options(function), hidden=True)
+        )
 
     return decorate

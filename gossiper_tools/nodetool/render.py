@@ -1,4 +1,4 @@
-"""How things look: tables, sizes, addresses, JSON. Pure functions; nothing here prints or asks."""
+"""Formats tables, sizes, addresses and JSON. The functions here neither print anything nor contact a node."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from peerkit.logs import printable, rfc3339
+from peerkit.logs import escape_unprintable, format_rfc3339
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 _UNITS: Final = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
-#: A line of people's text; longer reasons are cut so that an error stays one line of a terminal or two.
+#: The length at which a message is truncated, so that an error takes up only a few lines of a terminal.
 _LINE_LENGTH_MAX: Final = 400
-_NAMED_MAX: Final = 5
-#: Letter and word of what a node says of an endpoint.
-LIVENESS: Final = {1: ("U", "up"), 2: ("D", "down"), 4: ("?", "suspect")}
-#: Names that say their unit, or of what they are.
-_NAMES: Final = {
+#: The maximum number of endpoints that an error message lists by name.
+_LISTED_ENDPOINTS_MAX: Final = 5
+#: The letter and the word for each value of the protobuf ``Liveness`` enum.
+LIVENESS_LABELS: Final = {1: ("U", "up"), 2: ("D", "down"), 4: ("?", "suspect")}
+#: The JSON key of each protobuf field whose key differs from its name, for example to add a unit.
+_JSON_KEYS: Final = {
     "progress": "progress_ratio",
     "failures": "failure_count",
     "first": "first_token",
@@ -30,145 +31,155 @@ _NAMES: Final = {
 }
 
 
-def one_line(text: str) -> str:
-    """``text`` as one printable line of bounded length."""
-    line = printable(" ".join(text.split()))
+def to_single_line(text: str) -> str:
+    """Collapse ``text`` into one printable line, and truncate it if it is too long."""
+    line = escape_unprintable(" ".join(text.split()))
     return line if len(line) <= _LINE_LENGTH_MAX else line[:_LINE_LENGTH_MAX] + "..."
 
 
-def named(endpoints: Sequence[str]) -> str:
-    """Endpoints for an error line: some names, the rest is counted."""
-    more = len(endpoints) - _NAMED_MAX
-    return ", ".join(map(printable, endpoints[:_NAMED_MAX])) + (f" and {more} more" if more > 0 else "")
+def format_endpoints(endpoints: Sequence[str]) -> str:
+    """Format endpoints for an error message, listing the first few and counting the rest."""
+    remaining = len(endpoints) - _LISTED_ENDPOINTS_MAX
+    names = ", ".join(map(escape_unprintable, endpoints[:_LISTED_ENDPOINTS_MAX]))
+    return f"{names} and {remaining} more" if remaining > 0 else names
 
 
-def byte_size(size_bytes: float | None) -> str:
-    """``132.51 KiB``: at most two decimals, powers of 1024; "?" if unknown (Cassandra's ``FileUtils``)."""
+def format_bytes(size_bytes: float | None) -> str:
+    """Format a size like Cassandra's ``FileUtils``, as in ``132.51 KiB``. Return "?" if the size is unknown."""
     if size_bytes is None:
         return "?"
     for unit_bytes, unit in _UNITS:
         if size_bytes >= unit_bytes:
-            return f"{_two_decimals(size_bytes / unit_bytes)} {unit}"
-    return f"{_two_decimals(size_bytes)} bytes"
+            return f"{_format_decimal(size_bytes / unit_bytes)} {unit}"
+    return f"{_format_decimal(size_bytes)} bytes"
 
 
-def _two_decimals(number: float) -> str:
+def _format_decimal(number: float) -> str:
     return f"{number:.2f}".rstrip("0").rstrip(".")
 
 
-def table(
+def format_table(
     rows: Sequence[Sequence[str]],
     width: int | None = None,
     *,
     short_titles: Mapping[str, str] = MappingProxyType({}),
-    spare: Iterable[str] = (),
+    optional_columns: Iterable[str] = (),
 ) -> list[str]:
-    """Lines of left-aligned columns.
+    """Format rows as a table with left-aligned columns.
+
+    If the table is too wide, the titles are shortened first, and then optional columns are dropped one at a time. Cells
+    are never truncated, because users copy their contents.
 
     Args:
-        rows: titles first.
-        width: Of the terminal, in columns; None: any width is right.
-        short_titles: Where it is too narrow, other words for titles are tried first ...
-        spare: ... then these columns are left out, one after the other. Texts are never cut: people copy them.
+        rows: The rows of cells, starting with the column titles.
+        width: The width of the terminal in characters, or None for no limit.
+        short_titles: Shorter alternatives for column titles.
+        optional_columns: The titles of the columns that may be dropped, in the order in which to drop them.
+
+    Returns:
+        The lines of the table.
     """
     columns: list[tuple[str, ...]] = list(zip(*rows, strict=True))
-    titles_to_leave_out = iter(spare)
+    droppable_titles = iter(optional_columns)
     while True:
         widths = [max(map(len, column)) for column in columns]
         lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in zip(*columns, strict=True)]
         if width is None or max(map(len, lines)) <= width:
             return lines
-        short = [(short_titles.get(title, title), *cells) for title, *cells in columns]
-        if short == columns:
-            left_out = next(titles_to_leave_out, None)
-            if left_out is None:
+        narrower_columns = [(short_titles.get(title, title), *cells) for title, *cells in columns]
+        if narrower_columns == columns:
+            dropped_title = next(droppable_titles, None)
+            if dropped_title is None:
                 return lines
-            left_out = short_titles.get(left_out, left_out)
-            short = [column for column in columns if column[0] != left_out]
-        columns = short
+            dropped_title = short_titles.get(dropped_title, dropped_title)
+            narrower_columns = [column for column in columns if column[0] != dropped_title]
+        columns = narrower_columns
 
 
-def labelled(label: str, value: object, width: int = 23) -> str:
-    """``ID                     : value``, as ``nodetool info`` pads its labels."""
+def format_field(label: str, value: object, width: int = 23) -> str:
+    """Format a ``label : value`` line, with the label padded as in Cassandra's ``nodetool info``."""
     return f"{label:<{width}}: {value}"
 
 
-def fields_of(message: Message) -> dict[str, Any]:
-    """A message of the node for JSON: all fields by their names; what is absent, empty or was never is None.
+def message_to_dict(message: Message) -> dict[str, Any]:
+    """Convert a protobuf message to a dictionary for JSON output.
 
-    Times become text (``repaired_at`` is ``repaired_time``). The fields of a token range and of statistics stand beside
-    the others.
+    Times become RFC 3339 strings, and their keys end in ``_time`` instead of ``_at``. The fields of a nested token
+    range or statistics message are flattened into the result.
+
+    Returns:
+        All fields of the message. Absent fields, empty strings and times of events that never happened are None.
     """
     content: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
-        name, value = _NAMES.get(field.name, field.name), getattr(message, field.name)
+        name, value = _JSON_KEYS.get(field.name, field.name), getattr(message, field.name)
         if name in {"token_range", "statistics"}:
-            content |= fields_of(value)
+            content |= message_to_dict(value)
             continue
         if field.has_presence and not message.HasField(field.name):
             value = None
         elif field.enum_type is not None:
-            value = word_of(message, field.name)
+            value = enum_name(message, field.name)
         elif isinstance(value, Mapping):
             value = dict(sorted(value.items()))
         elif isinstance(value, Sequence) and not isinstance(value, str | bytes):
-            value = [fields_of(part) if hasattr(part, "DESCRIPTOR") else _rounded(part) for part in value]
+            value = [message_to_dict(item) if hasattr(item, "DESCRIPTOR") else _round_if_float(item) for item in value]
         elif hasattr(value, "DESCRIPTOR"):
-            value = fields_of(value)
-        elif name.endswith("_seconds") and value < 0:  # an age, while there was nothing yet
+            value = message_to_dict(value)
+        elif name.endswith("_seconds") and value < 0:  # A negative age means that the event has not happened.
             value = None
         if name.endswith("_at"):
-            name, value = f"{name[:-3]}_time", rfc3339(value or 0)
-        content[name] = None if value == "" else _rounded(value)
+            name, value = f"{name[:-3]}_time", format_rfc3339(value or 0)
+        content[name] = None if value == "" else _round_if_float(value)
     return content
 
 
-def word_of(message: Message, name: str) -> str | None:
-    """A field as a word: ``LIVENESS_ALIVE`` is ``up``, ``REPAIR_STATE_PARTIAL`` is ``partial``, others ``unknown``."""
+def enum_name(message: Message, name: str) -> str | None:
+    """Return an enum field as a lowercase word, such as "up" for ``LIVENESS_ALIVE``, or None if it is unspecified."""
     values: Any = message.DESCRIPTOR.fields_by_name[name].enum_type
     value = values.values_by_number.get(getattr(message, name))
     word = "unknown" if value is None else value.name.rpartition("_")[2].lower()
     return {"alive": "up", "unspecified": None}.get(word, word)
 
 
-def _rounded(value: Any) -> Any:
+def _round_if_float(value: Any) -> Any:
     return round(value, 6) if isinstance(value, float) else value
 
 
-def colour_wanted(stream: TextIO) -> bool:
-    """Colour only on a terminal that has it, and never against NO_COLOR (no-color.org)."""
+def should_use_color(stream: TextIO) -> bool:
+    """Return True if ``stream`` is a terminal that supports color and NO_COLOR (no-color.org) is not set."""
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def width_wanted(stream: TextIO) -> int | None:
-    """The columns of a terminal (COLUMNS wins); None for what is no terminal: files and pipes take any width."""
+def get_terminal_width(stream: TextIO) -> int | None:
+    """Return the width of the terminal, which COLUMNS overrides, or None if ``stream`` is a file or a pipe."""
     return shutil.get_terminal_size().columns if stream.isatty() else None
 
 
 def split_endpoint(endpoint: str) -> tuple[str, str]:
-    """Host without brackets, and port, of a canonical endpoint; the port is "" if there is none."""
+    """Split a canonical endpoint into its host, without brackets, and its port, which is empty if missing."""
     host, colon, port = endpoint.rpartition(":")
     if not colon:
         return endpoint, ""
     return host.removeprefix("[").removesuffix("]"), port
 
 
-def address_order(endpoint: str) -> tuple[int, bytes, str, int]:
-    """Sorts endpoints as people count: IPv4 by number, then IPv6, then names; then by port."""
+def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
+    """Return a sort key that orders IPv4 addresses numerically, then IPv6 addresses, then names, each by port."""
     host, port = split_endpoint(endpoint)
-    number = int(port) if port.isdecimal() else -1
+    port_number = int(port) if port.isdecimal() else -1
     for rank, family in enumerate((socket.AF_INET, socket.AF_INET6)):
         try:
-            return rank, socket.inet_pton(family, host), "", number
+            return rank, socket.inet_pton(family, host), "", port_number
         except (OSError, ValueError):
             continue
-    return 2, b"", host, number
+    return 2, b"", host, port_number
 
 
-class AddressBook:
-    """How the endpoints of one output are written.
+class AddressFormatter:
+    """Formats the endpoints of one output consistently.
 
-    Ports are shown if asked for, or if two endpoints share a host: without them their lines could not be told apart.
+    Ports are shown on request, and also if two endpoints share a host and would otherwise look the same.
     """
 
     def __init__(
@@ -180,25 +191,25 @@ class AddressBook:
         self._names: dict[str, str] = {}
 
     def host(self, endpoint: str) -> str:
-        """The host alone: as a name if names were asked for."""
+        """Return the host of an endpoint, resolved to a name if name resolution is enabled."""
         host = split_endpoint(endpoint)[0]
         if self._resolve is None:
-            return printable(host)
+            return escape_unprintable(host)
         if host not in self._names:
-            self._names[host] = printable(self._resolve(host))
+            self._names[host] = escape_unprintable(self._resolve(host))
         return self._names[host]
 
-    def plain(self, endpoint: str) -> str:
-        """``127.0.0.1``, or ``127.0.0.1:7000`` with ports."""
+    def format(self, endpoint: str) -> str:
+        """Format an endpoint as ``127.0.0.1``, or as ``127.0.0.1:7000`` if ports are shown."""
         host, port = self.host(endpoint), split_endpoint(endpoint)[1]
         if not self.print_port or not port:
             return host
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def resolved_name(host: str) -> str:
-    """The name of an address (reverse lookup), or the address itself where there is none."""
+def resolve_host_name(host: str) -> str:
+    """Return the host name of an address from a reverse DNS lookup, or the address itself if the lookup fails."""
     try:
         return socket.gethostbyaddr(host)[0]
-    except (OSError, UnicodeError, TypeError):  # TypeError: a NUL, which no honest address has
+    except (OSError, UnicodeError, TypeError):  # TypeError is raised if the address contains a NUL character.
         return host

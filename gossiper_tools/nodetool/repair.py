@@ -1,7 +1,7 @@
-"""``repair``: have the node compare its replica with the others and move exactly the rows that differ.
+"""The ``repair`` command, which makes a node compare its replica with the others and stream the rows that differ.
 
-The repair is shown while it runs: stamped lines, and a bar on a terminal. A thread takes the updates from the call, so
-that the main thread can be interrupted, and notices a node that has fallen silent.
+Progress is shown as timestamped lines and, on a terminal, as a progress bar. A background thread reads the updates, so
+that the main thread can handle Ctrl-C and detect a node that has stopped responding.
 """
 
 from __future__ import annotations
@@ -22,264 +22,286 @@ from gossiper_tools.nodetool.errors import (
     ExitStatus,
     InterruptedCommandError,
     NodetoolError,
+    OutputError,
     UnreachableError,
-    UnwrittenError,
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import byte_size, colour_wanted, one_line
-from gossiper_tools.nodetool.repair_report import FINAL, ID_LENGTH, TOKEN_MAX, percent, state_of, tell_outcome
+from gossiper_tools.nodetool.render import format_bytes, should_use_color, to_single_line
+from gossiper_tools.nodetool.repair_report import (
+    FINAL_STATES,
+    SHORT_ID_LENGTH,
+    TOKEN_MAX,
+    format_percent,
+    report_outcome,
+    state_name,
+)
 from peerkit.cli import seconds
 
 if TYPE_CHECKING:
     from rich.console import Console
 
     from antientropy.v1.admin_pb2 import RepairUpdate
-    from gossiper_tools.nodetool.connection import Node, UpdateStream
+    from gossiper_tools.nodetool.connection import NodeClient, UpdateStream
 
-#: A repair of everything; the repair timeout of Cassandra's automatic repair.
+#: The default deadline for an entire repair. Cassandra's automatic repair uses the same timeout.
 REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
 
 
-def token(text: str) -> int:
-    """A token in decimal or hexadecimal.
+def parse_token(template: str) -> int:
+    """Return the token that a decimal or hexadecimal string represents.
 
     Raises:
-        click.BadParameter: it is none.
+        click.BadParameter: The string is not a number, or the number is out of range.
     """
     try:
-        number = int(text, 0)
+        number = int(template, 0)
     except ValueError:
-        raise click.BadParameter(f"{text!r} is not a decimal number, nor 0x and hexadecimal digits") from None
+        raise click.BadParameter(
+            f"{template!r} is not a decimal number or a hexadecimal number prefixed with 0x"
+        ) from None
     if not 0 <= number <= TOKEN_MAX:
-        raise click.BadParameter(f"{text} is not within 0 to {TOKEN_MAX}")
+        raise click.BadParameter(f"{template} is out of range; expected 0 to {TOKEN_MAX}")
     return number
 
 
-def mode_of(*, preview: bool, validate: bool, pull: bool, exit_code: bool) -> str:
-    """The one thing to do: repair, preview, validate or pull.
+def select_mode(*, preview: bool, validate: bool, pull: bool, exit_code: bool) -> str:
+    """Return the mode that the flags select: "repair", "preview", "validate" or "pull".
 
     Raises:
-        click.UsageError: two things were asked for, or what belongs to another.
-    """
-    chosen = [name for name, given in (("preview", preview), ("validate", validate), ("pull", pull)) if given]
-    if len(chosen) > 1:
-        raise _usage(f"--{chosen[0]} and --{chosen[1]} exclude one another")
-    mode = chosen[0] if chosen else "repair"
+        click.UsageError: More than one mode was selected, or the mode does not support ``--exit-code``.
+    """  # noqa: DOC501 - ruff mistakes the factory function for an exception
+    selected_modes = [name for name, is_set in (("preview", preview), ("validate", validate), ("pull", pull)) if is_set]
+    if len(selected_modes) > 1:
+        raise _usage_error(f"--{selected_modes[0]} and --{selected_modes[1]} are mutually exclusive")
+    mode = selected_modes[0] if selected_modes else "repair"
     if exit_code and mode not in {"preview", "validate"}:
-        raise _usage("--exit-code needs --preview or --validate")
+        raise _usage_error("--exit-code requires --preview or --validate")
     return mode
 
 
-def check_replicas(*, primary_only: bool, hosts: tuple[str, ...], datacenters: tuple[str, ...], local: bool) -> None:
-    """Check that the flags that choose replicas go together.
+def check_replica_options(
+    *, primary_only: bool, hosts: tuple[str, ...], datacenters: tuple[str, ...], local: bool
+) -> None:
+    """Check that the options that select replicas are compatible with each other.
 
     Raises:
-        click.UsageError: they do not.
-    """
+        click.UsageError: Two of the options conflict.
+    """  # noqa: DOC501 - ruff mistakes the factory function for an exception
     if hosts and (datacenters or local):
-        raise _usage("-hosts names replicas and -dc, -local choose them by data centre; give one of these only")
+        raise _usage_error("-hosts cannot be combined with -dc or -local; select replicas by host or by data center")
     if datacenters and local:
-        raise _usage("-local is the node's own data centre and -dc names one; give one of these only")
+        raise _usage_error("-dc and -local are mutually exclusive; -local already selects the node's own data center")
     if primary_only and (hosts or datacenters):
-        raise _usage("-pr repairs each range once if all nodes do it with all replicas; leave -hosts and -dc out")
+        raise _usage_error(
+            "-pr cannot be combined with -hosts or -dc, because it must repair each range with all replicas"
+        )
 
 
-def range_of(start: int | None, end: int | None) -> tuple[int, int] | None:
-    """First and last token; None stands for all that the node holds.
+def build_token_range(start: int | None, end: int | None) -> tuple[int, int] | None:
+    """Return the first and last token to repair, or None for all ranges that the node holds.
 
     Raises:
-        click.UsageError: the range is empty.
-    """
+        click.UsageError: The range is empty.
+    """  # noqa: DOC501 - ruff mistakes the factory function for an exception
     if start is None and end is None:
         return None
     first, last = start or 0, TOKEN_MAX if end is None else end
     if first > last:
-        raise _usage("--start-token is greater than --end-token")
+        raise _usage_error("--start-token is greater than --end-token")
     return first, last
 
 
-def _usage(message: str) -> click.UsageError:
+def _usage_error(message: str) -> click.UsageError:
     return click.UsageError(message, click.get_current_context())
 
 
-#: Updates that wait to be shown; a node that reports faster than a terminal draws is slowed down.
-UPDATES_WAITING_MAX: Final = 1024
-#: Lines are for logs: when only numbers change, one in this time says them.
-QUIET_SECONDS_MAX: Final = 10.0
-#: A terminal with fewer columns has room for less beside the bar.
+#: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
+QUEUED_UPDATES_MAX: Final = 1024
+#: The interval between progress lines while only the numbers change. These lines are meant for log files.
+PROGRESS_INTERVAL_SECONDS: Final = 10.0
+#: The minimum terminal width at which the size and the elapsed time are shown next to the progress bar.
 _BAR_COLUMNS_MIN: Final = 72
-_Show = Callable[["RepairUpdate"], None]
+_UpdateHandler = Callable[["RepairUpdate"], None]
 
 
-def stamped(message: str, moment: datetime) -> str:
-    """A line of progress as Cassandra writes it: ``[2026-01-02 03:04:05,678] message``, in local time."""
-    local = moment.astimezone()
+def add_timestamp(message: str, timestamp: datetime) -> str:
+    """Prefix a message with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
+    local = timestamp.astimezone()
     return f"[{local:%Y-%m-%d %H:%M:%S},{local.microsecond // 1000:03d}] {message}"
 
 
-def moved_text(update: RepairUpdate) -> str:
-    """Rows that have moved, and of how many where that is known."""
-    moved = update.statistics.rows_moved
-    if update.rows_to_move > moved:
-        return f"{moved:,} of {update.rows_to_move:,} rows"
-    return f"{moved:,} row{'s' * (moved != 1)}"
+def format_streamed_rows(update: RepairUpdate) -> str:
+    """Format the number of rows streamed so far, together with the total if it is known."""
+    streamed_count = update.statistics.rows_moved
+    if update.rows_to_move > streamed_count:
+        return f"{streamed_count:,} of {update.rows_to_move:,} rows"
+    return f"{streamed_count:,} row{'s' * (streamed_count != 1)}"
 
 
-def _travelled(update: RepairUpdate) -> str:
-    return byte_size(update.statistics.find_bytes + update.statistics.move_bytes)
+def _format_transferred_bytes(update: RepairUpdate) -> str:
+    return format_bytes(update.statistics.find_bytes + update.statistics.move_bytes)
 
 
-def follow(node: Node, stream: UpdateStream, options: Options) -> RepairUpdate:
-    """Show a repair until it ends; returns its last update.
+def follow_repair(node: NodeClient, stream: UpdateStream, options: Options) -> RepairUpdate:
+    """Display the progress of a repair until it finishes. If an exception is raised, the repair is canceled.
+
+    Returns:
+        The final update.
 
     Raises:
-        NodetoolError: the call failed, ended without a result, or the node fell silent.
-        InterruptedCommandError: Ctrl-C. The repair was ended.
-        BrokenPipeError: nobody reads the output any more. The repair was ended, and the message is written.
-        UnwrittenError: the output cannot be written. The repair was ended.
+        NodetoolError: The call failed or ended without a result, or the node stopped responding.
+        InterruptedCommandError: The user pressed Ctrl-C.
+        BrokenPipeError: The output pipe was closed. A message has already been written to standard error.
+        OutputError: The output cannot be written.
     """
-    last: RepairUpdate | None = None
+    last_update: RepairUpdate | None = None
     try:
-        with _display(options) as show:
-            for update in _updates(node, stream):
-                last = update
+        with _open_display(options) as show:
+            for update in _read_updates(node, stream):
+                last_update = update
                 show(update)
     except KeyboardInterrupt:
-        raise InterruptedCommandError(_aftermath(last)) from None
+        raise InterruptedCommandError(_describe_outcome(last_update)) from None
     except BrokenPipeError:
-        # Standard error may have gone with the output.
+        # Standard error may be the same closed pipe.
         with suppress(OSError):
-            click.echo(f"nodetool: nobody reads the output any more: {_aftermath(last)}", err=True)
+            click.echo(f"nodetool: the output pipe was closed: {_describe_outcome(last_update)}", err=True)
         raise
     except OSError as error:
-        raise UnwrittenError(error, _aftermath(last)) from None
+        raise OutputError(error, _describe_outcome(last_update)) from None
     finally:
         stream.cancel()
-    if last is None or state_of(last) not in FINAL:
-        raise NodetoolError(f"{node.address} ended the repair without saying its outcome")
-    return last
+    if last_update is None or state_name(last_update) not in FINAL_STATES:
+        raise NodetoolError(f"{node.address} ended the repair without reporting its outcome")
+    return last_update
 
 
-def _updates(node: Node, stream: UpdateStream) -> Iterator[RepairUpdate]:
-    """The updates of a repair, taken by a thread."""
-    waiting: queue.Queue[RepairUpdate | Exception | None] = queue.Queue(UPDATES_WAITING_MAX)
+def _read_updates(node: NodeClient, stream: UpdateStream) -> Iterator[RepairUpdate]:
+    """Yield the updates of a repair, which a background thread reads from the stream."""
+    update_queue: queue.Queue[RepairUpdate | Exception | None] = queue.Queue(QUEUED_UPDATES_MAX)
 
     def read() -> None:
         try:
             for update in stream:
-                waiting.put(update)
-            waiting.put(None)
-        except Exception as error:  # noqa: BLE001 - handed to the main thread, which raises it
-            waiting.put(error)
+                update_queue.put(update)
+            update_queue.put(None)
+        except Exception as error:  # noqa: BLE001 - re-raised in the main thread
+            update_queue.put(error)
 
     threading.Thread(target=read, name="repair-updates", daemon=True).start()
     repair_id = ""
     while True:
         try:
-            update = waiting.get(timeout=node.timeout_seconds)
+            update = update_queue.get(timeout=node.timeout_seconds)
         except queue.Empty:
-            # Comparing a large replica may be silent for long; a node that does not answer anything is gone.
-            if node.is_answering():
+            # Validating a large replica can take a long time without updates, so check whether the node responds.
+            if node.is_responsive():
                 continue
-            raise UnreachableError(f"{node.address} fell silent; {_later(repair_id)}") from None
+            raise UnreachableError(
+                f"{node.address} stopped responding; {_describe_unknown_outcome(repair_id)}"
+            ) from None
         if update is None:
             return
         if isinstance(update, Exception):
             try:
-                node.raise_for_repair(update)
+                node.raise_repair_error(update)
             except UnreachableError as failure:
                 if not repair_id:
                     raise
-                raise UnreachableError(f"{failure.message}; {_later(repair_id)}") from None
+                raise UnreachableError(f"{failure.message}; {_describe_unknown_outcome(repair_id)}") from None
         else:
             repair_id = update.repair_id
             yield update
 
 
-def _later(repair_id: str) -> str:
-    which = f" {one_line(repair_id)[:ID_LENGTH]}" if repair_id else ""
-    return f"the outcome of repair{which} is not known, see 'nodetool repair_admin history' when the node answers"
+def _describe_unknown_outcome(repair_id: str) -> str:
+    id_suffix = f" {to_single_line(repair_id)[:SHORT_ID_LENGTH]}" if repair_id else ""
+    return f"the outcome of repair{id_suffix} is unknown; check 'nodetool repair_admin history' once the node is back"
 
 
-def _aftermath(last: RepairUpdate | None) -> str:
-    """The outcome of a repair that is no longer followed, for people."""
-    if last is not None and state_of(last) in FINAL:
-        return f"the repair had already ended: {state_of(last)}"
-    done = f" at {percent(last.progress)}" if last is not None and last.progress > 0 else ""
+def _describe_outcome(last_update: RepairUpdate | None) -> str:
+    """Describe the outcome of a repair whose progress is no longer being displayed."""
+    if last_update is not None and state_name(last_update) in FINAL_STATES:
+        return f"the repair had already finished: {state_name(last_update)}"
+    progress_suffix = (
+        f" at {format_percent(last_update.progress)}" if last_update is not None and last_update.progress > 0 else ""
+    )
     return (
-        f"the repair was cancelled{done}; rows that were moved stay, and the same command again finds only what still "
-        "differs"
+        f"the repair was cancelled{progress_suffix}; rows that were already streamed are kept, so run the command "
+        "again to repair the rest"
     )
 
 
-class _Lines:
-    """Writes updates as stamped lines; the same words twice in a row are written once."""
+class _LineWriter:
+    """Writes updates as timestamped lines, and suppresses consecutive duplicates."""
 
-    def __init__(self, write: Callable[[str], None], *, numbers: bool) -> None:
+    def __init__(self, write: Callable[[str], None], *, show_numbers: bool) -> None:
         self._write = write
-        self._numbers = numbers
-        self._shown = ""
-        self._percent = "0%"
-        self._shown_at = time.monotonic()
+        self._numbers = show_numbers
+        self._last_message = ""
+        self._last_percent = "0%"
+        self._last_written_at = time.monotonic()
 
     def __call__(self, update: RepairUpdate) -> None:
-        # The error that ends the command says why it did not do all.
-        message = "" if state_of(update) in FINAL - {"completed"} else one_line(update.message)
-        share = percent(update.progress)
-        if message and message != self._shown:
-            self._shown = message
-            if share != self._percent and state_of(update) not in FINAL:
-                message = f"{message} (progress: {share})"
-        elif self._numbers and not message and time.monotonic() - self._shown_at >= QUIET_SECONDS_MAX:
-            message = f"Progress: {share}, {moved_text(update)} moved, {_travelled(update)}"
+        # If the repair did not complete, its final message is printed as the command's error instead.
+        message = "" if state_name(update) in FINAL_STATES - {"completed"} else to_single_line(update.message)
+        percent = format_percent(update.progress)
+        if message and message != self._last_message:
+            self._last_message = message
+            if percent != self._last_percent and state_name(update) not in FINAL_STATES:
+                message = f"{message} (progress: {percent})"
+        elif self._numbers and not message and time.monotonic() - self._last_written_at >= PROGRESS_INTERVAL_SECONDS:
+            message = (
+                f"Progress: {percent}, {format_streamed_rows(update)} streamed, {_format_transferred_bytes(update)}"
+            )
         else:
             return
-        self._percent = share
-        self._shown_at = time.monotonic()
-        self._write(stamped(message, datetime.now(tz=UTC)))
+        self._last_percent = percent
+        self._last_written_at = time.monotonic()
+        self._write(add_timestamp(message, datetime.now(tz=UTC)))
 
 
-def _to(stream: TextIO) -> Callable[[str], None]:
+def _make_line_writer(stream: TextIO) -> Callable[[str], None]:
     return lambda line: click.echo(line, file=stream)
 
 
 @contextmanager
-def _display(options: Options) -> Iterator[_Show]:
-    """Lines, and below them a bar on a terminal; with ``--output json`` standard output stays free for the result."""
+def _open_display(options: Options) -> Iterator[_UpdateHandler]:
+    """Yield a function that displays an update. With ``--output json``, progress goes to standard error."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield _Lines(_to(sys.stderr if options.json else sys.stdout), numbers=True)
+        yield _LineWriter(_make_line_writer(sys.stderr if options.json else sys.stdout), show_numbers=True)
         return
-    from rich.console import Console  # noqa: PLC0415 - only here, and slow to import
+    from rich.console import Console  # noqa: PLC0415 - slow to import
 
-    # NO_COLOR forbids colour, not movement.
-    console = Console(stderr=True, no_color=not colour_wanted(sys.stderr), highlight=False)
-    piped = not options.json and not sys.stdout.isatty()
-    # A terminal has the lines above the bar; a piped standard output has them in the pipe instead.
-    write = _to(sys.stdout) if piped else lambda line: console.print(line, markup=False)
-    lines = _Lines(write, numbers=piped)
-    with _progress_bar(console) as bar:
+    # NO_COLOR disables color, but not the progress bar.
+    console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
+    is_piped = not options.json and not sys.stdout.isatty()
+    # The lines appear above the progress bar, unless standard output is redirected.
+    write = _make_line_writer(sys.stdout) if is_piped else lambda line: console.print(line, markup=False)
+    write_line = _LineWriter(write, show_numbers=is_piped)
+    with _progress_bar(console) as update_bar:
 
         def show(update: RepairUpdate) -> None:
-            lines(update)
-            bar(update)
+            write_line(update)
+            update_bar(update)
 
         yield show
 
 
 @contextmanager
-def _progress_bar(console: Console) -> Iterator[_Show]:
-    """Shows updates as a bar at the bottom of a terminal."""
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - only here, slow
+def _progress_bar(console: Console) -> Iterator[_UpdateHandler]:
+    """Yield a function that displays an update in a progress bar at the bottom of the terminal."""
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
 
     is_wide = console.width >= _BAR_COLUMNS_MIN
-    texts = ["{task.fields[share]:>4}", "{task.fields[moved]}", *["{task.fields[size]}"] * is_wide]
+    templates = ["{task.fields[share]:>4}", "{task.fields[moved]}", *["{task.fields[size]}"] * is_wide]
     columns = (
         TextColumn("{task.description:<9}", markup=False),
         BarColumn(bar_width=None, complete_style="green", finished_style="green"),
-        *(TextColumn(text, markup=False) for text in texts),
+        *(TextColumn(template, markup=False) for template in templates),
         *[TimeElapsedColumn()] * is_wide,
     )
-    # The lines that may go to a piped standard output must not be drawn above the bar instead.
+    # Keep Rich from capturing the lines that are meant for a redirected standard output.
     with Progress(*columns, console=console, redirect_stdout=False, expand=True, transient=True) as progress:
         task = progress.add_task("preparing", total=1.0, share="0%", moved="", size="")
 
@@ -287,27 +309,27 @@ def _progress_bar(console: Console) -> Iterator[_Show]:
             progress.update(
                 task,
                 completed=update.progress,
-                description=state_of(update),
-                share=percent(update.progress),
-                moved=moved_text(update),
-                size=_travelled(update),
+                description=state_name(update),
+                share=format_percent(update.progress),
+                moved=format_streamed_rows(update),
+                size=_format_transferred_bytes(update),
             )
 
         yield show
 
 
-def _own_datacenter(node: Node) -> str:
-    datacenter: str = node.ask("GetNodeInfo").datacenter
+def _fetch_local_datacenter(node: NodeClient) -> str:
+    datacenter: str = node.query("GetNodeInfo").datacenter
     if not datacenter:
-        raise NodetoolError("the node does not say its data centre; name it with -dc", ExitStatus.USAGE)
+        raise NodetoolError("the node did not report its data center; specify one with -dc", ExitStatus.USAGE)
     return datacenter
 
 
 @node_command(
     "nodetool repair",
-    "nodetool repair --preview                # what would move, to the row",
-    "nodetool repair --validate --exit-code   # 3 if the replicas differ",
-    "nodetool repair -pr                      # on every node: each range once",
+    "nodetool repair --preview                # show what would be streamed",
+    "nodetool repair --validate --exit-code   # exit with 3 if replicas differ",
+    "nodetool repair -pr                      # run this on every node",
     "nodetool repair kv -hosts 10.0.0.2 -hosts 10.0.0.3:7000",
     "nodetool repair -st 0x0000000000000000 -et 0x00ffffffffffffff",
     "nodetool repair --output json | jq .rows_moved",
@@ -318,17 +340,17 @@ def _own_datacenter(node: Node) -> str:
     "--partitioner-range",
     "primary_only",
     is_flag=True,
-    help="Only ranges for which this node is the first replica.",
+    help="Repair only this node's primary ranges.",
 )
-@click.option("-st", "--start-token", type=token, metavar="TOKEN", help="First token of the range, inclusive.")
-@click.option("-et", "--end-token", type=token, metavar="TOKEN", help="Last token of the range, inclusive.")
+@click.option("-st", "--start-token", type=parse_token, metavar="TOKEN", help="First token of the range, inclusive.")
+@click.option("-et", "--end-token", type=parse_token, metavar="TOKEN", help="Last token of the range, inclusive.")
 @click.option(
     "-hosts",
     "--in-hosts",
     "hosts",
     multiple=True,
     metavar="HOST[:PORT]",
-    help="Only replicas at this host, and the node itself; may be given again.  [default: all]",
+    help="Repair only with the replicas on this host. Can be repeated.  [default: all]",
 )
 @click.option(
     "-dc",
@@ -336,25 +358,23 @@ def _own_datacenter(node: Node) -> str:
     "datacenters",
     multiple=True,
     metavar="NAME",
-    help="Only replicas of this data centre; may be given again.",
+    help="Repair only with the replicas in this data center. Can be repeated.",
 )
-@click.option("-local", "--in-local-dc", "local", is_flag=True, help="Only replicas of the node's data centre.")
-@click.option("-full", "--full", is_flag=True, help="Have every replica build its hashes anew first.")
-@click.option(
-    "-prv", "--preview", is_flag=True, help="Move nothing; show the rows and bytes that would move, and keys."
-)
-@click.option("-vd", "--validate", is_flag=True, help="Move nothing; only say whether the replicas are equal.")
-@click.option("-pl", "--pull", is_flag=True, help="Fetch rows to this node, send it none.")
-@click.option("-force", "--force", is_flag=True, help="Exit with 0, not 4, although some replicas are down.")
-@click.option("-tr", "--trace", is_flag=True, help="Show every request with its bytes and its time.")
-@click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation found that replicas differ.")
+@click.option("-local", "--in-local-dc", "local", is_flag=True, help="Repair only within the node's data center.")
+@click.option("-full", "--full", is_flag=True, help="Rebuild the hashes of every replica first.")
+@click.option("-prv", "--preview", is_flag=True, help="Only show the rows, bytes and keys that would be streamed.")
+@click.option("-vd", "--validate", is_flag=True, help="Only report whether the replicas are in sync.")
+@click.option("-pl", "--pull", is_flag=True, help="Stream rows to this node only.")
+@click.option("-force", "--force", is_flag=True, help="Exit with 0 instead of 4 if some replicas are down.")
+@click.option("-tr", "--trace", is_flag=True, help="Show the size and duration of every request.")
+@click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation finds differences.")
 @click.option(
     "--session-timeout",
     "repair_timeout_seconds",
     type=seconds,
     default=REPAIR_TIMEOUT_SECONDS_DEFAULT,
     metavar="SECONDS",
-    help=f"End the repair after this time.  [default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
+    help=f"Cancel the repair after this time.  [default: {REPAIR_TIMEOUT_SECONDS_DEFAULT:g}]",
 )
 def repair(
     options: Options,
@@ -375,16 +395,15 @@ def repair(
     exit_code: bool,
     repair_timeout_seconds: float,
 ) -> None:
-    """Make the replicas of a keyspace equal.
+    """Synchronize the replicas of a keyspace.
 
-    The node that is asked coordinates it. Finds exactly the rows that differ and moves each once. Shows what happens
-    in stamped lines, on a terminal with a bar below them, and then a summary. Ctrl-C ends the repair. Rows that were
-    moved stay, so the same command again finds only what still differs. Exits with 4 if only a part could be
-    repaired.
+    The node coordinates the repair, which finds exactly the rows that differ and streams each of them once. The command
+    shows its progress and then prints a summary. Ctrl-C cancels the repair, but rows that were already streamed are
+    kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially successful.
     """
-    mode = mode_of(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
-    check_replicas(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
-    token_range = range_of(start_token, end_token)
+    mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
+    check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
+    token_range = build_token_range(start_token, end_token)
     with connect(options) as node:
         updates = node.start_repair(
             repair_timeout_seconds,
@@ -392,11 +411,11 @@ def repair(
             token_range=token_range,
             primary_only=primary_only,
             peers=hosts,
-            datacenters=(_own_datacenter(node),) if local else datacenters,
+            datacenters=(_fetch_local_datacenter(node),) if local else datacenters,
             mode="preview" if mode == "validate" else mode,
             full=full,
             force=force,
             trace=trace,
         )
-        update = follow(node, updates, options)
-    tell_outcome(update, mode, options, exit_code=exit_code)
+        update = follow_repair(node, updates, options)
+    report_outcome(update, mode, options, exit_code=exit_code)

@@ -1,4 +1,4 @@
-"""``repair_admin``: repairs that are under way or have ended, limits, and the automatic repair."""
+"""The ``repair_admin`` commands, which manage active and past repairs, the throttle and the repair schedule."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from gossiper_tools.nodetool.options import Options, connect, node_command, node_options
-from gossiper_tools.nodetool.render import fields_of
+from gossiper_tools.nodetool.render import message_to_dict
 from gossiper_tools.nodetool.repair_report import (
-    percent,
-    repairs_text,
-    schedule_content,
-    schedule_text,
+    format_percent,
+    format_range_summaries,
+    format_repairs,
+    format_schedule,
+    format_throttle,
+    schedule_to_json,
     short_id,
-    summary_text,
-    throttle_text,
 )
-from peerkit.cli import CommandGroup, examples
-from peerkit.logs import printable
+from peerkit.cli import CommandGroup, format_examples
+from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import RepairInfo
 
 HISTORY_LIMIT_DEFAULT: Final = 20
-#: The node lists no more.
+#: The maximum number of past repairs that a node returns.
 HISTORY_LIMIT_MAX: Final = 1_000
 _UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
-_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(?:i?b)?|b)?", re.IGNORECASE)
-_NO_LIMIT: Final = ("0", "none", "unlimited")
+_SIZE_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(?:i?b)?|b)?", re.IGNORECASE)
+_UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
 
 
 @click.group(
     "repair_admin",
     cls=CommandGroup,
     options_metavar="[OPTIONS]",
-    epilog=examples(
+    epilog=format_examples(
         "nodetool repair_admin list",
         "nodetool repair_admin cancel 47249135",
         "nodetool repair_admin cancel --all",
@@ -50,12 +50,12 @@ _NO_LIMIT: Final = ("0", "none", "unlimited")
 def repair_admin() -> None:
     """List, cancel, throttle and schedule repairs.
 
-    Repairs are named by their repair id or by the beginning of it. Only the node that coordinates a repair knows it.
+    A repair is identified by its repair ID or a prefix of it. Only the node that coordinates a repair knows about it.
     """
 
 
 def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -> None:
-    options.show({"repairs": [fields_of(repair) for repair in repairs]}, repairs_text(repairs, now))
+    options.show({"repairs": [message_to_dict(repair) for repair in repairs]}, format_repairs(repairs, now))
 
 
 @node_command(
@@ -64,15 +64,15 @@ def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -
     group=repair_admin,
     name="list",
 )
-@click.option("-a", "--all", "ended_too", is_flag=True, help="Also the last repairs that have ended.")
-def list_command(options: Options, *, ended_too: bool) -> None:
-    """List repairs that are under way."""
+@click.option("-a", "--all", "include_finished", is_flag=True, help="Include recently finished repairs.")
+def list_command(options: Options, *, include_finished: bool) -> None:
+    """List the repairs in progress."""
     with connect(options) as node:
-        answer = node.ask_repair("ListRepairs")
-        repairs = list(answer.repairs)
-        if ended_too:
-            repairs += node.ask_repair("ListHistory", limit=HISTORY_LIMIT_DEFAULT).repairs
-    _show_repairs(options, repairs, answer.now)
+        response = node.call_repair("ListRepairs")
+        repairs = list(response.repairs)
+        if include_finished:
+            repairs += node.call_repair("ListHistory", limit=HISTORY_LIMIT_DEFAULT).repairs
+    _show_repairs(options, repairs, response.now)
 
 
 @node_command(
@@ -83,32 +83,37 @@ def list_command(options: Options, *, ended_too: bool) -> None:
     type=click.IntRange(1, HISTORY_LIMIT_MAX),
     default=HISTORY_LIMIT_DEFAULT,
     metavar="N",
-    help=f"How many.  [default: {HISTORY_LIMIT_DEFAULT}]",
+    help=f"Maximum number of repairs to list.  [default: {HISTORY_LIMIT_DEFAULT}]",
 )
 def history(options: Options, *, limit: int) -> None:
-    """List repairs that have ended, the last one first."""
+    """List finished repairs, most recent first."""
     with connect(options) as node:
-        answer = node.ask_repair("ListHistory", limit=limit)
-    _show_repairs(options, answer.repairs, answer.now)
+        response = node.call_repair("ListHistory", limit=limit)
+    _show_repairs(options, response.repairs, response.now)
 
 
 @node_command("nodetool repair_admin cancel 47249135", "nodetool repair_admin cancel --all", group=repair_admin)
 @click.argument("repair_id", required=False, default="")
-@click.option("-s", "--session", "named", default="", metavar="ID", help="As the argument, in Cassandra's way.")
-@click.option("-a", "--all", "everything", is_flag=True, help="All that are under way.")
+@click.option(
+    "-s", "--session", "repair_id_option", default="", metavar="ID", help="Same as REPAIR_ID, as in Cassandra."
+)
+@click.option("-a", "--all", "cancel_all", is_flag=True, help="Cancel all repairs in progress.")
 @click.option("-f", "--force", is_flag=True, hidden=True, expose_value=False)
-def cancel(options: Options, *, repair_id: str, named: str, everything: bool) -> None:
-    """End a repair, or all. Rows that were moved stay, and the next repair finds only what still differs."""
-    asked = repair_id or named
-    if bool(asked) == everything or (repair_id and named):
-        raise click.UsageError("name one repair, or give --all", click.get_current_context())
+def cancel(options: Options, *, repair_id: str, repair_id_option: str, cancel_all: bool) -> None:
+    """Cancel one repair or all repairs.
+
+    Rows that were already streamed are kept, so the next repair only handles the rest.
+    """  # noqa: DOC501 - This docstring is the --help text.
+    requested_id = repair_id or repair_id_option
+    if bool(requested_id) == cancel_all or (repair_id and repair_id_option):
+        raise click.UsageError("specify either one repair ID or --all", click.get_current_context())
     with connect(options) as node:
-        cancelled = node.ask_repair("CancelRepairs", repair_id=asked, all=not asked).cancelled
+        cancelled = node.call_repair("CancelRepairs", repair_id=requested_id, all=not requested_id).cancelled
     lines = [
-        f"Cancelled {short_id(ended)} ({printable(ended.keyspace)}, at {percent(ended.progress)})"
-        for ended in cancelled
+        f"Cancelled {short_id(repair)} ({escape_unprintable(repair.keyspace)}, at {format_percent(repair.progress)})"
+        for repair in cancelled
     ]
-    options.show({"cancelled": [fields_of(ended) for ended in cancelled]}, "\n".join(lines) or "no sessions")
+    options.show({"cancelled": [message_to_dict(repair) for repair in cancelled]}, "\n".join(lines) or "no repairs")
 
 
 @node_command(
@@ -117,26 +122,26 @@ def cancel(options: Options, *, repair_id: str, named: str, everything: bool) ->
     group=repair_admin,
 )
 @click.argument("keyspace", default="")
-@click.option("-v", "--verbose", "everything", is_flag=True, help="All ranges, however many there are.")
-def summarize(options: Options, *, keyspace: str, everything: bool) -> None:
-    """Show when each range was last repaired, and is due.
+@click.option("-v", "--verbose", "show_all", is_flag=True, help="Show all ranges instead of a selection.")
+def summarize(options: Options, *, keyspace: str, show_all: bool) -> None:
+    """Show when each range was last repaired and is next due.
 
-    Only repairs with all replicas of the range count.
+    Only repairs that included all replicas of a range are counted.
     """
     with connect(options) as node:
-        answer = node.ask_repair("SummarizeRepairs", keyspace=keyspace)
+        response = node.call_repair("SummarizeRepairs", keyspace=keyspace)
     options.show(
-        {"ranges": [fields_of(part) for part in answer.ranges]},
-        summary_text(answer.ranges, answer.now, everything=everything),
+        {"ranges": [message_to_dict(summary) for summary in response.ranges]},
+        format_range_summaries(response.ranges, response.now, show_all=show_all),
     )
 
 
-def _size(text: str) -> float:
-    if text.lower() in _NO_LIMIT:
+def _parse_size(text: str) -> float:
+    if text.lower() in _UNLIMITED_VALUES:
         return 0.0
-    match = _SIZE.fullmatch(text)
+    match = _SIZE_PATTERN.fullmatch(text)
     if match is None or not float(match[1]):
-        raise click.BadParameter(f"{text!r} is not a number of bytes such as 500000, 512KiB or 16MiB, nor 'none'")
+        raise click.BadParameter(f"{text!r} is not a valid size; examples: 500000, 512KiB, 16MiB, none")
     return float(match[1]) * _UNITS[(match[2] or "").lower()]
 
 
@@ -146,18 +151,20 @@ def _size(text: str) -> float:
     "nodetool repair_admin throttle --bytes-per-second none",
     group=repair_admin,
 )
-@click.option("--bytes-per-second", type=_size, metavar="SIZE|none", help="What repair may send and receive.")
+@click.option("--bytes-per-second", type=_parse_size, metavar="SIZE|none", help="Maximum rate of repair traffic.")
 def throttle(options: Options, *, bytes_per_second: float | None) -> None:
-    """Show or set how fast repair may go on this node.
+    """Show or set the node's repair bandwidth limit.
 
-    A limit holds at once, and until the node is restarted.
+    A new limit takes effect immediately and lasts until the node is restarted.
     """
     with connect(options) as node:
         if bytes_per_second is None:
-            limits = node.ask_repair("GetThrottle").throttle
+            limits = node.call_repair("GetThrottle").throttle
         else:
-            limits = node.ask_repair("SetThrottle", bytes_per_second=bytes_per_second).throttle
-    options.show(fields_of(limits) | {"bytes_per_second": limits.bytes_per_second or None}, throttle_text(limits))
+            limits = node.call_repair("SetThrottle", bytes_per_second=bytes_per_second).throttle
+    options.show(
+        message_to_dict(limits) | {"bytes_per_second": limits.bytes_per_second or None}, format_throttle(limits)
+    )
 
 
 @node_command(
@@ -167,15 +174,17 @@ def throttle(options: Options, *, bytes_per_second: float | None) -> None:
     group=repair_admin,
 )
 @click.argument("action", type=click.Choice(["status", "pause", "resume"]), default="status")
-@click.option("-v", "--verbose", "everything", is_flag=True, help="All ranges, however many there are.")
-def schedule(options: Options, *, action: str, everything: bool) -> None:
-    """Show, pause or resume what the node repairs by itself.
+@click.option("-v", "--verbose", "show_all", is_flag=True, help="Show all ranges instead of a selection.")
+def schedule(options: Options, *, action: str, show_all: bool) -> None:
+    """Show, pause or resume the node's automatic repairs.
 
-    Pausing begins nothing more; what is under way goes on.
+    Pausing prevents new repairs from starting. Repairs in progress continue.
     """
     with connect(options) as node:
         if action == "status":
-            planned = node.ask_repair("GetSchedule", service="automatic repair").schedule
+            current_schedule = node.call_repair("GetSchedule", service="automatic repair").schedule
         else:
-            planned = node.ask_repair("PauseSchedule", service="automatic repair", paused=action == "pause").schedule
-    options.show(schedule_content(planned), schedule_text(planned, everything=everything))
+            current_schedule = node.call_repair(
+                "PauseSchedule", service="automatic repair", paused=action == "pause"
+            ).schedule
+    options.show(schedule_to_json(current_schedule), format_schedule(current_schedule, show_all=show_all))

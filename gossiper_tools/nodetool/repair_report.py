@@ -1,6 +1,6 @@
-"""What people and programs read of repairs: tables and summaries that fit a terminal, and JSON objects.
+"""Formats repairs, range summaries and schedules as text that fits the terminal, and as JSON.
 
-In JSON, the messages of the node keep the names of their fields.
+The JSON keys are derived from the field names of the node's protobuf messages.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnwrittenError
+from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, OutputError
 from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
-    AddressBook,
-    address_order,
-    byte_size,
-    fields_of,
-    labelled,
-    one_line,
-    table,
-    width_wanted,
-    word_of,
+    AddressFormatter,
+    address_sort_key,
+    enum_name,
+    format_bytes,
+    format_field,
+    format_table,
+    get_terminal_width,
+    message_to_dict,
+    to_single_line,
 )
-from peerkit.logs import printable
+from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import (
@@ -38,61 +38,64 @@ if TYPE_CHECKING:
         TokenRange,
     )
 
-#: Digits of a repair id that commands show and take; more only where two repairs share them.
-ID_LENGTH: Final = 8
-FINAL: Final = frozenset({"completed", "partial", "failed", "cancelled"})
+#: The number of leading characters of a repair ID that commands show. This prefix is almost always unique.
+SHORT_ID_LENGTH: Final = 8
+FINAL_STATES: Final = frozenset({"completed", "partial", "failed", "cancelled"})
 TOKEN_MAX: Final = 2**64 - 1
 
 
-def state_of(update: RepairUpdate | RepairInfo) -> str:
-    """The name of its state; "unknown" for one of another release."""
-    return word_of(update, "state") or "unknown"
+def state_name(update: RepairUpdate | RepairInfo) -> str:
+    """Return the name of a repair's state, or "unknown" if this release does not recognize it."""
+    return enum_name(update, "state") or "unknown"
 
 
-def duration(seconds: float) -> str:
-    """``85 ms``, ``9.1 s``, ``4:05``, ``3:04:05``; ``?`` for what is no time."""
+def format_duration(seconds: float) -> str:
+    """Format a duration as ``85 ms``, ``9.1 s``, ``4:05`` or ``3:04:05``, or as ``?`` if it is not finite."""
     if not math.isfinite(seconds):
         return "?"
     if seconds < 0.9995:
         return f"{max(0.0, seconds) * 1000:.0f} ms"
     if seconds < 10:
         return f"{seconds:.1f} s" if seconds < 9.95 else "10 s"
-    whole = round(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    hours, minutes = divmod(whole // 60, 60)
-    return f"{hours}:{minutes:02d}:{whole % 60:02d}" if hours else f"{minutes}:{whole % 60:02d}"
+    whole_seconds = round(seconds)
+    if whole_seconds < 60:
+        return f"{whole_seconds} s"
+    hours, minutes = divmod(whole_seconds // 60, 60)
+    return f"{hours}:{minutes:02d}:{whole_seconds % 60:02d}" if hours else f"{minutes}:{whole_seconds % 60:02d}"
 
 
-def percent(progress: float) -> str:
-    """Never 100% before all is done."""
-    share = min(max(progress, 0.0), 1.0) if math.isfinite(progress) else 0.0
-    return f"{share * 100 // 1:.0f}%"
+def format_percent(progress: float) -> str:
+    """Format progress as a percentage. It is rounded down, so that 100% only appears on completion."""
+    fraction = min(max(progress, 0.0), 1.0) if math.isfinite(progress) else 0.0
+    return f"{fraction * 100 // 1:.0f}%"
 
 
-def schedule_content(schedule: Schedule) -> dict[str, Any]:
-    """The schedule, with how many ranges are late and under way."""
-    content = fields_of(schedule)
+def schedule_to_json(schedule: Schedule) -> dict[str, Any]:
+    """Return the JSON output for the schedule, including the numbers of stalled and running ranges."""
+    content = message_to_dict(schedule)
     del content["now"]
-    stalled = sum(part.stalled for part in schedule.ranges)
-    return content | {"stalled_count": stalled, "running_count": sum(bool(part.repair_id) for part in schedule.ranges)}
+    stalled_count = sum(entry.stalled for entry in schedule.ranges)
+    return content | {
+        "stalled_count": stalled_count,
+        "running_count": sum(bool(entry.repair_id) for entry in schedule.ranges),
+    }
 
 
-#: Ranges that are shown unless all are asked for.
-RANGES_SHOWN: Final = 24
-#: Where a terminal has fewer columns, tokens are shortened to their first two digits.
+#: The maximum number of ranges that are shown without ``--verbose``.
+SHOWN_RANGES_MAX: Final = 24
+#: The terminal width below which tokens are abbreviated to their first two hexadecimal digits.
 _SHORT_TOKENS_COLUMNS: Final = 100
 _BUCKET_BITS: Final = 56
 _SHORT_TITLES: Final = {
     "last repaired": "repaired",
     "rows differed": "differed",
-    "rows moved": "moved",
+    "rows streamed": "streamed",
 }
-_RESTRICTED: Final = "* replicas left out, or --force: does not count as a repair of all replicas"
+_RESTRICTED_NOTE: Final = "* not a repair of all replicas: some were skipped, or --force was used"
 
 
-def rough_duration(seconds: float) -> str:
-    """``40 s``, ``4 min``, ``19 h``, ``10 d``: one number that people compare."""
+def format_rough_duration(seconds: float) -> str:
+    """Format a duration in a single unit, such as ``40 s``, ``4 min``, ``19 h`` or ``10 d``."""
     if not math.isfinite(seconds):
         return "?"
     for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
@@ -102,318 +105,352 @@ def rough_duration(seconds: float) -> str:
 
 
 def short_id(repair: RepairInfo | ScheduledRange) -> str:
-    """The beginning of its id, which commands take."""
-    return printable(repair.repair_id[:ID_LENGTH])
+    """Return the prefix of a repair's ID, which commands accept in place of the full ID."""
+    return escape_unprintable(repair.repair_id[:SHORT_ID_LENGTH])
 
 
-def ago(moment: float, now: float) -> str:
-    """Time before ``now``."""
-    return f"{rough_duration(now - moment)} ago"
+def format_age(timestamp: float, now: float) -> str:
+    """Format a past time relative to ``now``, as in ``4 min ago``."""
+    return f"{format_rough_duration(now - timestamp)} ago"
 
 
-def due_text(due_at: float, now: float) -> str:
-    """``in 3 h``, or ``now``."""
-    return "now" if due_at <= now else f"in {rough_duration(due_at - now)}"
+def format_due_time(due_at: float, now: float) -> str:
+    """Format a due time relative to ``now``, as in ``in 3 h``. Return "now" if it has passed."""
+    return "now" if due_at <= now else f"in {format_rough_duration(due_at - now)}"
 
 
-def range_text(token_range: TokenRange) -> str:
-    """``0000000000000000-00ffffffffffffff``; ``00..-00..`` on a narrow terminal."""
+def format_range(token_range: TokenRange) -> str:
+    """Format a token range as ``0000000000000000-00ffffffffffffff``, or as ``00..-00..`` on a narrow terminal."""
     first, last = token_range.first, token_range.last
     if (first, last) == (0, TOKEN_MAX):
         return "all tokens"
-    if (width_wanted(sys.stdout) or _SHORT_TOKENS_COLUMNS) < _SHORT_TOKENS_COLUMNS:
+    if (get_terminal_width(sys.stdout) or _SHORT_TOKENS_COLUMNS) < _SHORT_TOKENS_COLUMNS:
         return f"{first >> _BUCKET_BITS:02x}..-{last >> _BUCKET_BITS:02x}.."
     return f"{first:016x}-{last:016x}"
 
 
-def fitting(rows: Sequence[Sequence[str]]) -> list[str]:
-    """A table. Where a terminal is too narrow for it, the last columns are left out."""
-    return table(rows, width_wanted(sys.stdout), short_titles=_SHORT_TITLES, spare=rows[0][:0:-1])
+def format_fitted_table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format a table, dropping columns from the right until it fits the terminal."""
+    return format_table(
+        rows, get_terminal_width(sys.stdout), short_titles=_SHORT_TITLES, optional_columns=rows[0][:0:-1]
+    )
 
 
-# --- repairs
+# --- Repairs ---
 
 
-def repairs_text(repairs: Sequence[RepairInfo], now: float) -> str:
-    """Repairs, how far they are or how they ended, and below why some are not complete."""
+def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
+    """Format a table of repairs with their progress or outcome, followed by notes on the incomplete ones."""
     if not repairs:
-        return "no sessions"
-    book = AddressBook({name for one in repairs for name in (one.coordinator, *one.replicas)}, print_port=False)
-    rows = [["id", "keyspace", "state", "done", "started", "took", "rows differed", "rows moved", "bytes to find"]]
+        return "no repairs"
+    addresses = AddressFormatter(
+        {name for repair in repairs for name in (repair.coordinator, *repair.replicas)}, print_port=False
+    )
+    rows = [["id", "keyspace", "state", "done", "started", "took", "rows differed", "rows streamed", "compare bytes"]]
     rows[0] += ["coordinator", "participants"]
     rows += [
         [
             short_id(repair),
-            printable(repair.keyspace),
-            _outcome(repair),
-            percent(repair.progress),
-            ago(repair.started_at, now),
-            duration(repair.statistics.elapsed_seconds),
+            escape_unprintable(repair.keyspace),
+            _format_outcome(repair),
+            format_percent(repair.progress),
+            format_age(repair.started_at, now),
+            format_duration(repair.statistics.elapsed_seconds),
             f"{repair.statistics.rows_differing:,}",
             f"{repair.statistics.rows_moved:,}",
-            byte_size(repair.statistics.find_bytes),
-            book.plain(repair.coordinator),
-            ",".join(book.plain(name) for name in sorted(repair.replicas, key=address_order)),
+            format_bytes(repair.statistics.find_bytes),
+            addresses.format(repair.coordinator),
+            ",".join(addresses.format(name) for name in sorted(repair.replicas, key=address_sort_key)),
         ]
         for repair in repairs
     ]
-    tokens = [_tokens(repair) for repair in repairs]
+    tokens = [_format_tokens(repair) for repair in repairs]
     if set(tokens) != {"all tokens"}:
         rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(rows, ["tokens", *tokens], strict=True)]
-    lines = fitting(rows)
-    notes = [_RESTRICTED] if any(_outcome(repair).endswith("*") for repair in repairs) else []
-    notes += [f"{short_id(repair)}: {one_line(repair.detail)}" for repair in repairs if repair.detail]
+    lines = format_fitted_table(rows)
+    notes = [_RESTRICTED_NOTE] if any(_format_outcome(repair).endswith("*") for repair in repairs) else []
+    notes += [f"{short_id(repair)}: {to_single_line(repair.detail)}" for repair in repairs if repair.detail]
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
 
-def _tokens(repair: RepairInfo) -> str:
+def _format_tokens(repair: RepairInfo) -> str:
     if len(repair.token_ranges) != 1:
         return f"{len(repair.token_ranges):,} ranges"
-    return range_text(repair.token_ranges[0])
+    return format_range(repair.token_ranges[0])
 
 
-def _outcome(repair: RepairInfo) -> str:
-    """The state; of what was no repair its mode before it, or alone where that has done its work."""
-    mode, state = fields_of(repair)["mode"], state_of(repair)
+def _format_outcome(repair: RepairInfo) -> str:
+    """Format a repair's state. Other modes are shown before the state, or instead of it once they have completed."""
+    mode, state = message_to_dict(repair)["mode"], state_name(repair)
     if mode in {None, "repair"}:
         return f"{state}*" if repair.restricted else state
     return mode if state == "completed" else f"{mode} {state}"
 
 
-# --- ranges
+# --- Range summaries ---
 
 
-def summary_text(ranges: Sequence[RangeSummary], now: float, *, everything: bool) -> str:
-    """Ranges and when they were repaired; of many ranges those that wait longest."""
+def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_all: bool) -> str:
+    """Format the last repair time of each range. If there are too many, show the least recently repaired ones."""
     if not ranges:
         return "no stats"
-    shown = ranges
-    if not everything and len(ranges) > RANGES_SHOWN:
-        shown = sorted(ranges, key=lambda part: part.repaired_at)[:RANGES_SHOWN]
+    visible_ranges = ranges
+    if not show_all and len(ranges) > SHOWN_RANGES_MAX:
+        visible_ranges = sorted(ranges, key=lambda entry: entry.repaired_at)[:SHOWN_RANGES_MAX]
     rows = [["keyspace", "tokens", "last repaired", "rows differed", "due", "state"]]
     rows += [
         [
-            *_range_cells(part, now, "unknown" if part.not_asked else "never"),
-            f"{part.differences_last:,}" if part.repaired_at else "-",
-            due_text(part.due_at, now) if part.due_at else "-",
-            "stalled" if part.stalled else "ok",
+            *_format_range_cells(entry, now, "unknown" if entry.not_asked else "never"),
+            f"{entry.differences_last:,}" if entry.repaired_at else "-",
+            format_due_time(entry.due_at, now) if entry.due_at else "-",
+            "stalled" if entry.stalled else "ok",
         ]
-        for part in shown
+        for entry in visible_ranges
     ]
-    unknown = [part for part in ranges if not part.repaired_at and part.not_asked]
-    never = sum(not part.repaired_at for part in ranges) - len(unknown)
-    stalled = sum(part.stalled for part in ranges)
+    unknown_ranges = [entry for entry in ranges if not entry.repaired_at and entry.not_asked]
+    never_repaired_count = sum(not entry.repaired_at for entry in ranges) - len(unknown_ranges)
+    stalled_count = sum(entry.stalled for entry in ranges)
     count = f"{len(ranges):,} range{'s' * (len(ranges) != 1)}"
-    lines = [f"{count}: {never:,} never repaired with all replicas, {stalled:,} stalled", ""]
-    lines += fitting(rows)
-    if len(shown) < len(ranges):
-        lines.append(f"... and {len(ranges) - len(shown):,} that were repaired later; -v shows all")
-    if unknown:
-        silent = ", ".join(map(printable, sorted({name for part in unknown for name in part.not_asked})))
-        lines += ["", f"unknown: the node that coordinates a repair records it, and {silent} cannot be asked now"]
+    lines = [f"{count}: {never_repaired_count:,} never repaired with all replicas, {stalled_count:,} stalled", ""]
+    lines += format_fitted_table(rows)
+    if len(visible_ranges) < len(ranges):
+        lines.append(
+            f"... and {len(ranges) - len(visible_ranges):,} more that were repaired more recently; use -v to show all"
+        )
+    if unknown_ranges:
+        unreachable_replicas = ", ".join(
+            map(escape_unprintable, sorted({name for entry in unknown_ranges for name in entry.not_asked}))
+        )
+        lines += ["", f"unknown: a repair is recorded by its coordinator, and {unreachable_replicas} cannot be reached"]
     return "\n".join(lines)
 
 
-# --- throttle and schedule
+# --- Throttle and schedule ---
 
 
-def throttle_text(throttle: Throttle) -> str:
-    """The limit in force."""
-    limit = byte_size(throttle.bytes_per_second) if throttle.bytes_per_second else "no limit"
-    return labelled("Bytes per second", limit)
+def format_throttle(throttle: Throttle) -> str:
+    """Format the current bandwidth limit."""
+    limit = format_bytes(throttle.bytes_per_second) if throttle.bytes_per_second else "no limit"
+    return format_field("Bytes per second", limit)
 
 
-def schedule_text(schedule: Schedule, *, everything: bool) -> str:
-    """The automatic repair."""
+def format_schedule(schedule: Schedule, *, show_all: bool) -> str:
+    """Format the state of the repair scheduler and the ranges that it repairs next."""
     ranges, now = schedule.ranges, schedule.now
-    stalled = sum(part.stalled for part in ranges)
-    running = [part for part in ranges if part.repair_id]
-    windows = ", ".join(map(printable, schedule.windows))
-    open_now = "open now" if schedule.in_window else "closed now"
+    stalled_count = sum(entry.stalled for entry in ranges)
+    running_ranges = [entry for entry in ranges if entry.repair_id]
+    windows = ", ".join(map(escape_unprintable, schedule.windows))
+    window_state = "open now" if schedule.in_window else "closed now"
     lines = [
-        labelled("Automatic repair", "off" if schedule.stopped else "paused" if schedule.paused else "on"),
-        labelled("Period", f"each range once in {rough_duration(schedule.period_seconds)}"),
-        labelled("Windows", f"{windows} ({open_now})" if windows else "always"),
-        labelled("Ranges", f"{len(ranges):,}, running {len(running):,}, stalled {stalled:,}"),
+        format_field("Automatic repair", "off" if schedule.stopped else "paused" if schedule.paused else "on"),
+        format_field("Period", f"each range every {format_rough_duration(schedule.period_seconds)}"),
+        format_field("Windows", f"{windows} ({window_state})" if windows else "always"),
+        format_field("Ranges", f"{len(ranges):,}, running {len(running_ranges):,}, stalled {stalled_count:,}"),
     ]
     if schedule.stopped and not ranges:
-        # The period is that of a scheduler that does nothing.
-        return f"{lines[0]}\n\nNothing is repaired by itself: the node was started without it, or is stopping."
+        # Omit the period, which is meaningless while the scheduler is stopped.
+        return f"{lines[0]}\n\nNo repairs are scheduled: automatic repair is disabled, or the node is shutting down."
     if not ranges:
-        return "\n".join([*lines, "", "No ranges yet: the node has just started, or is the first replica of none."])
-    shown = ranges if everything else [*running, *(part for part in ranges if not part.repair_id)][:RANGES_SHOWN]
+        return "\n".join([*lines, "", "No ranges yet: the node has just started, or it has no primary ranges."])
+    visible_ranges = (
+        ranges
+        if show_all
+        else [*running_ranges, *(entry for entry in ranges if not entry.repair_id)][:SHOWN_RANGES_MAX]
+    )
     rows = [["keyspace", "tokens", "last repaired", "due", "state"]]
     rows += [
         [
-            *_range_cells(part, now),
-            "" if part.repair_id else due_text(part.due_at, now),
-            _state(part),
+            *_format_range_cells(entry, now),
+            "" if entry.repair_id else format_due_time(entry.due_at, now),
+            _format_range_state(entry),
         ]
-        for part in shown
+        for entry in visible_ranges
     ]
-    lines += ["", *fitting(rows)]
-    if len(shown) < len(ranges):
-        lines.append(f"... and {len(ranges) - len(shown):,} later; -v shows all")
-    # Each once, in the order of the ranges.
-    notes = {f"last failure: {one_line(part.last_error)}": None for part in shown if part.last_error}
-    notes |= {f"waits for {printable(endpoint)}, which is down": None for part in shown for endpoint in part.waits_for}
+    lines += ["", *format_fitted_table(rows)]
+    if len(visible_ranges) < len(ranges):
+        lines.append(f"... and {len(ranges) - len(visible_ranges):,} more that are due later; use -v to show all")
+    # The dictionary removes duplicate notes and preserves the order of the ranges.
+    notes = {f"last failure: {to_single_line(entry.last_error)}": None for entry in visible_ranges if entry.last_error}
+    notes |= {
+        f"waiting for {escape_unprintable(endpoint)}, which is down": None
+        for entry in visible_ranges
+        for endpoint in entry.waits_for
+    }
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
 
-def _range_cells(part: RangeSummary | ScheduledRange, now: float, unrepaired: str = "never") -> tuple[str, str, str]:
-    """Keyspace, tokens, last repair."""
-    repaired = ago(part.repaired_at, now) if part.repaired_at else unrepaired
-    return printable(part.keyspace), range_text(part.token_range), repaired
+def _format_range_cells(
+    entry: RangeSummary | ScheduledRange, now: float, unrepaired_text: str = "never"
+) -> tuple[str, str, str]:
+    """Return the table cells for a range's keyspace, tokens and last repair time."""
+    last_repair = format_age(entry.repaired_at, now) if entry.repaired_at else unrepaired_text
+    return escape_unprintable(entry.keyspace), format_range(entry.token_range), last_repair
 
 
-def _state(part: ScheduledRange) -> str:
-    words = [f"running {short_id(part)}"] if part.repair_id else []
-    words += ["stalled"] if part.stalled else []
-    words += [f"failed {part.failures}x"] if part.failures else []
-    return ", ".join(words) or "ok"
+def _format_range_state(entry: ScheduledRange) -> str:
+    states = [f"running {short_id(entry)}"] if entry.repair_id else []
+    states += ["stalled"] if entry.stalled else []
+    states += [f"failed {entry.failures}x"] if entry.failures else []
+    return ", ".join(states) or "ok"
 
 
-#: A key is shown so far; the whole of it is in the JSON.
+#: The length at which keys are truncated in the text output. The JSON output contains the full keys.
 _KEY_LENGTH_MAX: Final = 32
-_WORDS: Final = {"repair": "Repair", "preview": "Repair preview", "validate": "Repair validation", "pull": "Repair"}
+_MODE_TITLES: Final = {
+    "repair": "Repair",
+    "preview": "Repair preview",
+    "validate": "Repair validation",
+    "pull": "Repair",
+}
 
 
-def differ(update: RepairUpdate) -> bool:
-    """True if a preview or a validation found that replicas are not equal."""
+def has_differences(update: RepairUpdate) -> bool:
+    """Return True if a preview or validation found differences between the replicas."""
     statistics = update.statistics
     return statistics.rows_differing > 0 or statistics.pairs_equal < statistics.pairs_compared
 
 
-def bytes_text(count: int) -> str:
-    """Exactly, and readable."""
-    return f"{count:,} ({byte_size(count)})" if count >= 1024 else str(count)
+def format_byte_count(count: int) -> str:
+    """Format an exact byte count, followed by a human-readable size if it is at least 1 KiB."""
+    return f"{count:,} ({format_bytes(count)})" if count >= 1024 else str(count)
 
 
-def statistics_lines(statistics: RepairStatistics, mode: str) -> list[str]:
-    """Labelled numbers; those that are seldom other than zero only when they are."""
-    moving = mode in {"repair", "pull"}
+def format_statistics(statistics: RepairStatistics, mode: str) -> list[str]:
+    """Format the statistics of a repair as labeled lines. Rare conditions are only listed if they occurred."""
+    streams_rows = mode in {"repair", "pull"}
     rows = [("Rows that differed", f"{statistics.rows_differing:,}")]
-    if moving:
+    if streams_rows:
         rows += [
-            ("Rows moved", f"{statistics.rows_moved:,}"),
-            ("Fewest possible", f"{statistics.rows_optimal:,}"),
+            ("Rows streamed", f"{statistics.rows_moved:,}"),
+            ("Minimum possible", f"{statistics.rows_optimal:,}"),
         ]
     if statistics.rows_conflicting:
-        rows.append(("Equal versions", f"{statistics.rows_conflicting:,}, of different content"))
-    rows.append(("Bytes for finding", bytes_text(statistics.find_bytes)))
-    if moving:
-        rows.append(("Bytes for moving", bytes_text(statistics.move_bytes)))
+        rows.append(("Conflicting rows", f"{statistics.rows_conflicting:,} (same version, different content)"))
+    rows.append(("Comparison bytes", format_byte_count(statistics.find_bytes)))
+    if streams_rows:
+        rows.append(("Streaming bytes", format_byte_count(statistics.move_bytes)))
     rows.append(
         (
             "Round trips",
             f"{statistics.round_trips:,} ({statistics.requests:,} request{'s' * (statistics.requests != 1)})",
         )
     )
-    rows.append(("Pairs compared", f"{statistics.pairs_compared:,}, equal before: {statistics.pairs_equal:,}"))
-    return [labelled(f"  {label}", value) for label, value in rows]
+    rows.append(("Pairs compared", f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"))
+    return [format_field(f"  {label}", value) for label, value in rows]
 
 
-def repair_text(update: RepairUpdate, mode: str) -> str:
-    """The closing summary."""
+def format_repair_summary(update: RepairUpdate, mode: str) -> str:
+    """Format the summary that is printed when a repair finishes."""
     statistics = update.statistics
-    what = _WORDS[mode]
-    state = state_of(update)
-    head = {
-        "completed": f"{what} completed successfully",
-        "partial": f"{what} partly done",
-        "failed": f"{what} failed",
-        "cancelled": f"{what} was cancelled at {percent(update.progress)}",
+    title = _MODE_TITLES[mode]
+    state = state_name(update)
+    headline = {
+        "completed": f"{title} completed successfully",
+        "partial": f"{title} partially completed",
+        "failed": f"{title} failed",
+        "cancelled": f"{title} was cancelled at {format_percent(update.progress)}",
     }[state]
-    lines = [f"{head} in {duration(statistics.elapsed_seconds)}"]
-    lines += statistics_lines(statistics, mode)
-    lines.append(labelled("  Session", one_line(update.repair_id)))
+    lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
+    lines += format_statistics(statistics, mode)
+    lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
     if state in {"completed", "partial"}:
         if mode == "preview":
-            lines += ["", *preview_lines(update)]
+            lines += ["", *format_preview(update)]
         elif mode == "validate":
-            lines += ["", "Validated data is inconsistent" if differ(update) else "Validated data is in sync"]
+            lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]
         if mode in {"preview", "validate"} and state == "partial":
-            lines.append("That is without the replicas that took no part")
+            lines.append("This result excludes the replicas that did not participate")
     return "\n".join(lines)
 
 
-def preview_lines(update: RepairUpdate) -> list[str]:
-    """One line for each direction, then the first keys of each."""
+def format_preview(update: RepairUpdate) -> list[str]:
+    """Format a preview as a table with one row per stream direction, followed by the first keys of each."""
     flows = [flow for flow in update.previews if flow.rows]
     if not flows:
-        # Replicas that differ in nothing that would move: equal versions of other content, say.
-        return ["Replicas differ, but no row would move" if differ(update) else "Previewed data was in sync"]
-    book = AddressBook({name for flow in flows for name in (flow.source, flow.target)}, print_port=False)
+        # Replicas can differ without any row to stream, for example in the content of rows with equal versions.
+        return [
+            "Replicas differ, but no rows would be streamed"
+            if has_differences(update)
+            else "Previewed data was in sync"
+        ]
+    addresses = AddressFormatter({name for flow in flows for name in (flow.source, flow.target)}, print_port=False)
     rows = [("From", "To", "Rows", "Bytes", "Tombstones")]
-    rows += [(book.plain(flow.source), book.plain(flow.target), *_amounts([flow])) for flow in flows]
+    rows += [(addresses.format(flow.source), addresses.format(flow.target), *_format_totals([flow])) for flow in flows]
     if len(flows) > 1:
-        rows.append(("Total", "", *_amounts(flows)))
-    lines = fitting(rows)
-    with_keys = [flow for flow in flows if flow.first_keys]
-    if with_keys:
+        rows.append(("Total", "", *_format_totals(flows)))
+    lines = format_fitted_table(rows)
+    flows_with_keys = [flow for flow in flows if flow.first_keys]
+    if flows_with_keys:
         lines += ["", "First keys:"]
-    for flow in with_keys:
-        lines.append(f"  {book.plain(flow.source)} -> {book.plain(flow.target)}")
-        lines += [f"    {_shown(key)}" for key in flow.first_keys]
+    for flow in flows_with_keys:
+        lines.append(f"  {addresses.format(flow.source)} -> {addresses.format(flow.target)}")
+        lines += [f"    {_format_key(key)}" for key in flow.first_keys]
         if flow.rows > len(flow.first_keys):
             lines.append(f"    ... and {flow.rows - len(flow.first_keys):,} more")
     return lines
 
 
-def _amounts(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
+def _format_totals(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
     rows, size, tombstones = (
         sum(getattr(flow, name) for flow in flows) for name in ("rows", "row_bytes", "tombstones")
     )
     return f"{rows:,}", f"{size:,}", f"{tombstones:,}"
 
 
-def _shown(key: bytes) -> str:
-    """Text as it is, other keys in hexadecimal; long ones are cut."""
-    text = _decoded(key)
-    shown = f"0x{key.hex()}" if text is None or not text.isprintable() else text
-    return shown if len(shown) <= _KEY_LENGTH_MAX else shown[: _KEY_LENGTH_MAX - 1] + "…"
+def _format_key(key: bytes) -> str:
+    """Format a key as text if it is printable, and in hexadecimal otherwise. Long keys are truncated."""
+    text = _try_decode(key)
+    display_text = f"0x{key.hex()}" if text is None or not text.isprintable() else text
+    return display_text if len(display_text) <= _KEY_LENGTH_MAX else display_text[: _KEY_LENGTH_MAX - 1] + "…"
 
 
-def _decoded(key: bytes) -> str | None:
+def _try_decode(key: bytes) -> str | None:
     try:
         return key.decode()
     except UnicodeDecodeError:
         return None
 
 
-def repair_content(update: RepairUpdate, mode: str) -> dict[str, Any]:
-    """The same for programs."""
-    content = fields_of(update)
+def repair_to_json(update: RepairUpdate, mode: str) -> dict[str, Any]:
+    """Return the JSON output for a finished repair."""
+    content = message_to_dict(update)
     for name in ("rows_to_move", "trace"):
         del content[name]
-    outcome, previews = content.pop("state"), [_flow_content(flow) for flow in update.previews]
-    return {"mode": mode, "outcome": outcome, **content, "differences_found": differ(update), "previews": previews}
+    outcome, previews = content.pop("state"), [_flow_to_json(flow) for flow in update.previews]
+    return {
+        "mode": mode,
+        "outcome": outcome,
+        **content,
+        "differences_found": has_differences(update),
+        "previews": previews,
+    }
 
 
-def _flow_content(flow: FlowPreview) -> dict[str, Any]:
-    return fields_of(flow) | {
-        "first_keys": [_decoded(key) for key in flow.first_keys],
+def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
+    return message_to_dict(flow) | {
+        "first_keys": [_try_decode(key) for key in flow.first_keys],
         "first_keys_hex": [key.hex() for key in flow.first_keys],
     }
 
 
-def tell_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:
-    """Print the outcome of a repair, and turn it into an exit status.
+def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:
+    """Print the outcome of a repair, and raise an error if the exit status should not be 0.
 
     Raises:
-        UnwrittenError: it cannot be printed; the message says how the repair ended.
-        NodetoolError: the repair did not do all; or it did, ``exit_code`` is set and replicas differ.
+        BrokenPipeError: The output pipe was closed.
+        OutputError: The output cannot be written. The message includes the outcome of the repair.
+        NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas differ.
     """
     try:
-        options.show(repair_content(update, mode), repair_text(update, mode))
+        options.show(repair_to_json(update, mode), format_repair_summary(update, mode))
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise UnwrittenError(error, f"the repair had already ended: {state_of(update)}") from None
-    match state_of(update):
+        raise OutputError(error, f"the repair had already finished: {state_name(update)}") from None
+    match state_name(update):
         case "partial":
-            raise NodetoolError(one_line(update.message), ExitStatus.PARTLY_DONE)
+            raise NodetoolError(to_single_line(update.message), ExitStatus.PARTIAL_SUCCESS)
         case "failed" | "cancelled":
-            raise NodetoolError(one_line(update.message))
-    if exit_code and differ(update):
+            raise NodetoolError(to_single_line(update.message))
+    if exit_code and has_differences(update):
         raise NodetoolError("the replicas differ", ExitStatus.DIFFERENCES)

@@ -1,4 +1,4 @@
-"""The cluster as one node sees it: ``status``, ``describecluster``, ``gossipinfo``."""
+"""Commands that show the cluster as one node sees it: ``status``, ``describecluster`` and ``gossipinfo``."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from gossiper_tools.nodetool.errors import NodetoolError, UnreachableError
-from gossiper_tools.nodetool.members import Member, members_of, owned_shares
+from gossiper_tools.nodetool.members import Member, compute_ownership, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
 from gossiper_tools.nodetool.render import (
-    AddressBook,
-    address_order,
-    byte_size,
-    colour_wanted,
-    fields_of,
-    table,
-    width_wanted,
+    AddressFormatter,
+    address_sort_key,
+    format_bytes,
+    format_table,
+    get_terminal_width,
+    message_to_dict,
+    should_use_color,
 )
 from peerkit.cli import seconds
-from peerkit.logs import printable, rfc3339
+from peerkit.logs import escape_unprintable, format_rfc3339
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
-#: Between two looks of ``--wait-alive``: well below what a person notices, well above what a look costs.
+#: The polling interval of ``--wait-alive``. It is too short to notice, but much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
 
-#: Order of Cassandra's ``ApplicationState``; what it does not have comes after.
+#: The display order of the states, as in Cassandra's ``ApplicationState``. Other states are listed last.
 _STATE_ORDER: Final = (
     "STATUS",
     "LOAD",
@@ -52,107 +52,111 @@ _STATE_ORDER: Final = (
 
 @dataclass(frozen=True, slots=True)
 class StatusView:
-    """All that ``status`` shows."""
+    """The data that ``status`` displays."""
 
     view: GetClusterViewResponse
     info: GetNodeInfoResponse
     members: Sequence[Member]
-    """In the order of the lines."""
-    owns: Mapping[str, float] | None
-    """Share of all rows by endpoint; None if it is not known, for ``owns_unknown_reason``."""
-    owns_unknown_reason: str
+    """The members, in display order."""
+    ownership: Mapping[str, float] | None
+    """The fraction of all rows that each endpoint holds, or None if unknown (see ``ownership_unknown_reason``)."""
+    ownership_unknown_reason: str
 
     @property
     def alive_count(self) -> int:
-        """Members that the answering node holds to be alive, itself included."""
+        """The number of members that the queried node considers alive, including itself."""
         return sum(member.alive for member in self.members)
 
 
-_SortKey = Callable[[Member, AddressBook, Mapping[str, float]], Any]
-#: Key and whether its own order is descending (CASSANDRA-20104).
+_SortKey = Callable[[Member, AddressFormatter, Mapping[str, float]], Any]
+#: The key function of each sort option, and whether it sorts in descending order by default (CASSANDRA-20104).
 _SORT_KEYS: Final[dict[str, tuple[_SortKey, bool]]] = {
-    "ip": (lambda member, _book, _owns: address_order(member.endpoint), False),
-    "host": (lambda member, book, _owns: book.plain(member.endpoint), False),
-    "load": (lambda member, _book, _owns: -1.0 if member.load_bytes is None else member.load_bytes, True),
-    "tokens": (lambda member, _book, _owns: len(member.tokens), True),
-    "owns": (lambda member, _book, owns: owns.get(member.endpoint, 0.0), True),
-    "id": (lambda member, _book, _owns: member.host_id or "", False),
-    "rack": (lambda member, _book, _owns: member.rack, False),
-    "state": (lambda member, _book, _owns: member.liveness[0] + member.state[0], True),
+    "ip": (lambda member, _addresses, _ownership: address_sort_key(member.endpoint), False),
+    "host": (lambda member, addresses, _ownership: addresses.format(member.endpoint), False),
+    "load": (lambda member, _addresses, _ownership: -1.0 if member.load_bytes is None else member.load_bytes, True),
+    "tokens": (lambda member, _addresses, _ownership: len(member.tokens), True),
+    "owns": (lambda member, _addresses, ownership: ownership.get(member.endpoint, 0.0), True),
+    "id": (lambda member, _addresses, _ownership: member.host_id or "", False),
+    "rack": (lambda member, _addresses, _ownership: member.rack, False),
+    "state": (lambda member, _addresses, _ownership: member.liveness[0] + member.state[0], True),
 }
 
 
-def sorted_view(view: StatusView, book: AddressBook, key: str, order: str | None) -> StatusView:
-    """``view`` with its members by ``key``; equal ones keep the order of their addresses."""
-    by, descends = _SORT_KEYS[key]
-    owns = view.owns or {}
+def sort_members(view: StatusView, addresses: AddressFormatter, key: str, order: str | None) -> StatusView:
+    """Return a copy of ``view`` with the members sorted by ``key``. Ties remain sorted by address."""
+    key_function, is_descending = _SORT_KEYS[key]
+    ownership = view.ownership or {}
     members = sorted(
         view.members,
-        key=lambda member: by(member, book, owns),
-        reverse=descends if order is None else order == "desc",
+        key=lambda member: key_function(member, addresses, ownership),
+        reverse=is_descending if order is None else order == "desc",
     )
     return replace(view, members=members)
 
 
-def status_text(view: StatusView, book: AddressBook, *, colour: bool = False, width: int | None = None) -> str:
-    """Cassandra's ``nodetool status``: a block per data centre, its columns as wide as the widest of all of them.
+def format_status(
+    view: StatusView, addresses: AddressFormatter, *, color: bool = False, width: int | None = None
+) -> str:
+    """Return the text of ``status`` in Cassandra's layout: one table per data center, all with the same column widths.
 
-    The name of the cluster stands above. A terminal of ``width`` columns that is too narrow gets fewer columns.
+    The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
     """
-    title = "Owns" if view.owns is None else "Owns (effective)"
+    title = "Owns" if view.ownership is None else "Owns (effective)"
     rows = [("--", "Address", "Load", "Tokens", title, "Host ID", "Rack")]
     rows += [
         (
             member.liveness[0] + member.state[0],
-            book.plain(member.endpoint),
-            byte_size(member.load_bytes),
+            addresses.format(member.endpoint),
+            format_bytes(member.load_bytes),
             str(len(member.tokens)) if "TOKENS" in member.values else "?",
-            "?" if view.owns is None else f"{view.owns[member.endpoint]:.1%}",
-            printable(member.host_id or "?"),
-            printable(member.rack),
+            "?" if view.ownership is None else f"{view.ownership[member.endpoint]:.1%}",
+            escape_unprintable(member.host_id or "?"),
+            escape_unprintable(member.rack),
         )
         for member in view.members
     ]
-    header, *lines = table(rows, width, short_titles={"Owns (effective)": "Owns"}, spare=("Tokens", "Rack", title))
+    header, *lines = format_table(
+        rows, width, short_titles={"Owns (effective)": "Owns"}, optional_columns=("Tokens", "Rack", title)
+    )
     blocks = []
     for datacenter in sorted({member.datacenter for member in view.members}):
-        block = [f"Datacenter: {printable(datacenter)}"]
+        block = [f"Datacenter: {escape_unprintable(datacenter)}"]
         block += ["=" * len(block[0]), "Status=Up/Down", "|/ State=Normal/Leaving/Joining/Moving", header]
         for member, line in zip(view.members, lines, strict=True):
             if member.datacenter == datacenter:
-                block.append(_coloured(line, member) if colour else line)
+                block.append(_colorize(line, member) if color else line)
         blocks.append("\n".join(block) + "\n")
-    name = f"Cluster: {printable(view.view.cluster_name)}\n"
-    return name + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _notes(view, book))
+    name = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
+    return name + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view, addresses))
 
 
-def _notes(view: StatusView, book: AddressBook) -> list[str]:
-    """Lines below the table, for what the two letters cannot say."""
+def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
+    """Return the notes below the table, which explain conditions that the two status letters cannot express."""
     notes = []
     info = view.info
     if info.failure and not info.gossip_active:
-        notes.append(
-            f"gossip has ended on the node that answered, which shows what it knew before: {printable(info.failure)}"
-        )
+        failure = escape_unprintable(info.failure)
+        notes.append(f"gossip has stopped on the queried node, so this view may be stale: {failure}")
     elif not info.gossip_active:
-        may_return = info.status != "LEFT" and info.health_reason != "draining"
-        what_to_do = " (nodetool enablegossip)" if may_return else ""
-        notes.append(f"gossip is off on the node that answered: it shows what it knew before{what_to_do}")
+        can_enable = info.status != "LEFT" and info.health_reason != "draining"
+        hint = " (nodetool enablegossip)" if can_enable else ""
+        notes.append(f"gossip is off on the queried node, so this view may be stale{hint}")
     notes += [
-        f"{book.plain(member.endpoint)} is up and does not serve: {printable(member.health_reason or '(no reason)')}"
+        f"{addresses.format(member.endpoint)} is up but not serving: "
+        f"{escape_unprintable(member.health_reason or '(no reason)')}"
         for member in view.members
         if member.alive and not member.serving
     ]
-    return notes + ([f"ownership is not known: {view.owns_unknown_reason}"] if view.owns is None else [])
+    return notes + ([f"ownership is unknown: {view.ownership_unknown_reason}"] if view.ownership is None else [])
 
 
-def _coloured(line: str, member: Member) -> str:
-    colour = {"U": "green", "D": "red"}.get(member.liveness[0], "yellow")
-    return click.style(line[:2], fg=colour, bold=True) + line[2:]
+def _colorize(line: str, member: Member) -> str:
+    color = {"U": "green", "D": "red"}.get(member.liveness[0], "yellow")
+    return click.style(line[:2], fg=color, bold=True) + line[2:]
 
 
-def status_content(view: StatusView) -> dict[str, Any]:
-    """The same for programs."""
+def status_to_json(view: StatusView) -> dict[str, Any]:
+    """Return the JSON output of ``status``."""
     nodes = [
         {
             "endpoint": member.endpoint,
@@ -163,10 +167,10 @@ def status_content(view: StatusView) -> dict[str, Any]:
             "status": member.liveness[0] + member.state[0],
             "load_bytes": member.load_bytes if member.load_bytes is None else int(member.load_bytes),
             "token_count": len(member.tokens) if "TOKENS" in member.values else None,
-            "owns_ratio": None if view.owns is None else view.owns[member.endpoint],
+            "owns_ratio": None if view.ownership is None else view.ownership[member.endpoint],
             "host_id": member.host_id,
             "generation": member.view.generation,
-            "evidence_age_seconds": fields_of(member.view)["evidence_age_seconds"],
+            "evidence_age_seconds": message_to_dict(member.view)["evidence_age_seconds"],
             "serving": member.serving,
             "health_reason": member.health_reason,
         }
@@ -181,32 +185,34 @@ def status_content(view: StatusView) -> dict[str, Any]:
     }
 
 
-def _ask_status(options: Options, keyspace: str) -> StatusView:
+def _fetch_status(options: Options, keyspace: str) -> StatusView:
     with connect(options) as node:
-        view = node.ask("GetClusterView")
+        view = node.query("GetClusterView")
         if keyspace:
-            replica, reason = node.ask_repair("DescribeReplica", keyspace=keyspace), ""
+            replica, reason = node.call_repair("DescribeReplica", keyspace=keyspace), ""
         else:
-            replica, reason = node.replica_if_any()
-        info = node.ask("GetNodeInfo")
-    members = members_of(view)
-    return StatusView(view, info, members, owned_shares(replica, members), reason)
+            replica, reason = node.try_describe_replica()
+        info = node.query("GetNodeInfo")
+    members = list_members(view)
+    return StatusView(view, info, members, compute_ownership(replica, members), reason)
 
 
 def _wait_alive(
     options: Options, keyspace: str, alive_count: int, wait_seconds: float
 ) -> tuple[StatusView | None, str]:
-    """Ask until so many are alive. Returns the last view and, if the time ran out, what was wrong ("" otherwise)."""
+    """Poll until ``alive_count`` nodes are alive. Return the last view, and the problem if the wait timed out."""
     deadline = time.monotonic() + wait_seconds
     while True:
         view = None
-        # A node that hangs takes no longer than what is left, and gets a chance at the end.
-        left_seconds = max(WAIT_POLL_SECONDS, round(deadline - time.monotonic(), 1))
+        # Limit each call to the remaining time in case the node hangs, but give the last call a chance to succeed.
+        remaining_seconds = max(WAIT_POLL_SECONDS, round(deadline - time.monotonic(), 1))
         try:
-            view = _ask_status(replace(options, timeout_seconds=min(options.timeout_seconds, left_seconds)), keyspace)
+            view = _fetch_status(
+                replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
+            )
             problem = f"{view.alive_count} of {alive_count} nodes are alive"
             if not view.info.gossip_active:
-                problem = "gossip is off on the node that answered, so nobody knows who is alive"
+                problem = "gossip is off on the queried node, so it cannot determine which nodes are alive"
             elif view.alive_count >= alive_count:
                 return view, ""
         except UnreachableError as error:
@@ -224,26 +230,34 @@ def _wait_alive(
     "nodetool status --output json | jq '.nodes[] | select(.liveness != \"up\")'",
 )
 @click.argument("keyspace", default="")
-@click.option("-w", "--watch", is_flag=True, help="Keep showing it until Ctrl-C; in a pipe, each time it has changed.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C. In a pipe, print each change.")
 @resolve_option
-@click.option("-s", "--sort", "sort_key", type=click.Choice(list(_SORT_KEYS)), default="ip", show_default=True)
+@click.option(
+    "-s",
+    "--sort",
+    "sort_key",
+    type=click.Choice(list(_SORT_KEYS)),
+    default="ip",
+    show_default=True,
+    help="Column to sort by.",
+)
 @click.option(
     "-o",
     "--order",
     type=click.Choice(["asc", "desc"]),
-    help="Default: asc for ip, host, id and rack; desc for the others.",
+    help="Sort order.  [default: asc for ip, host, id and rack, otherwise desc]",
 )
 @click.option(
     "--wait-alive",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Wait until N nodes are alive; exit 1 if they are not.",
+    help="Wait until N nodes are alive. Exit with 1 on timeout.",
 )
 @click.option(
     "--wait-seconds",
     type=seconds,
     metavar="SECONDS",
-    help=f"How long --wait-alive waits.  [default: {WAIT_SECONDS_DEFAULT:g}]",
+    help=f"Timeout for --wait-alive.  [default: {WAIT_SECONDS_DEFAULT:g}]",
 )
 def status(
     options: Options,
@@ -255,47 +269,49 @@ def status(
     wait_alive: int | None,
     wait_seconds: float | None,
 ) -> None:
-    """Show every node: up or down, load, ownership, host id.
+    """Show the state, load and ownership of every node.
 
-    The first letter is U for up, D for down, ? for suspected or not confirmed. The second is N for normal, L for
-    leaving, J for joining, M for moving. This is what the answering node believes; 'nodetool why' explains it.
-    Ownership is that of KEYSPACE; you need not name it if there is only one.
-    """
+    The first letter is U (up), D (down) or ? (suspected or unconfirmed). The second is N (normal), L (leaving), J
+    (joining) or M (moving). This is the view of the queried node; use 'nodetool why' for an explanation. Ownership
+    refers to KEYSPACE, which is optional if there is only one.
+    """  # noqa: DOC501 - This docstring is the --help text.
     if wait_seconds is not None and wait_alive is None:
-        raise click.UsageError("--wait-seconds needs --wait-alive", click.get_current_context())
+        raise click.UsageError("--wait-seconds requires --wait-alive", click.get_current_context())
     if watch and wait_alive is not None:
-        raise click.UsageError("--watch and --wait-alive exclude one another", click.get_current_context())
+        raise click.UsageError("--watch and --wait-alive are mutually exclusive", click.get_current_context())
 
-    def shown(view: StatusView) -> tuple[dict[str, Any], str]:
-        book = options.book(member.endpoint for member in view.members)
-        ordered = sorted_view(view, book, sort_key, order)
-        text = status_text(ordered, book, colour=colour_wanted(sys.stdout), width=width_wanted(sys.stdout))
-        return status_content(ordered), text
+    def render(view: StatusView) -> tuple[dict[str, Any], str]:
+        addresses = options.address_formatter(member.endpoint for member in view.members)
+        sorted_view = sort_members(view, addresses, sort_key, order)
+        text = format_status(
+            sorted_view, addresses, color=should_use_color(sys.stdout), width=get_terminal_width(sys.stdout)
+        )
+        return status_to_json(sorted_view), text
 
     if wait_alive is not None:
         view, problem = _wait_alive(options, keyspace, wait_alive, wait_seconds or WAIT_SECONDS_DEFAULT)
         if view is not None:
-            options.show(*shown(view))
+            options.show(*render(view))
         if problem:
-            raise NodetoolError(f"after {wait_seconds or WAIT_SECONDS_DEFAULT:g} s: {problem}")
+            raise NodetoolError(f"timed out after {wait_seconds or WAIT_SECONDS_DEFAULT:g} s: {problem}")
     elif watch:
-        options.follow(lambda: shown(_ask_status(options, keyspace)))
+        options.watch(lambda: render(_fetch_status(options, keyspace)))
     else:
-        options.show(*shown(_ask_status(options, keyspace)))
+        options.show(*render(_fetch_status(options, keyspace)))
 
 
-def gossipinfo_text(view: GetClusterViewResponse, book: AddressBook) -> str:
-    """Cassandra's ``nodetool gossipinfo``: an address, then its states, two columns in."""
+def format_gossipinfo(view: GetClusterViewResponse, addresses: AddressFormatter) -> str:
+    """Format ``gossipinfo`` as Cassandra does: each address, followed by its indented states."""
     lines = []
-    for endpoint in sorted(view.endpoints, key=lambda endpoint: address_order(endpoint.endpoint)):
+    for endpoint in sorted(view.endpoints, key=lambda endpoint: address_sort_key(endpoint.endpoint)):
         lines += [
-            book.plain(endpoint.endpoint),
+            addresses.format(endpoint.endpoint),
             f"  generation:{endpoint.generation}",
             f"  heartbeat:{endpoint.heartbeat}",
         ]
         for state in sorted(endpoint.states, key=lambda state: _state_rank(state.key)):
-            value = "<hidden>" if state.key == "TOKENS" else printable(state.value)
-            lines.append(f"  {printable(state.key)}:{state.version}:{value}")
+            value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
+            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
     return "\n".join(lines) + "\n"
 
 
@@ -303,12 +319,12 @@ def _state_rank(key: str) -> tuple[int, str]:
     return (_STATE_ORDER.index(key) if key in _STATE_ORDER else len(_STATE_ORDER), key)
 
 
-def gossipinfo_content(view: GetClusterViewResponse) -> dict[str, Any]:
-    """The same for programs; nothing is hidden, TOKENS included."""
-    content = fields_of(view)
-    content["endpoints"].sort(key=lambda endpoint: address_order(endpoint["endpoint"]))
+def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
+    """Return the JSON output of ``gossipinfo``. Unlike the text output, it includes the value of TOKENS."""
+    content = message_to_dict(view)
+    content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     for endpoint in content["endpoints"]:
-        endpoint["generation_time"] = rfc3339(endpoint["generation"])
+        endpoint["generation_time"] = format_rfc3339(endpoint["generation"])
         endpoint["interval_seconds"] = endpoint.pop("interval_ms") / 1000
         endpoint["liveness"] = endpoint["liveness"] or "unknown"
         endpoint["states"].sort(key=lambda state: _state_rank(state["key"]))
@@ -322,27 +338,27 @@ def gossipinfo_content(view: GetClusterViewResponse) -> dict[str, Any]:
 )
 @resolve_option
 def gossipinfo(options: Options) -> None:
-    """Show all that gossip knows of every endpoint.
+    """Show the gossip state of every endpoint.
 
-    A state is shown as KEY:version:value. Endpoints that have left are shown until they are forgotten.
+    Each state is shown as KEY:version:value. Endpoints that have left are listed until their state expires.
     """
     with connect(options) as node:
-        view = node.ask("GetClusterView")
-    book = options.book(endpoint.endpoint for endpoint in view.endpoints)
-    options.show(gossipinfo_content(view), gossipinfo_text(view, book))
+        view = node.query("GetClusterView")
+    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    options.show(gossipinfo_to_json(view), format_gossipinfo(view, addresses))
 
 
-def cluster_content(view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse]) -> dict[str, Any]:
-    """The content of ``describecluster`` for programs."""
-    members = members_of(view)
+def cluster_to_json(view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse]) -> dict[str, Any]:
+    """Return the JSON output of ``describecluster``."""
+    members = list_members(view)
     schemas: dict[str, list[str]] = {}
     releases: dict[str, list[str]] = {}
     for member in members:
         schema = member.values.get("SCHEMA", "UNKNOWN") if member.alive else "UNREACHABLE"
         schemas.setdefault(schema, []).append(member.endpoint)
         releases.setdefault(member.values.get("RELEASE_VERSION", "UNKNOWN"), []).append(member.endpoint)
-    nodes = Counter(member.datacenter for member in members)
-    down = Counter(member.datacenter for member in members if not member.alive)
+    node_counts = Counter(member.datacenter for member in members)
+    down_counts = Counter(member.datacenter for member in members if not member.alive)
     states = Counter(member.state[1] for member in members)
     return {
         "cluster_name": view.cluster_name,
@@ -351,11 +367,14 @@ def cluster_content(view: GetClusterViewResponse, replicas: Sequence[DescribeRep
             for schema in sorted(schemas, key=lambda schema: (schema == "UNREACHABLE", schema))
         ],
         "node_counts": {
-            "live": len(members) - down.total(),
+            "live": len(members) - down_counts.total(),
             **{state: states[state] for state in ("joining", "moving", "leaving")},
-            "unreachable": down.total(),
+            "unreachable": down_counts.total(),
         },
-        "datacenters": [{"name": name, "node_count": nodes[name], "down_count": down[name]} for name in sorted(nodes)],
+        "datacenters": [
+            {"name": name, "node_count": node_counts[name], "down_count": down_counts[name]}
+            for name in sorted(node_counts)
+        ],
         "release_versions": [
             {"release_version": version, "endpoints": endpoints} for version, endpoints in sorted(releases.items())
         ],
@@ -370,25 +389,28 @@ def cluster_content(view: GetClusterViewResponse, replicas: Sequence[DescribeRep
     }
 
 
-def describecluster_text(content: Mapping[str, Any], book: AddressBook) -> str:
-    """Cassandra's ``nodetool describecluster`` without what exists only there (snitch, partitioner class)."""
-    lines = ["Cluster Information:", f"\tName: {printable(content['cluster_name'])}", "\tSchema versions:"]
+def format_describecluster(content: Mapping[str, Any], addresses: AddressFormatter) -> str:
+    """Format ``describecluster`` as Cassandra does, without the snitch and the partitioner, which do not apply."""
+    lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", "\tSchema versions:"]
     for version in content["schema_versions"]:
-        lines += [f"\t\t{printable(version['schema'])}: [{', '.join(map(book.plain, version['endpoints']))}]", ""]
+        endpoints = ", ".join(map(addresses.format, version["endpoints"]))
+        lines += [f"\t\t{escape_unprintable(version['schema'])}: [{endpoints}]", ""]
     lines.append("Stats for all nodes:")
     lines += [f"\t{name.capitalize()}: {count}" for name, count in content["node_counts"].items()]
     lines += ["", "Data Centers: "]
     lines += [
-        f"\t{printable(place['name'])} #Nodes: {place['node_count']} #Down: {place['down_count']}"
-        for place in content["datacenters"]
+        f"\t{escape_unprintable(datacenter['name'])} "
+        f"#Nodes: {datacenter['node_count']} #Down: {datacenter['down_count']}"
+        for datacenter in content["datacenters"]
     ]
     lines += ["", "Database versions:"]
     for version in content["release_versions"]:
-        lines += [f"\t{printable(version['release_version'])}: [{', '.join(map(printable, version['endpoints']))}]", ""]
+        endpoints = ", ".join(map(escape_unprintable, version["endpoints"]))
+        lines += [f"\t{escape_unprintable(version['release_version'])}: [{endpoints}]", ""]
     if content["keyspaces"]:
         lines.append("Keyspaces:")
     lines += [
-        f"\t{printable(keyspace['keyspace'])} -> Replication factor: {keyspace['replication_factor']}"
+        f"\t{escape_unprintable(keyspace['keyspace'])} -> Replication factor: {keyspace['replication_factor']}"
         for keyspace in content["keyspaces"]
     ]
     return "\n".join(lines).rstrip("\n")
@@ -396,13 +418,13 @@ def describecluster_text(content: Mapping[str, Any], book: AddressBook) -> str:
 
 @node_command("nodetool describecluster", "nodetool describecluster --output json | jq '.schema_versions | length'")
 def describecluster(options: Options) -> None:
-    """Show the cluster as a whole: names, counts, versions.
+    """Show the cluster's name, node counts and versions.
 
-    More than one schema version besides UNREACHABLE means that the nodes do not agree.
+    If more than one schema version is listed besides UNREACHABLE, the nodes disagree about the schema.
     """
     with connect(options) as node:
-        view = node.ask("GetClusterView")
-        replicas = node.replicas_if_any()
-    content = cluster_content(view, replicas)
-    book = options.book(endpoint.endpoint for endpoint in view.endpoints)
-    options.show(content, describecluster_text(content, book))
+        view = node.query("GetClusterView")
+        replicas = node.describe_replicas()
+    content = cluster_to_json(view, replicas)
+    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    options.show(content, format_describecluster(content, addresses))

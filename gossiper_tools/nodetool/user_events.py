@@ -1,4 +1,4 @@
-"""Talk to the application on the nodes: ``event`` tells, ``query`` asks."""
+"""The ``event`` and ``query`` commands, which send messages to the application on each node."""
 
 from __future__ import annotations
 
@@ -8,44 +8,44 @@ import click
 
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import named, table
+from gossiper_tools.nodetool.render import format_endpoints, format_table
 from peerkit.cli import seconds
-from peerkit.logs import printable
+from peerkit.logs import escape_unprintable
 
 
-def _text(payload: bytes) -> str:
-    """As text; bytes that are not UTF-8 as escapes."""
+def _decode_payload(payload: bytes) -> str:
+    """Decode a payload as UTF-8, escaping any invalid bytes."""
     return payload.decode(errors="backslashreplace")
 
 
-def _utf8(text: str) -> str:
-    """Bytes on the command line that are not UTF-8 arrive as surrogates, which no message can carry."""
+def _validate_utf8(text: str) -> str:
+    """Validate that an argument is UTF-8. Python decodes other bytes to surrogates, which protobuf cannot encode."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise click.BadParameter(f"{text!r} is not UTF-8") from None
+        raise click.BadParameter(f"{text!r} is not valid UTF-8") from None
     return text
 
 
-def _condition(text: str) -> tuple[str, str]:
-    key, equals, value = _utf8(text).partition("=")
+def _parse_condition(text: str) -> tuple[str, str]:
+    key, equals, value = _validate_utf8(text).partition("=")
     if not (key and equals):
-        raise click.BadParameter(f"{text!r} is not KEY=VALUE")
+        raise click.BadParameter(f"{text!r} is not of the form KEY=VALUE")
     return key, value
 
 
 @node_command("nodetool event reload-config", "nodetool event deploy v42")
-@click.argument("name", type=_utf8)
+@click.argument("name", type=_validate_utf8)
 @click.argument("payload", default="")
 def event(options: Options, *, name: str, payload: str) -> None:
     """Send an event to the application on every live node.
 
-    It is a name, and up to 1,024 bytes more. The application receives it as a UserEvent. Nodes that
-    are down do not get it later.
+    An event has a NAME and an optional PAYLOAD of up to 1,024 bytes. The application receives it as a UserEvent. It is
+    not redelivered to nodes that are down.
     """
     with connect(options) as node:
-        answer = node.order("Broadcast", name=name, payload=os.fsencode(payload))
-    options.show({"endpoint": answer.endpoint, "name": name, "payload": _text(os.fsencode(payload))})
+        response = node.execute("Broadcast", name=name, payload=os.fsencode(payload))
+    options.show({"endpoint": response.endpoint, "name": name, "payload": _decode_payload(os.fsencode(payload))})
 
 
 @node_command(
@@ -53,23 +53,23 @@ def event(options: Options, *, name: str, payload: str) -> None:
     "nodetool query 'disk free' /data --where role=worker",
     "nodetool query version --output json | jq '.answers[].payload'",
 )
-@click.argument("name", type=_utf8)
+@click.argument("name", type=_validate_utf8)
 @click.argument("payload", default="")
 @click.option(
-    "--endpoint", "endpoints", multiple=True, metavar="HOST:PORT", help="Ask only this node; may be given again."
+    "--endpoint", "endpoints", multiple=True, metavar="HOST:PORT", help="Query only this node. Can be repeated."
 )
 @click.option(
     "--where",
-    type=_condition,
+    type=_parse_condition,
     metavar="KEY=VALUE",
-    help="Ask only nodes that publish this application state.",
+    help="Query only the nodes that publish this application state.",
 )
 @click.option(
     "--wait-seconds",
     type=seconds,
     default=5.0,
     metavar="SECONDS",
-    help="How long to wait for answers.  [default: 5]",
+    help="How long to wait for replies.  [default: 5]",
 )
 def query(
     options: Options,
@@ -80,13 +80,13 @@ def query(
     where: tuple[str, str] | None,
     wait_seconds: float,
 ) -> None:
-    """Ask the application on the nodes, and show the answers. The exit status is 4 if some do not answer.
+    """Query the application on each node and show the replies.
 
-    The application receives a Query.
-    """
+    The application receives a Query. The exit status is 4 if some nodes do not reply.
+    """  # noqa: DOC501 - This docstring is the --help text.
     key, value = where or ("", "")
     with connect(options) as node:
-        answer = node.order(
+        response = node.execute(
             "AskAll",
             wait_seconds,
             name=name,
@@ -96,14 +96,13 @@ def query(
             key=key,
             value=value,
         )
-    answers = [(reply.endpoint, _text(reply.payload)) for reply in answer.answers]
+    answers = [(reply.endpoint, _decode_payload(reply.payload)) for reply in response.answers]
     content = [{"endpoint": endpoint, "payload": text} for endpoint, text in answers]
-    lines = table([(printable(endpoint), printable(text)) for endpoint, text in answers])
-    options.show({"name": name, "answers": content, "silent": list(answer.silent)}, "\n".join(lines))
-    if where and not answers and not answer.silent:
-        click.echo(f"nodetool: nobody was asked: no live node publishes {'='.join(where)}", err=True)
-    if answer.silent:
-        message = (
-            f"no answer within {wait_seconds:g} s from {named(answer.silent)}; can the application answer {name!r}?"
-        )
-        raise NodetoolError(message, ExitStatus.PARTLY_DONE)
+    lines = format_table([(escape_unprintable(endpoint), escape_unprintable(text)) for endpoint, text in answers])
+    options.show({"name": name, "answers": content, "silent": list(response.unresponsive_peers)}, "\n".join(lines))
+    if where and not answers and not response.unresponsive_peers:
+        click.echo(f"nodetool: no nodes were queried: no live node publishes {'='.join(where)}", err=True)
+    if response.unresponsive_peers:
+        endpoints_text = format_endpoints(response.unresponsive_peers)
+        message = f"no reply from {endpoints_text} within {wait_seconds:g} s; does the application handle {name!r}?"
+        raise NodetoolError(message, ExitStatus.PARTIAL_SUCCESS)

@@ -1,4 +1,4 @@
-"""``why``: why the node sees an endpoint as UP or DOWN. The node has the words, in ``gossiper/explain/text.py``."""
+"""The ``why`` command, which explains why an endpoint is up or down. The text comes from the node."""
 
 from __future__ import annotations
 
@@ -10,22 +10,24 @@ import click
 
 from gossiper_tools.nodetool.errors import ExitStatus
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import colour_wanted, fields_of, width_wanted
-from peerkit.logs import printable
+from gossiper_tools.nodetool.render import get_terminal_width, message_to_dict, should_use_color
+from peerkit.logs import escape_unprintable
 
-_COLOURS: Final = {"UP": "green", "DOWN": "red"}
-_VERDICT: Final = re.compile(r"\b(UP|DOWN|SUSPECT|LEFT|REMOVED|UNKNOWN)\b")
-#: How long the node asks others before it answers.
+_VERDICT_COLORS: Final = {"UP": "green", "DOWN": "red"}
+_VERDICT_PATTERN: Final = re.compile(r"\b(UP|DOWN|SUSPECT|LEFT|REMOVED|UNKNOWN)\b")
+#: The time that the node spends querying its peers before it responds.
 _EXPLAIN_SECONDS: Final = 2.0
-#: The variable COLUMNS may have any value; the field takes 32 bits.
+#: The maximum width to request. COLUMNS can have any value, but the protobuf field has only 32 bits.
 _COLUMNS_MAX: Final = 10_000
-#: Endpoints that are named when the one that was asked for is unknown.
-_KNOWN_MAX: Final = 8
+#: The maximum number of known endpoints to list when the requested one is unknown.
+_LISTED_ENDPOINTS_MAX: Final = 8
 
 
-def verdict_coloured(text: str) -> str:
-    """The text with its first verdict in colour."""
-    return _VERDICT.sub(lambda word: click.style(word[0], fg=_COLOURS.get(word[0], "yellow"), bold=True), text, count=1)
+def highlight_verdict(text: str) -> str:
+    """Return the text with its first verdict highlighted in color."""
+    return _VERDICT_PATTERN.sub(
+        lambda match: click.style(match[0], fg=_VERDICT_COLORS.get(match[0], "yellow"), bold=True), text, count=1
+    )
 
 
 @node_command(
@@ -37,22 +39,25 @@ def verdict_coloured(text: str) -> str:
 def why(options: Options, endpoint: str) -> int:
     """Explain why an endpoint is up or down, and what to do.
 
-    ENDPOINT is host:port, a host alone if it has one endpoint, or a host id. The exit status is 1 if the node has never
-    heard of it.
-    """
-    columns_max = min(width_wanted(sys.stdout) or 0, _COLUMNS_MAX)
+    ENDPOINT is a host:port, a host with only one endpoint, or a host ID. The exit status is 1 if the node does not know
+    the endpoint.
+    """  # noqa: DOC201 - This docstring is the --help text.
+    columns_max = min(get_terminal_width(sys.stdout) or 0, _COLUMNS_MAX)
     with connect(options) as node:
-        answer = node.order("Explain", _EXPLAIN_SECONDS, endpoint=endpoint, columns_max=columns_max)
-        is_unknown = answer.explanation.reason == "never_heard_of"
-        known = [view.endpoint for view in node.ask("GetClusterView").endpoints] if is_unknown else []
-    text = "\n".join(map(printable, answer.text.splitlines()))
+        response = node.execute("Explain", _EXPLAIN_SECONDS, endpoint=endpoint, columns_max=columns_max)
+        is_unknown = response.explanation.reason == "never_heard_of"
+        known_endpoints = [view.endpoint for view in node.query("GetClusterView").endpoints] if is_unknown else []
+    text = "\n".join(map(escape_unprintable, response.text.splitlines()))
     summary = " ".join(text.partition("\n\n")[0].split())
-    if known:
-        names = printable(", ".join(known[:_KNOWN_MAX])) + ", ..." * (len(known) > _KNOWN_MAX)
-        # A name without a port is a typing error rather than a node that has not joined yet.
-        text = f"{text}\n\nKnown here: {names}" if ":" in endpoint else f"No endpoint {endpoint!r} here. Known: {names}"
+    if known_endpoints:
+        names = escape_unprintable(", ".join(known_endpoints[:_LISTED_ENDPOINTS_MAX])) + ", ..." * (
+            len(known_endpoints) > _LISTED_ENDPOINTS_MAX
+        )
+        # A name without a port is more likely to be a typo than a node that has not joined yet.
+        text = f"{text}\n\n" if ":" in endpoint else f"Unknown endpoint {endpoint!r}. "
+        text += f"Known endpoints: {names}"
     options.show(
-        {"summary": summary, **fields_of(answer.explanation)},
-        verdict_coloured(text) if colour_wanted(sys.stdout) else text,
+        {"summary": summary, **message_to_dict(response.explanation)},
+        highlight_verdict(text) if should_use_color(sys.stdout) else text,
     )
-    return int(ExitStatus.FAILED if is_unknown else ExitStatus.DONE)
+    return int(ExitStatus.FAILED if is_unknown else ExitStatus.SUCCESS)

@@ -1,4 +1,4 @@
-"""Servers in child processes on loopback: for a local cluster, a demonstration, tests and measurements."""
+"""Manages servers that run as child processes on loopback, for local clusters, demos, tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-#: After SIGTERM; then a child is killed.
+#: The time that a child has to exit after SIGTERM before it is killed.
 STOP_SECONDS_MAX: Final = 15.0
-#: A start reads the rows of a large store: a million in a second.
+#: The time that a child has to become ready. At startup it reads its entire store, at a million rows per second.
 READY_SECONDS_MAX: Final = 120.0
 _POLL_SECONDS: Final = 0.02
 _LOG_LINES_SHOWN: Final = 10
 
 
 class ChildError(Exception):
-    """A child did not start, or ended; the message has the end of its log."""
+    """A child process failed to start or exited unexpectedly. The message may include the end of its log."""
 
 
 class Child:
-    """A server that writes a JSON file once it is ready, and stops when its standard input ends.
+    """A server process that writes a JSON file when it is ready, and stops when its standard input is closed.
 
-    So it does not outlive this process, even if that is killed. It may be started again after it has ended.
+    The child therefore never outlives this process, even if this process is killed. It can be restarted after it exits.
 
     Args:
-        directory: of this child only; its name is the name of the child.
+        directory: A directory for this child's exclusive use. Its name is used as the name of the child.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -40,56 +40,56 @@ class Child:
         self.log_path = directory / "log"
         self.ready_path = directory / "ready.json"
         self.ready: dict[str, Any] = {}
-        """The content of that file at the last start."""
+        """The contents of the ready file from the most recent start."""
         self.process: subprocess.Popen[bytes] | None = None
         self.prefix: list[str] = []
-        """Words before the command line, such as ``["nice"]``."""
+        """Arguments to prepend to the command line, such as ``["nice"]``."""
 
     def spawn(self, command: Sequence[str]) -> None:
-        """Start a module of Python, ``["gossiper_tools.kvstore", "serve", ...]``, and do not wait."""
+        """Start ``python -m`` with ``command``, such as ``["gossiper_tools.kvstore", "serve"]``, without waiting."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self.ready_path.unlink(missing_ok=True)
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(  # noqa: S603 - this Python
+            self.process = subprocess.Popen(  # noqa: S603 - runs the current interpreter
                 [*self.prefix, sys.executable, "-m", *command],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                process_group=0,  # Ctrl-C reaches this process only
+                process_group=0,  # Keeps Ctrl-C from reaching the child.
             )
 
     @property
     def is_running(self) -> bool:
-        """False before the start and after the end."""
+        """Whether the process has been started and has not exited."""
         return self.process is not None and self.process.poll() is None
 
     def is_ready(self) -> bool:
-        """True once the child serves.
+        """Return True if the child has written its ready file, and load that file.
 
         Raises:
-            ChildError: it has ended.
+            ChildError: The child is not running.
         """
         if not self.is_running:
-            raise ChildError(f"{self.name} did not start; its log ({self.log_path}) ends with:\n{self.log_end()}")
+            raise ChildError(f"{self.name} did not start; its log ({self.log_path}) ends with:\n{self.read_log_tail()}")
         try:
             self.ready = json.loads(self.ready_path.read_text())
         except FileNotFoundError:
             return False
         return True
 
-    def signal(self, number: int) -> None:
-        """Send a signal, if the child runs."""
+    def signal(self, signal_number: int) -> None:
+        """Send a signal to the child if it is running."""
         if self.process is not None and self.is_running:
-            self.process.send_signal(number)
+            self.process.send_signal(signal_number)
 
-    def tell(self, order: str) -> None:
+    def send_command(self, command: str) -> None:
         """Write a line to the standard input of the child."""
         if self.process is not None and self.process.stdin is not None:
-            self.process.stdin.write(order.encode() + b"\n")
+            self.process.stdin.write(command.encode() + b"\n")
             self.process.stdin.flush()
 
     def wait(self, seconds_max: float = STOP_SECONDS_MAX) -> int:
-        """Wait for the end, kill the child after ``seconds_max``, and return the exit status."""
+        """Wait for the child to exit and return its exit status. Kill it if it takes longer than ``seconds_max``."""
         if self.process is None:
             return 0
         try:
@@ -101,49 +101,55 @@ class Child:
         return self.process.wait()
 
     def stop(self) -> int:
-        """Ask the child to stop, and return the exit status."""
+        """Stop the child with SIGTERM and return its exit status."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def kill(self) -> None:
-        """End the child with SIGKILL: it cannot say goodbye."""
+        """Kill the child with SIGKILL, which gives it no chance to announce its shutdown."""
         self.signal(signal.SIGKILL)
         self.wait()
 
-    def log_end(self) -> str:
-        """The last lines of the log, over all starts."""
+    def read_log_tail(self) -> str:
+        """Return the last lines of the log, which spans all runs of the child."""
         lines = self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
         return "\n".join(lines[-_LOG_LINES_SHOWN:])
 
 
-def wait_until(holds: Callable[[], object], what: str, seconds_max: float = READY_SECONDS_MAX) -> None:
-    """Return once ``holds()`` is true.
+def wait_until(condition: Callable[[], object], message: str, seconds_max: float = READY_SECONDS_MAX) -> None:
+    """Poll until ``condition()`` is true.
 
     Raises:
-        ChildError: it was not true in time; the message is ``what``.
+        ChildError: The condition was still false after ``seconds_max``. The error includes ``message``.
     """
-    ends_at = time.monotonic() + seconds_max
-    while not holds():
-        if time.monotonic() > ends_at:
+    deadline = time.monotonic() + seconds_max
+    while not condition():
+        if time.monotonic() > deadline:
             load, processors = os.getloadavg()[0], os.cpu_count() or 1
-            busy = f"; this machine is busy (load {load:.0f}, {processors} processors), try again later"
-            raise ChildError(f"after {seconds_max:g} s: {what}{busy * (load > 1.5 * processors)}")
+            busy_hint = f"; this machine is busy (load {load:.0f}, {processors} processors), try again later"
+            raise ChildError(f"timed out after {seconds_max:g} s: {message}{busy_hint * (load > 1.5 * processors)}")
         time.sleep(_POLL_SECONDS)
 
 
 def reserve_port(port: int = 0) -> socket.socket:
-    """A free port on loopback, or this one. While the socket is open, no other program gets the port by chance.
+    """Bind a loopback port, so that the system does not assign it to another program while the socket is open.
 
-    A child can listen on it all the same, as Linux allows. On other systems the socket is closed already.
+    On Linux, a child can still listen on the reserved port. On other systems the socket must be closed first.
+
+    Args:
+        port: The port to reserve, or 0 for any free port.
+
+    Returns:
+        The bound socket.
 
     Raises:
-        OSError: another program listens on the port.
+        OSError: Another program is listening on the port.
     """
-    reserved = socket.socket()
-    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved_socket = socket.socket()
+    reserved_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        reserved.bind(("127.0.0.1", port))
+        reserved_socket.bind(("127.0.0.1", port))
     except OSError:
-        reserved.close()
+        reserved_socket.close()
         raise
-    return reserved
+    return reserved_socket

@@ -1,4 +1,4 @@
-"""What ``kvstore cluster`` does: a cluster in the foreground, with a page in the browser."""
+"""Implements ``kvstore cluster``, which runs a local cluster in the foreground with a web page to control it."""
 
 from __future__ import annotations
 
@@ -23,51 +23,62 @@ from gossiper_tools.kvstore.devcluster.processes import (
     LISTENERS,
     LocalNode,
     call_until_signal,
-    give_certificates,
+    configure_tls,
     start_cluster,
     stop_cluster,
 )
 from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
-_WATCH_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
+#: The confirmation that is printed after each action.
+_ACTION_RESULTS: Final = {
+    "start": "started",
+    "pause": "paused",
+    "resume": "resumed",
+    "cut off": "is cut off from its peers",
+    "heal": "is reconnected to its peers",
+}
 
 
 def run_cluster(
     *, nodes: int, data_dir: Path, base_port: int | None, as_json: bool, secure: bool, **settings: object
 ) -> int:
-    """Run a cluster in the foreground until Ctrl-C; returns the exit status.
+    """Run a cluster in the foreground until Ctrl-C.
 
     Args:
-        nodes: how many.
-        data_dir: has a directory for each node.
-        base_port: see ``kvstore cluster --help``.
-        as_json: print the addresses as JSON.
-        secure: with TLS.
-        settings: see :class:`LocalNode`.
+        nodes: The number of nodes.
+        data_dir: The directory in which each node gets a subdirectory.
+        base_port: The first port to use, as described in ``kvstore cluster --help``.
+        as_json: Whether to print the addresses as JSON.
+        secure: Whether to use TLS.
+        settings: The settings to pass to each :class:`LocalNode`.
+
+    Returns:
+        The exit status.
 
     Raises:
-        ChildError: a node runs already, or did not start; the others have been stopped.
+        ChildError: A node is already running or failed to start. The other nodes have been stopped.
     """
     cluster = [
-        LocalNode(data_dir / f"node{number}", ports=_ports(number, base_port), listen_web="0", **settings)
+        LocalNode(data_dir / f"node{number}", ports=_choose_ports(number, base_port), listen_web="0", **settings)
         for number in range(1, nodes + 1)
     ]
 
-    def work() -> int:
+    def run() -> int:
         for node in cluster:
             node.check_unused()
         if secure:
-            give_certificates(cluster, data_dir / "tls", str(settings["cluster_name"]))
+            configure_tls(cluster, data_dir / "tls", str(settings["cluster_name"]))
         start_cluster(cluster)
         page = ClusterPage(cluster)
         address = f"http://{_listen(page, base_port).address}/"
         _print_addresses(cluster, data_dir, address, as_json=as_json)
-        threading.Thread(target=_take_orders, args=(page,), daemon=True).start()
-        return _watch(cluster)
+        threading.Thread(target=_read_commands, args=(page,), daemon=True).start()
+        return _watch_nodes(cluster)
 
     try:
-        return call_until_signal(work)
+        return call_until_signal(run)
     except KeyboardInterrupt:
         click.echo("stopping all nodes", err=True)
         return 0
@@ -75,8 +86,8 @@ def run_cluster(
         stop_cluster(cluster)
 
 
-def _ports(number: int, base_port: int | None) -> tuple[int, ...]:
-    """Of peers, clients and admin; empty: free ones."""
+def _choose_ports(number: int, base_port: int | None) -> tuple[int, ...]:
+    """Return the peer, client and admin ports of node ``number``, or an empty tuple to use free ports."""
     if base_port == 0:
         return ()
     offset = number - 1
@@ -85,23 +96,23 @@ def _ports(number: int, base_port: int | None) -> tuple[int, ...]:
     return base_port + offset, base_port + 100 + offset, base_port + 200 + offset
 
 
-def _watch(nodes: Sequence[LocalNode]) -> int:
-    """Report nodes that end, until none is left."""
-    running = list(nodes)
-    while running:
-        ended = [node for node in running if not node.is_running]
-        running = [node for node in nodes if node.is_running]
-        for node in ended:
-            click.echo(f"{node.name} {_end_of(node.wait())}; its log is {node.log_path}", err=True)
-            if running:
-                click.echo(f"start it again on the page, or type: start {node.name}", err=True)
-        time.sleep(_WATCH_SECONDS)
-    click.echo("no node is left", err=True)
+def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
+    """Report each node that exits, and return exit status 1 once none is running."""
+    running_nodes = list(nodes)
+    while running_nodes:
+        exited_nodes = [node for node in running_nodes if not node.is_running]
+        running_nodes = [node for node in nodes if node.is_running]
+        for node in exited_nodes:
+            click.echo(f"{node.name} {_describe_exit(node.wait())}; its log is {node.log_path}", err=True)
+            if running_nodes:
+                click.echo(f"to restart it, use the web page or type: start {node.name}", err=True)
+        time.sleep(_POLL_SECONDS)
+    click.echo("all nodes have exited", err=True)
     return 1
 
 
 def _listen(page: ClusterPage, base_port: int | None) -> WebListener:
-    """Serve the page at its usual port, or at a free one where that is taken."""
+    """Serve the page on its default port, or on a free port if that one is in use."""
     port = WEB_PORT if base_port is None else base_port and base_port + 300
     try:
         return WebListener(page, str(port))
@@ -109,34 +120,34 @@ def _listen(page: ClusterPage, base_port: int | None) -> WebListener:
         return WebListener(page, "0")
 
 
-def _take_orders(page: ClusterPage) -> None:
-    """Do what is typed, such as ``kill node2``."""
+def _read_commands(page: ClusterPage) -> None:
+    """Execute the commands that the user types, such as ``kill node2``."""
     if sys.stdin is None:
         return
-    # Not through ``sys.stdin``, whose lock a thread that still reads would hold at the end.
-    with open(sys.stdin.fileno(), closefd=False) as orders:
-        for line in orders:
+    # Reading through ``sys.stdin`` would leave this thread holding its lock when the interpreter exits.
+    with open(sys.stdin.fileno(), closefd=False) as commands:
+        for line in commands:
             action, _, name = line.strip().rpartition(" ")
             try:
                 if line.strip():
-                    page.act(name, action)
-                    if action != "kill":  # that is reported when it has ended
-                        missed = "; `nodetool repair` brings it what it has missed" if action == "start" else ""
-                        click.echo(f"done{missed}; next you can {' or '.join(page.actions(name))} it", err=True)
+                    page.perform_action(name, action)
+                    if action != "kill":  # A kill is reported when the process exits.
+                        hint = "; run `nodetool repair` to send it the writes it missed" if action == "start" else ""
+                        click.echo(f"{name} {_ACTION_RESULTS[action]}{hint}", err=True)
             except (ValueError, ChildError, OSError) as error:
                 click.echo(str(error), err=True)
 
 
-def _end_of(status: int) -> str:
-    return f"was ended by {signal.Signals(-status).name}" if status < 0 else f"ended with status {status}"
+def _describe_exit(status: int) -> str:
+    return f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
 
 
-def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page: str, *, as_json: bool) -> None:
+def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page_url: str, *, as_json: bool) -> None:
     first = nodes[0]
     if as_json:
         names = ("peers", "clients", "admin", "pid")
         entries = [{"name": node.name, **{name: node.ready[name] for name in names}} for node in nodes]
-        click.echo(json.dumps({"cluster_name": first.ready["cluster_name"], "page": page, "nodes": entries}))
+        click.echo(json.dumps({"cluster_name": first.ready["cluster_name"], "page": page_url, "nodes": entries}))
         return
     click.echo(f"Cluster {first.ready['cluster_name']!r}: {len(nodes)} nodes, data in {data_dir}\n")
     for name, peers, clients, admin in (("node", *LISTENERS), *((n.name, n.peers, n.clients, n.admin) for n in nodes)):
@@ -146,19 +157,19 @@ def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page: str, *, a
         "" if first.client_tls is None else f"  export KVSTORE_TLS={shlex.quote(str(first.client_tls.absolute()))}\n"
     )
     port_option = "" if first.admin == str(ADMIN_PORT) else f" -p {first.admin}"
-    # `make cluster` uses an environment that the other terminal does not know.
-    folder = "" if shutil.which("kvstore") else f"{Path(sys.argv[0]).parent}/"
+    # `make cluster` runs in a virtual environment that may not be on the PATH of another terminal.
+    bin_prefix = "" if shutil.which("kvstore") else f"{Path(sys.argv[0]).parent}/"
     click.echo(
-        f"\nSee it in a browser, and kill, pause and cut off nodes there:\n  {page}\n"
-        f"\nOr type that here: kill node2, pause node2, cut off node2, start node2\n"
-        f"\nTalk to it from another terminal:\n{tls_line}"
-        f"  {folder}kvstore put city Paris{node_option}\n"
-        f"  {folder}kvstore get city{node_option}\n"
-        f"  {folder}nodetool{port_option} status\n"
-        f"  {folder}nodetool{port_option} why {nodes[:2][-1].peers}\n"
-        f"  {folder}nodetool{port_option} repair\n"
-        "\nCtrl-C stops all nodes; without --data their rows are deleted then."
+        f"\nOpen this page to watch the nodes and to kill, pause or cut them off:\n  {page_url}\n"
+        f"\nOr type a command here: kill node2, pause node2, cut off node2, start node2\n"
+        f"\nUse the cluster from another terminal:\n{tls_line}"
+        f"  {bin_prefix}kvstore put city Paris{node_option}\n"
+        f"  {bin_prefix}kvstore get city{node_option}\n"
+        f"  {bin_prefix}nodetool{port_option} status\n"
+        f"  {bin_prefix}nodetool{port_option} why {nodes[:2][-1].peers}\n"
+        f"  {bin_prefix}nodetool{port_option} repair\n"
+        "\nPress Ctrl-C to stop all nodes. Their data is deleted unless you passed --data."
     )
-    has_screen = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-    if has_screen and sys.stdout.isatty():
-        click.launch(page)
+    has_display = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    if has_display and sys.stdout.isatty():
+        click.launch(page_url)

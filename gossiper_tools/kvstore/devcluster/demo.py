@@ -1,6 +1,7 @@
-"""The demonstration: three nodes, one dies, misses writes, comes back, is repaired; then every row is compared.
+"""Implements ``kvstore demo``: one of three nodes is killed, misses writes, restarts and is repaired.
 
-Each step checks what it says, and raises :class:`DemoError` if it is not true.
+At the end, every row is compared across the replicas. Each step verifies its result and raises :class:`DemoError` if
+the check fails.
 """
 
 from __future__ import annotations
@@ -26,22 +27,22 @@ from gossiper_tools.kvstore.coordinator import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
-from peerkit.rpc.channels import CHANNEL_OPTIONS, with_options
+from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options
 
-#: Changed while a node is down: five of six are overwritten, the sixth is deleted.
-CHANGES: Final = 600
+#: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
+CHANGED_ROWS: Final = 600
 _BATCH_ROWS: Final = 500
 _COMMAND_SECONDS_MAX: Final = 120.0
-#: A node that is killed is DOWN after 4 s; a busy machine may take longer.
+#: The time allowed for a killed node to be marked down. This normally takes 4 s, but longer on a busy machine.
 _DOWN_SECONDS_MAX: Final = 60.0
 
 
 class DemoError(KvStoreError):
-    """Something in the demonstration is not as it should be."""
+    """A step of the demo did not produce the expected result."""
 
 
-def unicode_rows(rows_max: int) -> dict[bytes, bytes]:
-    """Each named character of the Unicode database: the key is its code point, the value says what it is."""
+def build_unicode_rows(rows_max: int) -> dict[bytes, bytes]:
+    """Return up to ``rows_max`` rows that map the code point of a Unicode character to its name and category."""
     rows: dict[bytes, bytes] = {}
     for code in range(sys.maxunicode + 1):
         name = unicodedata.name(chr(code), None)
@@ -54,147 +55,150 @@ def unicode_rows(rows_max: int) -> dict[bytes, bytes]:
 
 
 class Demo:
-    """The steps, in their order.
+    """Runs the steps of the demo and verifies their results.
 
     Args:
-        console: where everything is shown.
-        nodes: three, not started.
-        rows: what is loaded.
+        console: The console to print to.
+        nodes: Three nodes that have not been started.
+        rows: The rows to load.
     """
 
     def __init__(self, console: Console, nodes: Sequence[LocalNode], rows: dict[bytes, bytes]) -> None:
         self._console = console
         self._nodes = nodes
         self._rows = rows
-        self._section = 0
+        self._step = 0
         self._expected: dict[bytes, bytes | None] = dict(rows)
-        """The value that every replica must hold in the end; None: deleted."""
+        """The value that every replica must hold for each key at the end, or None if the key is deleted."""
 
     def run(self) -> int:
-        """All steps."""
+        """Run all steps and return the exit status."""
         first, second, third = self._nodes
-        self._begin("Start three nodes")
+        self._start_step("Start three nodes")
         start_cluster(self._nodes)
-        self._nodetool(first, "-pp", "status")
+        self._show_nodetool(first, "-pp", "status")
 
-        self._begin("Load the Unicode database")
+        self._start_step("Load the Unicode database")
         self._write(first, "loading", [Mutation(key, value) for key, value in self._rows.items()])
-        wait_until(lambda: len(self._roots()) == 1, "the replicas are not equal after all rows were written")
+        wait_until(lambda: len(self._fetch_root_hashes()) == 1, "the replicas still differ after all rows were written")
 
-        self._begin(f"Kill {third.name}")
+        self._start_step(f"Kill {third.name}")
         third.kill()
         killed_at = time.monotonic()
         wait_until(
             lambda: first.alive_count() == second.alive_count() == 2, f"{third.name} is not DOWN", _DOWN_SECONDS_MAX
         )
-        self._say(f"{time.monotonic() - killed_at:.1f} s later both other nodes know that it is down:")
-        self._nodetool(first, "-pp", "status")
-        self._nodetool(first, "why", third.peers)
+        self._print(f"After {time.monotonic() - killed_at:.1f} s, both remaining nodes have marked it down:")
+        self._show_nodetool(first, "-pp", "status")
+        self._show_nodetool(first, "why", third.peers)
 
-        self._begin(f"Write while {third.name} is down")
-        self._write(second, "changing", self._changes())
-        self._say(f"Two of three replicas have the changes. Only repair brings them to {third.name}.")
+        self._start_step(f"Write while {third.name} is down")
+        self._write(second, "changing", self._build_changes())
+        self._print(f"Two of the three replicas have the changes. {third.name} needs a repair to receive them.")
 
-        self._begin(f"Start {third.name} again")
+        self._start_step(f"Restart {third.name}")
         generation = third.ready["generation"]
         third.start()
         wait_until(lambda: all(node.alive_count() == 3 for node in self._nodes), "the nodes do not see each other")
         if third.ready["generation"] <= generation:
-            raise DemoError(f"{third.name} came back without a new generation")
-        if len(self._roots()) != 2:
-            raise DemoError(f"{third.name} should differ from the others, and only {third.name}")
-        self._say(f"{third.name} is up, and lacks {CHANGES} changes.")
+            raise DemoError(f"{third.name} restarted without a new generation")
+        if len(self._fetch_root_hashes()) != 2:
+            raise DemoError(f"expected {third.name} to be the only replica that differs")
+        self._print(f"{third.name} is up, but is missing {CHANGED_ROWS} changes.")
 
-        self._begin("Repair")
-        lines = self._nodetool(first, "repair")
-        for label in ("Rows that differed", "Rows moved"):
-            if _number_after(label, lines) != CHANGES:
-                raise DemoError(f"nodetool repair should say {label}: {CHANGES}")
-        self._say(
-            f"Only the {CHANGES} rows that differ moved. To find them among {len(self._rows):,} took "
-            f"{_number_after('Bytes for finding', lines):,} bytes."
+        self._start_step("Repair")
+        lines = self._show_nodetool(first, "repair")
+        for label in ("Rows that differed", "Rows streamed"):
+            if _parse_summary_value(label, lines) != CHANGED_ROWS:
+                raise DemoError(f"expected nodetool repair to report '{label}: {CHANGED_ROWS}'")
+        self._print(
+            f"Only the {CHANGED_ROWS} rows that differed were streamed. Finding them among {len(self._rows):,} rows "
+            f"took {_parse_summary_value('Comparison bytes', lines):,} bytes."
         )
 
-        self._begin("Read all three replicas and compare every row")
-        self._console.print(self._compare(), style="bold green", soft_wrap=True)
+        self._start_step("Read all three replicas and compare every row")
+        self._console.print(self._compare_replicas(), style="bold green", soft_wrap=True)
         return 0
 
-    def _changes(self) -> list[Mutation]:
-        """Overwrites and deletions, spread evenly over all rows."""
+    def _build_changes(self) -> list[Mutation]:
+        """Return overwrites and deletes that are spread evenly over the rows, and record the expected values."""
         keys = list(self._rows)
         changes = []
-        for number in range(CHANGES):
-            key = keys[number * len(keys) // CHANGES]
+        for number in range(CHANGED_ROWS):
+            key = keys[number * len(keys) // CHANGED_ROWS]
             self._expected[key] = None if number % 6 == 0 else self._rows[key] + b" changed"
             changes.append(Mutation(key, self._expected[key] or b"", deleted=number % 6 == 0))
         return changes
 
-    def _compare(self) -> str:
-        """Compare every row with what was written last, and with the other replicas."""
+    def _compare_replicas(self) -> str:
+        """Compare every row with its expected value and with the other replicas, and return a summary line."""
         replicas = []
         for node in self._nodes:
             with node.client(timeout_seconds=_COMMAND_SECONDS_MAX) as client:
                 scan = client.scan(consistency=Consistency.LOCAL, include_tombstones=True)
                 replicas.append({row.key: row for row in scan})
             values = {key: None if row.deleted else row.value for key, row in replicas[-1].items()}
-            wrong = [key for key in values.keys() | self._expected.keys() if values.get(key) != self._expected.get(key)]
-            if wrong or values.keys() != self._expected.keys():
-                raise DemoError(f"{node.name} has {len(wrong)} wrong rows, for example {wrong[:3]}")
+            wrong_keys = [
+                key for key in values.keys() | self._expected.keys() if values.get(key) != self._expected.get(key)
+            ]
+            if wrong_keys or values.keys() != self._expected.keys():
+                raise DemoError(f"{node.name} has {len(wrong_keys)} wrong rows, for example {wrong_keys[:3]}")
         if not replicas[0] == replicas[1] == replicas[2]:
-            raise DemoError("the versions of the rows differ")
-        (root,) = self._roots()
-        deleted = sum(row.deleted for row in replicas[0].values())
-        return f"all replicas identical: {len(replicas[0]) - deleted:,} rows, {deleted:,} tombstones, root hash {root}"
+            raise DemoError("the replicas have the same values but different row versions")
+        (root,) = self._fetch_root_hashes()
+        tombstone_count = sum(row.deleted for row in replicas[0].values())
+        row_count = len(replicas[0]) - tombstone_count
+        return f"all replicas identical: {row_count:,} rows, {tombstone_count:,} tombstones, root hash {root}"
 
-    def _roots(self) -> set[str]:
-        """The different root hashes of the replicas."""
+    def _fetch_root_hashes(self) -> set[str]:
+        """Return the distinct root hashes of the replicas."""
         roots = set()
         for node in self._nodes:
-            with grpc.insecure_channel(node.ready["admin"], options=with_options(CHANNEL_OPTIONS)) as channel:
+            with grpc.insecure_channel(node.ready["admin"], options=merge_options(CHANNEL_OPTIONS)) as channel:
                 stub = admin_pb2_grpc.RepairAdminServiceStub(channel)
-                answer = stub.DescribeReplica(admin_pb2.DescribeReplicaRequest(), timeout=_COMMAND_SECONDS_MAX)
-            roots.add(answer.root_digest.hex())
+                response = stub.DescribeReplica(admin_pb2.DescribeReplicaRequest(), timeout=_COMMAND_SECONDS_MAX)
+            roots.add(response.root_digest.hex())
         return roots
 
     def _write(self, node: LocalNode, label: str, mutations: Sequence[Mutation]) -> None:
-        batches = [mutations[begin : begin + _BATCH_ROWS] for begin in range(0, len(mutations), _BATCH_ROWS)]
-        begun = time.monotonic()
+        batches = [mutations[start : start + _BATCH_ROWS] for start in range(0, len(mutations), _BATCH_ROWS)]
+        started_at = time.monotonic()
         with node.client(timeout_seconds=_COMMAND_SECONDS_MAX) as client:
-            hidden = not self._console.is_terminal
-            for batch in track(batches, label, console=self._console, transient=True, disable=hidden):
+            hide_progress = not self._console.is_terminal
+            for batch in track(batches, label, console=self._console, transient=True, disable=hide_progress):
                 client.write(batch)
-        seconds = time.monotonic() - begun
-        self._say(f"{label} {len(mutations):,} rows took {seconds:.1f} s.")
+        seconds = time.monotonic() - started_at
+        self._print(f"{label} {len(mutations):,} rows took {seconds:.1f} s.")
 
-    def _nodetool(self, node: LocalNode, *arguments: str) -> list[str]:
-        """Run the command as an operator does, and show it with its output."""
+    def _show_nodetool(self, node: LocalNode, *arguments: str) -> list[str]:
+        """Run nodetool against a node, print the command and its output, and return the output lines."""
         self._console.print(f"\n$ nodetool -p {node.admin} {' '.join(arguments)}", style="bold", soft_wrap=True)
-        output = self._run(node, *arguments)
+        output = self._run_nodetool(node, *arguments)
         self._console.print(output.strip("\n"), soft_wrap=True)
         return output.splitlines()
 
-    def _run(self, node: LocalNode, *arguments: str) -> str:
+    def _run_nodetool(self, node: LocalNode, *arguments: str) -> str:
         command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", node.admin, *arguments]
-        ended = subprocess.run(  # noqa: S603 - this Python
+        result = subprocess.run(  # noqa: S603 - runs the current interpreter
             command, capture_output=True, text=True, check=False, timeout=_COMMAND_SECONDS_MAX
         )
-        if ended.returncode != 0:
-            raise DemoError(f"nodetool {' '.join(arguments)} ended with status {ended.returncode}: {ended.stderr}")
-        return ended.stdout
+        if result.returncode != 0:
+            raise DemoError(f"nodetool {' '.join(arguments)} exited with status {result.returncode}: {result.stderr}")
+        return result.stdout
 
-    def _begin(self, title: str) -> None:
-        for node in self._nodes[: 3 if self._section else 0]:
-            if self._section not in (3, 4) and not node.is_running:
-                raise ChildError(f"{node.name} has ended; its log ends with:\n{node.log_end()}")
-        self._section += 1
-        self._console.print(f"\n{self._section}. {title}", style="bold cyan")
+    def _start_step(self, title: str) -> None:
+        for node in self._nodes[: 3 if self._step else 0]:
+            if self._step not in (3, 4) and not node.is_running:
+                raise ChildError(f"{node.name} exited unexpectedly; its log ends with:\n{node.read_log_tail()}")
+        self._step += 1
+        self._console.print(f"\n{self._step}. {title}", style="bold cyan")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self._console.print(text)
 
 
-def _number_after(label: str, lines: Sequence[str]) -> int:
-    """The number in the line of a summary with this label; -1: there is none."""
+def _parse_summary_value(label: str, lines: Sequence[str]) -> int:
+    """Return the number on the summary line that starts with ``label``, or -1 if there is no such line."""
     for line in lines:
         if match := re.match(rf"\s*{re.escape(label)}\s*:\s*([\d,]+)", line):
             return int(match[1].replace(",", ""))
@@ -202,14 +206,17 @@ def _number_after(label: str, lines: Sequence[str]) -> int:
 
 
 def run_demo(*, interval_seconds: float, rows: int) -> int:
-    """Run the demonstration; returns the exit status.
+    """Run the demo in a temporary directory.
 
     Args:
-        interval_seconds: gossip interval.
-        rows: load so many.
+        interval_seconds: The gossip interval.
+        rows: The number of rows to load.
+
+    Returns:
+        The exit status.
 
     Raises:
-        DemoError, ChildError: something was not as it should be.
+        DemoError: A step failed. The directory is kept for inspection.
     """
     console = Console(highlight=False, emoji=False, markup=False)
     directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
@@ -217,14 +224,14 @@ def run_demo(*, interval_seconds: float, rows: int) -> int:
         LocalNode(
             directory / f"node{number}",
             interval_seconds=interval_seconds,
-            repair_period_seconds=0,  # a repair that begins by itself would heal the third node too early
-            write_timeout_seconds=30,  # on a busy machine a write takes long
+            repair_period_seconds=0,  # A scheduled repair would fix the third node too early.
+            write_timeout_seconds=30,  # Writes can be slow on a busy machine.
             read_timeout_seconds=30,
         )
         for number in (1, 2, 3)
     ]
     try:
-        call_until_signal(Demo(console, nodes, unicode_rows(rows)).run)
+        call_until_signal(Demo(console, nodes, build_unicode_rows(rows)).run)
     except (KvStoreError, ChildError) as error:
         stop_cluster(nodes)
         raise DemoError(f"{error}\nthe logs and data of the nodes are kept in {directory}") from None

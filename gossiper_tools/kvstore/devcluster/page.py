@@ -1,7 +1,7 @@
-"""The page of a local cluster: that of its nodes, with buttons that kill, pause, cut off and start them.
+"""The web page of a local cluster: a node's status page with added buttons to kill, pause, cut off and start nodes.
 
-It shows what one of the running nodes sees, and goes on with another when that one is gone. Only this page can press
-the buttons: a request has to bring the token that stands in it, which no other site can read.
+The page shows the view of one running node, and switches to another node if that one fails. To prevent cross-site
+request forgery, each action must include a token that is embedded in the page and that other sites cannot read.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 from gossiper.web import page
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.devcluster.processes import LocalNode
-from peerkit.http import SAFE_HEADERS, answer
+from peerkit.http import SECURITY_HEADERS, respond
 
-#: A node that lives says something every 2 s.
-_SILENCE_SECONDS_MAX: Final = 5.0
+#: The timeout for reading from a node's page. A live node sends an event every 2 s.
+_READ_TIMEOUT_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.3
 _REQUEST_BYTES_MAX: Final = 1_000
 
 
 class ClusterPage:
-    """A WSGI application, and the same actions for the terminal."""
+    """The WSGI application for the cluster page. It also executes the actions that are typed in the terminal."""
 
     def __init__(self, nodes: Sequence[LocalNode]) -> None:
         self._nodes = {node.name: node for node in nodes}
@@ -37,40 +37,43 @@ class ClusterPage:
         self._token = secrets.token_urlsafe()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """Answer a request."""
+        """Handle an HTTP request."""
         path = environ.get("PATH_INFO") or "/"
         if path == "/do" and environ["REQUEST_METHOD"] == "POST":
-            return self._do(environ, start_response)
+            return self._handle_action(environ, start_response)
         if path == "/live":
-            start_response("200 OK", [("Content-Type", "text/event-stream"), *SAFE_HEADERS])
-            return self._live()
+            start_response("200 OK", [("Content-Type", "text/event-stream"), *SECURITY_HEADERS])
+            return self._stream_events()
         if path == "/":
-            return answer(start_response, "200 OK", "text/html; charset=utf-8", page({"token": self._token}))
-        return self._ask_node(f"{path}?{environ.get('QUERY_STRING', '')}", start_response)
+            return respond(start_response, "200 OK", "text/html; charset=utf-8", page({"token": self._token}))
+        return self._proxy_request(f"{path}?{environ.get('QUERY_STRING', '')}", start_response)
 
-    # -- buttons -----------------------------------------------------------------------------------------------------
+    # --- Actions ---
 
-    def actions(self, name: str) -> list[str]:
-        """What can be done to a node now. The last one that runs is not killed, as the cluster would end."""
+    def available_actions(self, name: str) -> list[str]:
+        """Return the actions available for a node. The last running node cannot be killed, as that ends the cluster."""
         node = self._nodes[name]
         if not node.is_running:
             return ["start"]
-        others = any(other.is_running for other in self._nodes.values() if other is not node)
+        has_other_nodes = any(other.is_running for other in self._nodes.values() if other is not node)
         if name in self._paused:
-            return ["resume", *(["kill"] if others else [])]
-        return [*(["kill"] if others else []), "pause", "heal" if name in self._cut_off else "cut off"]
+            return ["resume", *(["kill"] if has_other_nodes else [])]
+        return [*(["kill"] if has_other_nodes else []), "pause", "heal" if name in self._cut_off else "cut off"]
 
-    def act(self, name: str, action: str) -> None:
-        """Do it.
+    def perform_action(self, name: str, action: str) -> None:
+        """Perform an action on the node called ``name``.
 
         Raises:
-            ValueError: no such node, or it cannot be done now; says what can.
-            ChildError, OSError: the node does not start.
+            ValueError: The node does not exist, or the action is not available in its current state.
+            ChildError: The node failed to start.
+            OSError: The process cannot be created or contacted.
         """
         if name not in self._nodes:
-            raise ValueError(f"there is no {name!r}: say what to do to which node, such as: kill {min(self._nodes)}")
-        if action not in self.actions(name):
-            raise ValueError(f"that cannot be done to {name} now; you can {' or '.join(self.actions(name))} it")
+            raise ValueError(f"unknown node {name!r}; expected an action and a node, such as: kill {min(self._nodes)}")
+        if action not in self.available_actions(name):
+            raise ValueError(
+                f"cannot {action} {name} now; available actions: {', '.join(self.available_actions(name))}"
+            )
         node = self._nodes[name]
         if action == "start":
             node.start(wait=False)
@@ -85,30 +88,30 @@ class ClusterPage:
             node.signal(signal.SIGCONT)
             self._paused.discard(name)
         else:
-            node.tell(action)
+            node.send_command(action)
             self._cut_off ^= {name}
 
-    def _do(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def _handle_action(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
             length = min(int(environ.get("CONTENT_LENGTH") or 0), _REQUEST_BYTES_MAX)
-            order = json.loads(environ["wsgi.input"].read(length))
-            if not secrets.compare_digest(str(order["token"]).encode(), self._token.encode()):
-                return answer(start_response, "403 Forbidden", "text/plain", "reload the page\n")
-            self.act(str(order["node"]), str(order["action"]))
+            request = json.loads(environ["wsgi.input"].read(length))
+            if not secrets.compare_digest(str(request["token"]).encode(), self._token.encode()):
+                return respond(start_response, "403 Forbidden", "text/plain", "invalid token; reload the page\n")
+            self.perform_action(str(request["node"]), str(request["action"]))
         except (ValueError, TypeError, KeyError, ChildError, OSError) as error:
-            return answer(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
-        return answer(start_response, "200 OK", "application/json", self._states())
+            return respond(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
+        return respond(start_response, "200 OK", "application/json", self._encode_node_states())
 
-    def _states(self) -> str:
-        """Name and buttons of each node, by endpoint."""
+    def _encode_node_states(self) -> str:
+        """Return a JSON object with the name and available actions of each node, keyed by endpoint."""
         return json.dumps(
-            {node.peers: {"name": name, "actions": self.actions(name)} for name, node in self._nodes.items()}
+            {node.peers: {"name": name, "actions": self.available_actions(name)} for name, node in self._nodes.items()}
         )
 
-    # -- what a node says ----------------------------------------------------------------------------------------------
+    # --- Proxying to the nodes ---
 
-    def _observers(self) -> Iterator[str]:
-        """Pages of the nodes that can answer; of those that are cut off only if there is no other."""
+    def _iter_web_addresses(self) -> Iterator[str]:
+        """Yield the web addresses of the nodes that can respond. Nodes that are cut off come last."""
         for name, node in sorted(self._nodes.items(), key=lambda item: item[0] in self._cut_off):
             try:
                 if name not in self._paused and node.is_ready():
@@ -116,36 +119,38 @@ class ClusterPage:
             except ChildError:
                 continue
 
-    def _ask_node(self, path: str, start_response: StartResponse) -> Iterable[bytes]:
-        for address in self._observers():
+    def _proxy_request(self, path: str, start_response: StartResponse) -> Iterable[bytes]:
+        for address in self._iter_web_addresses():
             try:
-                with closing(http.client.HTTPConnection(address, timeout=_SILENCE_SECONDS_MAX)) as connection:
+                with closing(http.client.HTTPConnection(address, timeout=_READ_TIMEOUT_SECONDS)) as connection:
                     connection.request("GET", path)
                     response = connection.getresponse()
-                    kind = response.getheader("Content-Type", "text/plain")
-                    return answer(start_response, f"{response.status} {response.reason}", kind, response.read())
+                    content_type = response.getheader("Content-Type", "text/plain")
+                    return respond(
+                        start_response, f"{response.status} {response.reason}", content_type, response.read()
+                    )
             except (OSError, http.client.HTTPException):
                 continue
-        return answer(start_response, "503 Service Unavailable", "text/plain", "no node answers\n")
+        return respond(start_response, "503 Service Unavailable", "text/plain", "no node is responding\n")
 
-    def _live(self) -> Iterator[bytes]:
-        """The messages of one node after the other, with the state of the processes between them."""
+    def _stream_events(self) -> Iterator[bytes]:
+        """Relay the event stream of one node at a time, interleaved with events about the state of the processes."""
         while True:
-            yield self._message()
-            for address in self._observers():
+            yield self._build_nodes_event()
+            for address in self._iter_web_addresses():
                 try:
-                    yield from self._follow(address)
+                    yield from self._relay_events(address)
                 except (OSError, http.client.HTTPException):
                     continue
                 break
             time.sleep(_RETRY_SECONDS)
 
-    def _message(self) -> bytes:
-        return f"event: nodes\ndata: {self._states()}\n\n".encode()
+    def _build_nodes_event(self) -> bytes:
+        return f"event: nodes\ndata: {self._encode_node_states()}\n\n".encode()
 
-    def _follow(self, address: str) -> Iterator[bytes]:
-        sent = b""
-        with closing(http.client.HTTPConnection(address, timeout=_SILENCE_SECONDS_MAX)) as connection:
+    def _relay_events(self, address: str) -> Iterator[bytes]:
+        last_event = b""
+        with closing(http.client.HTTPConnection(address, timeout=_READ_TIMEOUT_SECONDS)) as connection:
             connection.request("GET", "/live")
             response = connection.getresponse()
             lines = []
@@ -155,6 +160,6 @@ class ClusterPage:
                     continue
                 yield b"".join(lines)
                 lines = []
-                if (message := self._message()) != sent:
-                    sent = message
-                    yield message
+                if (event := self._build_nodes_event()) != last_event:
+                    last_event = event
+                    yield event

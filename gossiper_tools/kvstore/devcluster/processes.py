@@ -1,4 +1,4 @@
-"""Clusters on this machine: each node is a ``kvstore serve`` process on loopback."""
+"""Starts and stops local clusters, in which each node is a ``kvstore serve`` process on loopback."""
 
 from __future__ import annotations
 
@@ -20,45 +20,45 @@ from peerkit.files import lock_file
 from peerkit.tls.credentials import NODE, OPERATOR, TlsError
 
 LISTENERS: Final = ("peers", "clients", "admin")
-#: A node that was a member before looks for the others for 30 gossip intervals.
+#: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.
 _READY_INTERVALS_MAX: Final = 40.0
 
 
 class LocalNode(Child):
-    """One node. Its addresses stay the same over restarts.
+    """A node that runs as a child process and keeps its addresses across restarts.
 
     Args:
-        directory: for data, log and ready file.
-        ports: of peers, clients and admin; default: free ones.
-        settings: of :class:`~gossiper_tools.kvstore.config.KvStoreConfig`, or other options of ``kvstore serve``.
+        directory: The directory for the node's data, log and ready file.
+        ports: The peer, client and admin ports. By default, free ports are used.
+        settings: Fields of :class:`~gossiper_tools.kvstore.config.KvStoreConfig`, or other ``kvstore serve`` options.
     """
 
     def __init__(self, directory: Path, *, ports: Sequence[int] = (), **settings: object) -> None:
         super().__init__(directory)
         self.settings = settings
-        self._reserved: list[socket.socket] = [] if ports else [reserve_port() for _ in LISTENERS]
-        ports = ports or [reserved.getsockname()[1] for reserved in self._reserved]
+        self._reserved_sockets: list[socket.socket] = [] if ports else [reserve_port() for _ in LISTENERS]
+        ports = ports or [reserved_socket.getsockname()[1] for reserved_socket in self._reserved_sockets]
         self.peers, self.clients = (f"127.0.0.1:{port}" for port in ports[:2])
         self.admin = str(ports[2])
         self.client_tls: Path | None = None
-        """Certificate of its clients."""
+        """The certificate directory for this node's clients, or None if the node does not use TLS."""
 
     def options(self) -> list[str]:
-        """The options of ``kvstore serve`` that start this node."""
-        words = ["--data-dir", str((self.directory / "data").absolute())]
+        """Return the ``kvstore serve`` options for this node."""
+        arguments = ["--data-dir", str((self.directory / "data").absolute())]
         defaults = {setting.name: setting.default for setting in fields(KvStoreConfig)}
         addresses = {f"listen_{listener}": getattr(self, listener) for listener in LISTENERS}
         for name, value in {**addresses, **self.settings}.items():
             if value != defaults.get(name):
                 text = ",".join(value) if isinstance(value, list | tuple) else str(value)
-                words += [f"--{name.replace('_', '-')}", *([] if value is True else [text])]
-        return words
+                arguments += [f"--{name.replace('_', '-')}", *([] if value is True else [text])]
+        return arguments
 
     def check_unused(self) -> None:
-        """Refuse to start over a node that runs, before anything is written.
+        """Check that no other process is using this node's data or ports. Call this before writing anything.
 
         Raises:
-            ChildError: another process has the data, or a port.
+            ChildError: The data directory is locked, or a port is in use.
         """
         path = self.directory / "data" / "gossip" / LOCK_NAME
         try:
@@ -66,8 +66,8 @@ class LocalNode(Child):
                 lock_file(path).release()
         except BlockingIOError:
             raise ChildError(
-                f"{self.name} in {self.directory.parent} is running (process {path.read_text().strip()}); stop it "
-                "first, or give another --data"
+                f"{self.name} in {self.directory.parent} is already running (process {path.read_text().strip()}); "
+                "stop it first, or use a different --data directory"
             ) from None
         for address in (self.peers, self.clients, self.admin):
             try:
@@ -77,10 +77,10 @@ class LocalNode(Child):
                 raise ChildError(f"cannot listen on {address}: {error.strerror}; {advice}") from None
 
     def start(self, *, wait: bool = True) -> None:
-        """Start the node, and wait until it serves.
+        """Start the node and, if ``wait`` is True, wait until it is ready.
 
         Raises:
-            ChildError: it did not start.
+            ChildError: The node failed to start.
         """
         self.spawn(
             [
@@ -96,23 +96,23 @@ class LocalNode(Child):
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until the node serves."""
+        """Wait until the node is ready to serve clients."""
         interval_seconds = float(str(self.settings.get("interval_seconds", 1.0)))
         seconds_max = READY_SECONDS_MAX + _READY_INTERVALS_MAX * interval_seconds
         wait_until(self.is_ready, f"{self.name} is not ready; see {self.log_path}", seconds_max)
 
     def close(self) -> None:
-        """Kill the node if it runs, and give its ports back."""
+        """Kill the node if it is running, and release its ports."""
         self.kill()
-        for reserved in self._reserved:
-            reserved.close()
+        for reserved_socket in self._reserved_sockets:
+            reserved_socket.close()
 
     def client(self, *, timeout_seconds: float = 10.0) -> KeyValueClient:
-        """A client of this node; to be used in a with block."""
+        """Create a client for this node. Use it as a context manager."""
         return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, tls=self.client_tls)
 
     def alive_count(self) -> int:
-        """How many nodes it holds to be alive, itself included; 0 if it does not answer."""
+        """Return the number of replicas that this node considers alive, including itself, or 0 if the call fails."""
         with self.client(timeout_seconds=2.0) as client:
             try:
                 return sum(replica.alive for replica in client.describe().replicas)
@@ -121,10 +121,10 @@ class LocalNode(Child):
 
 
 def start_cluster(nodes: Sequence[LocalNode]) -> None:
-    """Start all nodes, and wait until each sees all others. The first node is the seed of the others.
+    """Start all nodes, with the first as the seed, and wait until each considers all the others alive.
 
     Raises:
-        ChildError: a node did not start.
+        ChildError: A node failed to start.
     """
     for node in nodes:
         node.settings |= {"seeds": [nodes[0].peers], "replication_factor": len(nodes)}
@@ -135,47 +135,49 @@ def start_cluster(nodes: Sequence[LocalNode]) -> None:
 
 
 def stop_cluster(nodes: Sequence[LocalNode]) -> None:
-    """Stop all nodes at the same time."""
+    """Stop all nodes concurrently."""
     for node in nodes:
-        node.signal(signal.SIGCONT)  # it may be paused
+        node.signal(signal.SIGCONT)  # The node may be paused.
         node.signal(signal.SIGTERM)
     for node in nodes:
         node.wait()
         node.close()
 
 
-def call_until_signal(work: Callable[[], int]) -> int:
-    """Run ``work``; SIGTERM and SIGHUP interrupt it as Ctrl-C does, with ``KeyboardInterrupt``."""
+def call_until_signal(function: Callable[[], int]) -> int:
+    """Call ``function`` and return its result. While it runs, SIGTERM and SIGHUP raise ``KeyboardInterrupt``."""
 
-    def interrupt(_number: int, _frame: FrameType | None) -> None:
+    def interrupt(_signal_number: int, _frame: FrameType | None) -> None:
         raise KeyboardInterrupt
 
-    handlers = {number: signal.signal(number, interrupt) for number in (signal.SIGTERM, signal.SIGHUP)}
+    handlers = {
+        signal_number: signal.signal(signal_number, interrupt) for signal_number in (signal.SIGTERM, signal.SIGHUP)
+    }
     try:
-        return work()
+        return function()
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signal_number, handler in handlers.items():
+            signal.signal(signal_number, handler)
 
 
-def give_certificates(nodes: Sequence[LocalNode], directory: Path, cluster_name: str) -> None:
-    """Have the nodes use TLS. The authority and the certificate of the operator are in ``directory``, too.
+def configure_tls(nodes: Sequence[LocalNode], directory: Path, cluster_name: str) -> None:
+    """Configure the nodes for TLS. The CA and the node and operator certificates are created in ``directory``.
 
     Raises:
-        ChildError: the certificates cannot be made.
+        ChildError: The certificates cannot be created.
     """
     try:
-        from peerkit.tls.ca import AUTHORITY_KEY, issue, make_authority  # noqa: PLC0415 - needs an extra
+        from peerkit.tls.ca import CA_KEY_FILE, create_ca, issue_certificate  # noqa: PLC0415 - needs an extra
 
-        if not (directory / AUTHORITY_KEY).exists():
-            make_authority(directory, cluster_name)
+        if not (directory / CA_KEY_FILE).exists():
+            create_ca(directory, cluster_name)
         for node in nodes:
             with MemberFiles(node.directory / "data" / "gossip") as files:
                 host_id = files.load().host_id
             tls = directory / node.name
-            issue(directory, tls, NODE, name=host_id, hosts=["127.0.0.1", "localhost"])
+            issue_certificate(directory, tls, NODE, name=host_id, hosts=["127.0.0.1", "localhost"])
             node.settings["tls"] = tls.absolute()
             node.client_tls = directory / OPERATOR
-        issue(directory, directory / OPERATOR, OPERATOR, name="local")
+        issue_certificate(directory, directory / OPERATOR, OPERATOR, name="local")
     except (TlsError, ModuleNotFoundError) as error:
         raise ChildError(str(error)) from None

@@ -3,12 +3,12 @@
 isort:skip_file
 A small replicated key-value store.
 
-KeyValueService is what applications speak, on the client listener. ReplicaService is what nodes speak among each
-other, on the peer listener beside gossip. Keys and values are bytes; gossiper_tools/kvstore/limits.py names every limit.
+Applications call KeyValueService on a node's client listener. Nodes call each other's ReplicaService on the peer
+listener, which also carries gossip. Keys and values are bytes. The limits are in gossiper_tools/kvstore/limits.py.
 
-A refused call carries, beside its gRPC status, the trailing metadata `kvstore-reason`: one of invalid_request,
-not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
-wrong_cluster, stopping, bootstrapping. A status UNAVAILABLE without it comes from the network.
+In addition to its gRPC status, a rejected call carries a reason code in the trailing metadata `kvstore-reason`:
+invalid_request, not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
+wrong_cluster, stopping or bootstrapping. UNAVAILABLE without a reason code indicates a network failure.
 """
 
 from collections import abc as _abc
@@ -34,20 +34,20 @@ class _Consistency:
 class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
-    """Taken as QUORUM."""
+    """Treated as CONSISTENCY_QUORUM."""
     CONSISTENCY_LOCAL: _Consistency.ValueType  # 1
-    """Only the replica of the node that is asked."""
+    """Read only the replica of the node that receives the request."""
     CONSISTENCY_QUORUM: _Consistency.ValueType  # 2
-    """A majority of the replicas; the newest row wins."""
+    """Read a majority of the replicas and return the newest row."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 
 CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
-"""Taken as QUORUM."""
+"""Treated as CONSISTENCY_QUORUM."""
 CONSISTENCY_LOCAL: Consistency.ValueType  # 1
-"""Only the replica of the node that is asked."""
+"""Read only the replica of the node that receives the request."""
 CONSISTENCY_QUORUM: Consistency.ValueType  # 2
-"""A majority of the replicas; the newest row wins."""
+"""Read a majority of the replicas and return the newest row."""
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 @_typing.final
@@ -62,7 +62,7 @@ class Row(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     version: _builtins.int
-    """48 bits of milliseconds since the epoch, then a 16-bit counter."""
+    """48 bits of milliseconds since the epoch, followed by a 16-bit counter."""
     value: _builtins.bytes
     deleted: _builtins.bool
     def __init__(
@@ -134,7 +134,7 @@ class WriteResponse(_message.Message):
     FIRST_VERSION_FIELD_NUMBER: _builtins.int
     LAST_VERSION_FIELD_NUMBER: _builtins.int
     first_version: _builtins.int
-    """Of the first and the last mutation; those between follow each other."""
+    """The versions of the first and last mutation. The mutations in between have consecutive versions."""
     last_version: _builtins.int
     def __init__(
         self,
@@ -182,7 +182,7 @@ class GetResponse(_message.Message):
     found: _builtins.bool
     value: _builtins.bytes
     version: _builtins.int
-    """0 when nothing was ever written; a deleted key has the version of its tombstone."""
+    """The version of the value, or of the tombstone if the key was deleted. 0 if the key has no row."""
     def __init__(
         self,
         *,
@@ -206,7 +206,7 @@ class ScanRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     INCLUDE_TOMBSTONES_FIELD_NUMBER: _builtins.int
     rows_max: _builtins.int
-    """0: no limit."""
+    """The maximum number of rows to return, or 0 for no limit."""
     consistency: Global___Consistency.ValueType
     include_tombstones: _builtins.bool
     def __init__(
@@ -337,7 +337,7 @@ class ReadVersionsResponse(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each key the version that a new row must exceed, to be kept."""
+        """For each key, the version that a new row must exceed to be stored."""
 
     def __init__(
         self,
@@ -379,19 +379,21 @@ Global___ReadRowsRequest: _TypeAlias = ReadRowsRequest  # noqa: Y015
 class ReadRowsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    FOUND_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def found(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
-        """For as many of the first keys as fit one answer, at least for one. Without their keys; version 0: there is no row."""
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]:
+        """The rows for as many leading keys as fit in one response, and at least one. The keys are omitted. Version 0 means
+        that the key has no row.
+        """
 
     def __init__(
         self,
         *,
-        found: _abc.Iterable[Global___Row] | None = ...,
+        rows: _abc.Iterable[Global___Row] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -403,10 +405,10 @@ class ApplyRowsRequest(_message.Message):
 
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
-    AGAIN_FIELD_NUMBER: _builtins.int
+    IS_READ_REPAIR_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
-    again: _builtins.bool
-    """They were read from another replica, and may be older than the last repair."""
+    is_read_repair: _builtins.bool
+    """Set if the rows were read from another replica, in which case they may predate the last repair."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
     def __init__(
@@ -414,11 +416,11 @@ class ApplyRowsRequest(_message.Message):
         *,
         cluster_name: _builtins.str = ...,
         rows: _abc.Iterable[Global___Row] | None = ...,
-        again: _builtins.bool = ...,
+        is_read_repair: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "cluster_name", b"cluster_name", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "is_read_repair", b"is_read_repair", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -448,7 +450,7 @@ class ScanRowsRequest(_message.Message):
     ROWS_MAX_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     after_key: _builtins.bytes
-    """Empty: from the beginning."""
+    """The page starts after this key. Empty for the first page."""
     rows_max: _builtins.int
     def __init__(
         self,
@@ -472,7 +474,7 @@ class ScanRowsResponse(_message.Message):
     ROWS_FIELD_NUMBER: _builtins.int
     NEXT_AFTER_KEY_FIELD_NUMBER: _builtins.int
     next_after_key: _builtins.bytes
-    """Where the next page begins; empty: there is none."""
+    """The `after_key` of the next page. Empty on the last page."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
     def __init__(

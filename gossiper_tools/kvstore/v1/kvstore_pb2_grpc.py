@@ -60,28 +60,29 @@ class KeyValueServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Write(self, request, context):
-        """One or many mutations, in this order. Durable on a majority of the replicas when it returns. A call that fails may
-        still have taken effect on some. Not a transaction: a reader may see some of them.
+        """Applies one or more mutations in order, and returns once they are durable on a majority of the replicas. A failed
+        call may still have taken effect on some replicas. This is not a transaction: a reader may see a partial write.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the newest value of a key.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Rows in the order of (token, key), which is the same on every node and is not the order of the keys.
+        """Streams rows in (token, key) order, which is the same on every node but differs from key order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeNode(self, request, context):
-        """What this node knows of itself and of the replicas.
+        """Returns the node's row counts and its view of the replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -265,28 +266,28 @@ class ReplicaServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def ReadVersions(self, request, context):
-        """Asked before a write: how new it has to be.
+        """Returns the versions that a write must exceed. A coordinator calls this before it writes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadRows(self, request, context):
-        """What this replica holds of some keys, tombstones included.
+        """Returns this replica's rows for the given keys, including tombstones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ApplyRows(self, request, context):
-        """Puts rows that win over what this replica holds; durable when it returns.
+        """Stores the rows that are newer than this replica's, and returns once they are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ScanRows(self, request, context):
-        """One page of what this replica holds.
+        """Returns one page of this replica's rows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

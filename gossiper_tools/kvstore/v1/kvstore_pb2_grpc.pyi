@@ -3,12 +3,12 @@
 isort:skip_file
 A small replicated key-value store.
 
-KeyValueService is what applications speak, on the client listener. ReplicaService is what nodes speak among each
-other, on the peer listener beside gossip. Keys and values are bytes; gossiper_tools/kvstore/limits.py names every limit.
+Applications call KeyValueService on a node's client listener. Nodes call each other's ReplicaService on the peer
+listener, which also carries gossip. Keys and values are bytes. The limits are in gossiper_tools/kvstore/limits.py.
 
-A refused call carries, beside its gRPC status, the trailing metadata `kvstore-reason`: one of invalid_request,
-not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
-wrong_cluster, stopping, bootstrapping. A status UNAVAILABLE without it comes from the network.
+In addition to its gRPC status, a rejected call carries a reason code in the trailing metadata `kvstore-reason`:
+invalid_request, not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
+wrong_cluster, stopping or bootstrapping. UNAVAILABLE without a reason code indicates a network failure.
 """
 
 from collections import abc as _abc
@@ -40,27 +40,29 @@ class KeyValueServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> KeyValueServiceAsyncStub: ...
     Write: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.WriteRequest, _kvstore_pb2.WriteResponse]
-    """One or many mutations, in this order. Durable on a majority of the replicas when it returns. A call that fails may
-    still have taken effect on some. Not a transaction: a reader may see some of them.
+    """Applies one or more mutations in order, and returns once they are durable on a majority of the replicas. A failed
+    call may still have taken effect on some replicas. This is not a transaction: a reader may see a partial write.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.GetRequest, _kvstore_pb2.GetResponse]
+    """Returns the newest value of a key."""
     Scan: _grpc.UnaryStreamMultiCallable[_kvstore_pb2.ScanRequest, _kvstore_pb2.ScanResponse]
-    """Rows in the order of (token, key), which is the same on every node and is not the order of the keys."""
+    """Streams rows in (token, key) order, which is the same on every node but differs from key order."""
     DescribeNode: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeNodeRequest, _kvstore_pb2.DescribeNodeResponse]
-    """What this node knows of itself and of the replicas."""
+    """Returns the node's row counts and its view of the replicas."""
 
 @_typing.type_check_only
 class KeyValueServiceAsyncStub(KeyValueServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Write: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.WriteRequest, _kvstore_pb2.WriteResponse]  # type: ignore[assignment]
-    """One or many mutations, in this order. Durable on a majority of the replicas when it returns. A call that fails may
-    still have taken effect on some. Not a transaction: a reader may see some of them.
+    """Applies one or more mutations in order, and returns once they are durable on a majority of the replicas. A failed
+    call may still have taken effect on some replicas. This is not a transaction: a reader may see a partial write.
     """
     Get: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.GetRequest, _kvstore_pb2.GetResponse]  # type: ignore[assignment]
+    """Returns the newest value of a key."""
     Scan: _aio.UnaryStreamMultiCallable[_kvstore_pb2.ScanRequest, _kvstore_pb2.ScanResponse]  # type: ignore[assignment]
-    """Rows in the order of (token, key), which is the same on every node and is not the order of the keys."""
+    """Streams rows in (token, key) order, which is the same on every node but differs from key order."""
     DescribeNode: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeNodeRequest, _kvstore_pb2.DescribeNodeResponse]  # type: ignore[assignment]
-    """What this node knows of itself and of the replicas."""
+    """Returns the node's row counts and its view of the replicas."""
 
 class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -69,8 +71,8 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.WriteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.WriteResponse, _abc.Awaitable[_kvstore_pb2.WriteResponse]]:
-        """One or many mutations, in this order. Durable on a majority of the replicas when it returns. A call that fails may
-        still have taken effect on some. Not a transaction: a reader may see some of them.
+        """Applies one or more mutations in order, and returns once they are durable on a majority of the replicas. A failed
+        call may still have taken effect on some replicas. This is not a transaction: a reader may see a partial write.
         """
 
     @_abc_1.abstractmethod
@@ -78,7 +80,8 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _kvstore_pb2.GetRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_kvstore_pb2.GetResponse, _abc.Awaitable[_kvstore_pb2.GetResponse]]: ...
+    ) -> _typing.Union[_kvstore_pb2.GetResponse, _abc.Awaitable[_kvstore_pb2.GetResponse]]:
+        """Returns the newest value of a key."""
 
     @_abc_1.abstractmethod
     def Scan(
@@ -86,7 +89,7 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.ScanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kvstore_pb2.ScanResponse], _abc.AsyncIterator[_kvstore_pb2.ScanResponse]]:
-        """Rows in the order of (token, key), which is the same on every node and is not the order of the keys."""
+        """Streams rows in (token, key) order, which is the same on every node but differs from key order."""
 
     @_abc_1.abstractmethod
     def DescribeNode(
@@ -94,7 +97,7 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.DescribeNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.DescribeNodeResponse, _abc.Awaitable[_kvstore_pb2.DescribeNodeResponse]]:
-        """What this node knows of itself and of the replicas."""
+        """Returns the node's row counts and its view of the replicas."""
 
 def add_KeyValueServiceServicer_to_server(servicer: KeyValueServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -104,25 +107,25 @@ class ReplicaServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ReplicaServiceAsyncStub: ...
     ReadVersions: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.ReadVersionsRequest, _kvstore_pb2.ReadVersionsResponse]
-    """Asked before a write: how new it has to be."""
+    """Returns the versions that a write must exceed. A coordinator calls this before it writes."""
     ReadRows: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.ReadRowsRequest, _kvstore_pb2.ReadRowsResponse]
-    """What this replica holds of some keys, tombstones included."""
+    """Returns this replica's rows for the given keys, including tombstones."""
     ApplyRows: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.ApplyRowsRequest, _kvstore_pb2.ApplyRowsResponse]
-    """Puts rows that win over what this replica holds; durable when it returns."""
+    """Stores the rows that are newer than this replica's, and returns once they are durable."""
     ScanRows: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.ScanRowsRequest, _kvstore_pb2.ScanRowsResponse]
-    """One page of what this replica holds."""
+    """Returns one page of this replica's rows."""
 
 @_typing.type_check_only
 class ReplicaServiceAsyncStub(ReplicaServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadVersions: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.ReadVersionsRequest, _kvstore_pb2.ReadVersionsResponse]  # type: ignore[assignment]
-    """Asked before a write: how new it has to be."""
+    """Returns the versions that a write must exceed. A coordinator calls this before it writes."""
     ReadRows: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.ReadRowsRequest, _kvstore_pb2.ReadRowsResponse]  # type: ignore[assignment]
-    """What this replica holds of some keys, tombstones included."""
+    """Returns this replica's rows for the given keys, including tombstones."""
     ApplyRows: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.ApplyRowsRequest, _kvstore_pb2.ApplyRowsResponse]  # type: ignore[assignment]
-    """Puts rows that win over what this replica holds; durable when it returns."""
+    """Stores the rows that are newer than this replica's, and returns once they are durable."""
     ScanRows: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.ScanRowsRequest, _kvstore_pb2.ScanRowsResponse]  # type: ignore[assignment]
-    """One page of what this replica holds."""
+    """Returns one page of this replica's rows."""
 
 class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -131,7 +134,7 @@ class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.ReadVersionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.ReadVersionsResponse, _abc.Awaitable[_kvstore_pb2.ReadVersionsResponse]]:
-        """Asked before a write: how new it has to be."""
+        """Returns the versions that a write must exceed. A coordinator calls this before it writes."""
 
     @_abc_1.abstractmethod
     def ReadRows(
@@ -139,7 +142,7 @@ class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.ReadRowsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.ReadRowsResponse, _abc.Awaitable[_kvstore_pb2.ReadRowsResponse]]:
-        """What this replica holds of some keys, tombstones included."""
+        """Returns this replica's rows for the given keys, including tombstones."""
 
     @_abc_1.abstractmethod
     def ApplyRows(
@@ -147,7 +150,7 @@ class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.ApplyRowsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.ApplyRowsResponse, _abc.Awaitable[_kvstore_pb2.ApplyRowsResponse]]:
-        """Puts rows that win over what this replica holds; durable when it returns."""
+        """Stores the rows that are newer than this replica's, and returns once they are durable."""
 
     @_abc_1.abstractmethod
     def ScanRows(
@@ -155,6 +158,6 @@ class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kvstore_pb2.ScanRowsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.ScanRowsResponse, _abc.Awaitable[_kvstore_pb2.ScanRowsResponse]]:
-        """One page of what this replica holds."""
+        """Returns one page of this replica's rows."""
 
 def add_ReplicaServiceServicer_to_server(servicer: ReplicaServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
