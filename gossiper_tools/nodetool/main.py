@@ -8,7 +8,19 @@ from typing import Final
 
 import click
 
-from gossiper_tools.nodetool import gossip, info, netstats, repair, repair_admin, status, topology, user_events, why
+from gossiper_tools.nodetool import (
+    describecluster,
+    gossip,
+    gossipinfo,
+    info,
+    netstats,
+    repair,
+    repair_admin,
+    status,
+    topology,
+    user_events,
+    why,
+)
 from gossiper_tools.nodetool.options import node_options
 from peerkit.cli import CommandGroup, format_examples, run_command
 
@@ -72,8 +84,8 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 for _command in (
     status.status,
     why.why,
-    status.describecluster,
-    status.gossipinfo,
+    describecluster.describecluster,
+    gossipinfo.gossipinfo,
     info.info,
     info.failuredetector,
     netstats.netstats,

@@ -1,10 +1,9 @@
-"""Commands that show the cluster as one node sees it: ``status``, ``describecluster`` and ``gossipinfo``."""
+"""The ``status`` command, which shows the state, load and ownership of each member as one node sees them."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -24,30 +23,14 @@ from gossiper_tools.nodetool.render import (
     should_use_color,
 )
 from peerkit.cli import seconds
-from peerkit.logs import escape_unprintable, format_rfc3339
+from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
 #: The polling interval of ``--wait-alive``. It is too short to notice, but much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
-
-#: The display order of the states, as in Cassandra's ``ApplicationState``. Other states are listed last.
-_STATE_ORDER: Final = (
-    "STATUS",
-    "LOAD",
-    "SCHEMA",
-    "DC",
-    "RACK",
-    "RELEASE_VERSION",
-    "NET_VERSION",
-    "HOST_ID",
-    "RPC_READY",
-    "INTERNAL_ADDRESS_AND_PORT",
-    "NATIVE_ADDRESS_AND_PORT",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,133 +281,3 @@ def status(
         options.watch(lambda: render(_fetch_status(options, keyspace)))
     else:
         options.show(*render(_fetch_status(options, keyspace)))
-
-
-def format_gossipinfo(view: GetClusterViewResponse, addresses: AddressFormatter) -> str:
-    """Format ``gossipinfo`` as Cassandra does: each address, followed by its indented states."""
-    lines = []
-    for endpoint in sorted(view.endpoints, key=lambda endpoint: address_sort_key(endpoint.endpoint)):
-        lines += [
-            addresses.format(endpoint.endpoint),
-            f"  generation:{endpoint.generation}",
-            f"  heartbeat:{endpoint.heartbeat}",
-        ]
-        for state in sorted(endpoint.states, key=lambda state: _state_rank(state.key)):
-            value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
-            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
-    return "\n".join(lines) + "\n"
-
-
-def _state_rank(key: str) -> tuple[int, str]:
-    return (_STATE_ORDER.index(key) if key in _STATE_ORDER else len(_STATE_ORDER), key)
-
-
-def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
-    """Return the JSON output of ``gossipinfo``. Unlike the text output, it includes the value of TOKENS."""
-    content = message_to_dict(view)
-    content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
-    for endpoint in content["endpoints"]:
-        endpoint["generation_time"] = format_rfc3339(endpoint["generation"])
-        endpoint["interval_seconds"] = endpoint.pop("interval_ms") / 1000
-        endpoint["liveness"] = endpoint["liveness"] or "unknown"
-        endpoint["states"].sort(key=lambda state: _state_rank(state["key"]))
-    return content
-
-
-@node_command(
-    "nodetool gossipinfo",
-    "nodetool gossipinfo -pp",
-    "nodetool gossipinfo --output json | jq '.endpoints[].generation'",
-)
-@resolve_option
-def gossipinfo(options: Options) -> None:
-    """Show the gossip state of every endpoint.
-
-    Each state is shown as KEY:version:value. Endpoints that have left are listed until their state expires.
-    """
-    with connect(options) as node:
-        view = node.query("GetClusterView")
-    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
-    options.show(gossipinfo_to_json(view), format_gossipinfo(view, addresses))
-
-
-def cluster_to_json(view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse]) -> dict[str, Any]:
-    """Return the JSON output of ``describecluster``."""
-    members = list_members(view)
-    schemas: dict[str, list[str]] = {}
-    releases: dict[str, list[str]] = {}
-    for member in members:
-        schema = member.values.get("SCHEMA", "UNKNOWN") if member.alive else "UNREACHABLE"
-        schemas.setdefault(schema, []).append(member.endpoint)
-        releases.setdefault(member.values.get("RELEASE_VERSION", "UNKNOWN"), []).append(member.endpoint)
-    node_counts = Counter(member.datacenter for member in members)
-    down_counts = Counter(member.datacenter for member in members if not member.alive)
-    states = Counter(member.state[1] for member in members)
-    return {
-        "cluster_name": view.cluster_name,
-        "schema_versions": [
-            {"schema": schema, "endpoints": schemas[schema]}
-            for schema in sorted(schemas, key=lambda schema: (schema == "UNREACHABLE", schema))
-        ],
-        "node_counts": {
-            "live": len(members) - down_counts.total(),
-            **{state: states[state] for state in ("joining", "moving", "leaving")},
-            "unreachable": down_counts.total(),
-        },
-        "datacenters": [
-            {"name": name, "node_count": node_counts[name], "down_count": down_counts[name]}
-            for name in sorted(node_counts)
-        ],
-        "release_versions": [
-            {"release_version": version, "endpoints": endpoints} for version, endpoints in sorted(releases.items())
-        ],
-        "keyspaces": [
-            {
-                "keyspace": replica.keyspace,
-                "replication_factor": replica.replication_factor,
-                "replicas": list(replica.replicas),
-            }
-            for replica in replicas
-        ],
-    }
-
-
-def format_describecluster(content: Mapping[str, Any], addresses: AddressFormatter) -> str:
-    """Format ``describecluster`` as Cassandra does, without the snitch and the partitioner, which do not apply."""
-    lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", "\tSchema versions:"]
-    for version in content["schema_versions"]:
-        endpoints = ", ".join(map(addresses.format, version["endpoints"]))
-        lines += [f"\t\t{escape_unprintable(version['schema'])}: [{endpoints}]", ""]
-    lines.append("Stats for all nodes:")
-    lines += [f"\t{name.capitalize()}: {count}" for name, count in content["node_counts"].items()]
-    lines += ["", "Data Centers: "]
-    lines += [
-        f"\t{escape_unprintable(datacenter['name'])} "
-        f"#Nodes: {datacenter['node_count']} #Down: {datacenter['down_count']}"
-        for datacenter in content["datacenters"]
-    ]
-    lines += ["", "Database versions:"]
-    for version in content["release_versions"]:
-        endpoints = ", ".join(map(escape_unprintable, version["endpoints"]))
-        lines += [f"\t{escape_unprintable(version['release_version'])}: [{endpoints}]", ""]
-    if content["keyspaces"]:
-        lines.append("Keyspaces:")
-    lines += [
-        f"\t{escape_unprintable(keyspace['keyspace'])} -> Replication factor: {keyspace['replication_factor']}"
-        for keyspace in content["keyspaces"]
-    ]
-    return "\n".join(lines).rstrip("\n")
-
-
-@node_command("nodetool describecluster", "nodetool describecluster --output json | jq '.schema_versions | length'")
-def describecluster(options: Options) -> None:
-    """Show the cluster's name, node counts and versions.
-
-    If more than one schema version is listed besides UNREACHABLE, the nodes disagree about the schema.
-    """
-    with connect(options) as node:
-        view = node.query("GetClusterView")
-        replicas = node.describe_replicas()
-    content = cluster_to_json(view, replicas)
-    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
-    options.show(content, format_describecluster(content, addresses))

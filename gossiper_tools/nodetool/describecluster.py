@@ -1,0 +1,100 @@
+"""The ``describecluster`` command, which summarizes the nodes, versions and keyspaces of the cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from gossiper_tools.nodetool.members import list_members
+from gossiper_tools.nodetool.options import Options, connect, node_command
+from gossiper_tools.nodetool.render import (
+    AddressFormatter,
+)
+from peerkit.logs import escape_unprintable
+
+if TYPE_CHECKING:
+    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
+    from gossiper.v1.admin_pb2 import GetClusterViewResponse
+
+
+def cluster_to_json(view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse]) -> dict[str, Any]:
+    """Return the JSON output of ``describecluster``."""
+    members = list_members(view)
+    schemas: dict[str, list[str]] = {}
+    releases: dict[str, list[str]] = {}
+    for member in members:
+        schema = member.values.get("SCHEMA", "UNKNOWN") if member.alive else "UNREACHABLE"
+        schemas.setdefault(schema, []).append(member.endpoint)
+        releases.setdefault(member.values.get("RELEASE_VERSION", "UNKNOWN"), []).append(member.endpoint)
+    node_counts = Counter(member.datacenter for member in members)
+    down_counts = Counter(member.datacenter for member in members if not member.alive)
+    states = Counter(member.state[1] for member in members)
+    return {
+        "cluster_name": view.cluster_name,
+        "schema_versions": [
+            {"schema": schema, "endpoints": schemas[schema]}
+            for schema in sorted(schemas, key=lambda schema: (schema == "UNREACHABLE", schema))
+        ],
+        "node_counts": {
+            "live": len(members) - down_counts.total(),
+            **{state: states[state] for state in ("joining", "moving", "leaving")},
+            "unreachable": down_counts.total(),
+        },
+        "datacenters": [
+            {"name": name, "node_count": node_counts[name], "down_count": down_counts[name]}
+            for name in sorted(node_counts)
+        ],
+        "release_versions": [
+            {"release_version": version, "endpoints": endpoints} for version, endpoints in sorted(releases.items())
+        ],
+        "keyspaces": [
+            {
+                "keyspace": replica.keyspace,
+                "replication_factor": replica.replication_factor,
+                "replicas": list(replica.replicas),
+            }
+            for replica in replicas
+        ],
+    }
+
+
+def format_describecluster(content: Mapping[str, Any], addresses: AddressFormatter) -> str:
+    """Format ``describecluster`` as Cassandra does, without the snitch and the partitioner, which do not apply."""
+    lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", "\tSchema versions:"]
+    for version in content["schema_versions"]:
+        endpoints = ", ".join(map(addresses.format, version["endpoints"]))
+        lines += [f"\t\t{escape_unprintable(version['schema'])}: [{endpoints}]", ""]
+    lines.append("Stats for all nodes:")
+    lines += [f"\t{name.capitalize()}: {count}" for name, count in content["node_counts"].items()]
+    lines += ["", "Data Centers: "]
+    lines += [
+        f"\t{escape_unprintable(datacenter['name'])} "
+        f"#Nodes: {datacenter['node_count']} #Down: {datacenter['down_count']}"
+        for datacenter in content["datacenters"]
+    ]
+    lines += ["", "Database versions:"]
+    for version in content["release_versions"]:
+        endpoints = ", ".join(map(escape_unprintable, version["endpoints"]))
+        lines += [f"\t{escape_unprintable(version['release_version'])}: [{endpoints}]", ""]
+    if content["keyspaces"]:
+        lines.append("Keyspaces:")
+    lines += [
+        f"\t{escape_unprintable(keyspace['keyspace'])} -> Replication factor: {keyspace['replication_factor']}"
+        for keyspace in content["keyspaces"]
+    ]
+    return "\n".join(lines).rstrip("\n")
+
+
+@node_command("nodetool describecluster", "nodetool describecluster --output json | jq '.schema_versions | length'")
+def describecluster(options: Options) -> None:
+    """Show the cluster's name, node counts and versions.
+
+    If more than one schema version is listed besides UNREACHABLE, the nodes disagree about the schema.
+    """
+    with connect(options) as node:
+        view = node.query("GetClusterView")
+        replicas = node.describe_replicas()
+    content = cluster_to_json(view, replicas)
+    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    options.show(content, format_describecluster(content, addresses))

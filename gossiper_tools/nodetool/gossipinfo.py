@@ -1,0 +1,79 @@
+"""The ``gossipinfo`` command, which shows the raw gossip state of every endpoint."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
+from gossiper_tools.nodetool.render import (
+    AddressFormatter,
+    address_sort_key,
+    message_to_dict,
+)
+from peerkit.logs import escape_unprintable, format_rfc3339
+
+if TYPE_CHECKING:
+    from gossiper.v1.admin_pb2 import GetClusterViewResponse
+
+#: The display order of the states, as in Cassandra's ``ApplicationState``. Other states are listed last.
+_STATE_ORDER: Final = (
+    "STATUS",
+    "LOAD",
+    "SCHEMA",
+    "DC",
+    "RACK",
+    "RELEASE_VERSION",
+    "NET_VERSION",
+    "HOST_ID",
+    "RPC_READY",
+    "INTERNAL_ADDRESS_AND_PORT",
+    "NATIVE_ADDRESS_AND_PORT",
+)
+
+
+def format_gossipinfo(view: GetClusterViewResponse, addresses: AddressFormatter) -> str:
+    """Format ``gossipinfo`` as Cassandra does: each address, followed by its indented states."""
+    lines = []
+    for endpoint in sorted(view.endpoints, key=lambda endpoint: address_sort_key(endpoint.endpoint)):
+        lines += [
+            addresses.format(endpoint.endpoint),
+            f"  generation:{endpoint.generation}",
+            f"  heartbeat:{endpoint.heartbeat}",
+        ]
+        for state in sorted(endpoint.states, key=lambda state: _state_rank(state.key)):
+            value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
+            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
+    return "\n".join(lines) + "\n"
+
+
+def _state_rank(key: str) -> tuple[int, str]:
+    return (_STATE_ORDER.index(key) if key in _STATE_ORDER else len(_STATE_ORDER), key)
+
+
+def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
+    """Return the JSON output of ``gossipinfo``. Unlike the text output, it includes the value of TOKENS."""
+    content = message_to_dict(view)
+    content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
+    for endpoint in content["endpoints"]:
+        endpoint["generation_time"] = format_rfc3339(endpoint["generation"])
+        endpoint["interval_seconds"] = endpoint.pop("interval_ms") / 1000
+        endpoint["liveness"] = endpoint["liveness"] or "unknown"
+        endpoint["states"].sort(key=lambda state: _state_rank(state["key"]))
+    return content
+
+
+@node_command(
+    "nodetool gossipinfo",
+    "nodetool gossipinfo -pp",
+    "nodetool gossipinfo --output json | jq '.endpoints[].generation'",
+)
+@resolve_option
+def gossipinfo(options: Options) -> None:
+    """Show the gossip state of every endpoint.
+
+    Each state is shown as KEY:version:value. Endpoints that have left are listed until their state expires.
+    """
+    with connect(options) as node:
+        view = node.query("GetClusterView")
+    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    options.show(gossipinfo_to_json(view), format_gossipinfo(view, addresses))
