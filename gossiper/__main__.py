@@ -1,4 +1,4 @@
-"""The ``gossiper`` command, and ``python -m gossiper``."""
+"""The entry point of the ``gossiper`` command and of ``python -m gossiper``."""
 
 from __future__ import annotations
 

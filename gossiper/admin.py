@@ -1,6 +1,6 @@
-"""The administration service of a running node: it answers ``nodetool``. It is served on a listener of its own.
+"""The gRPC admin service that ``nodetool`` uses to inspect and operate a running node. It has a separate listener.
 
-Whoever reaches that listener may remove nodes from the cluster: keep it on loopback.
+Anyone who can reach that listener can remove nodes from the cluster, so keep it on loopback.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
-from gossiper.explain.text import WIDTH, explanation_text
+from gossiper.explain.text import WIDTH, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
-from peerkit.rpc.channels import fill
+from peerkit.rpc.channels import fill_message
 
 logger = get_logger(__name__)
 
 NOT_READY: Final = "node is not ready"
-GOSSIP_OFF: Final = "gossip is off on this node; switch it on first (nodetool enablegossip)"
-DRAINED: Final = "this node was drained and serves no more; restart it"
-HAS_LEFT: Final = "this node has left the cluster; to come back, start it with rejoin or an empty data directory"
-#: The caller, or a proxy between, gives up before a longer wait ends.
+GOSSIP_OFF: Final = "gossip is disabled on this node; enable it first with nodetool enablegossip"
+DRAINED: Final = "this node was drained and is no longer serving; restart it"
+HAS_LEFT: Final = "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
+#: The maximum wait that a request may specify. The client or a proxy would time out before a longer wait ended.
 WAIT_SECONDS_MAX: Final = 3_600.0
 
 _LIVENESS: Final = {
@@ -48,169 +48,171 @@ _STATM: Final = Path("/proc/self/statm")
 
 
 class Application(Protocol):
-    """The part of an application in the operations that end its service."""
+    """The hooks through which an application participates in leave, drain and remove operations."""
 
     def check_leave(self) -> None:
-        """Check that the rest of the cluster can do without this node; not called when leaving is forced.
+        """Check that the cluster can safely lose this node. It is not called for a forced leave.
 
         Raises:
-            LifecycleError: it cannot; says what would be lost, and that force would do it all the same.
+            LifecycleError: Leaving is unsafe. The message should state what would be lost and mention the force option.
         """
         ...
 
     def check_remove(self) -> None:
-        """Check that this node may have others removed; not called when that is forced.
+        """Check that this node may remove other nodes. It is not called for a forced removal.
 
         Raises:
-            LifecycleError: it may not; says why, and what is to be done.
+            LifecycleError: Removal is not allowed. The message should state why and what to do.
         """
         ...
 
     async def stop_serving(self, reason: str) -> None:
-        """Take no more work, for ``reason`` ("leaving" or "draining"), and tell clients so; for good.
+        """Permanently stop accepting work, and report ``reason`` ("leaving" or "draining") to clients.
 
-        Gossip is told afterwards. Must be quick: an operator waits.
+        It is called before the change is gossiped, and must return quickly because an operator is waiting.
         """
         ...
 
 
 def _rpc(method: Callable[[Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """Make a method of the service from ``method``, which takes the request. Errors become statuses with their text."""
+    """Turn ``method``, which takes only the request, into an RPC handler that maps errors to gRPC statuses."""
 
     @functools.wraps(method)
     async def serve(self: GossipAdmin, request: Message, context: Any) -> Any:
-        return await self.reply(context, method(self, request))
+        return await self.await_response(context, method(self, request))
 
     return serve
 
 
 def _operation(method: Callable[[Any, Any], Coroutine[Any, Any, Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """As ``_rpc``, but only one operation runs at a time, and to its end even when the caller goes away."""
+    """Turn ``method`` into an RPC handler that runs exclusively, and to completion even if the client disconnects."""
 
     @functools.wraps(method)
     async def serve(self: GossipAdmin, request: Message, context: Any) -> Any:
-        return await self.operate(context, method(self, request), method.__name__.lower())
+        return await self.run_operation(context, method(self, request), method.__name__.lower())
 
     return serve
 
 
 class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
-    """Answers for ``node``; UNAVAILABLE "node is not ready" until it has started.
+    """The admin service of one node. Calls fail with UNAVAILABLE until the node has started.
 
     Args:
-        node: The node.
-        application: The application on top of it: asked before the node leaves, and told to stop serving before it
-            leaves or is drained.
+        node: The node to administer.
+        application: The application that runs on the node. It can veto a leave or a removal, and is asked to stop
+            serving before the node leaves or is drained.
     """
 
     def __init__(self, node: AsyncGossiper, application: Application | None = None) -> None:
         self._node = node
         self._application = application
-        self._running: asyncio.Task[Any] | None = None
+        self._operation_task: asyncio.Task[Any] | None = None
         self._drained = False
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Add the service to a server that has not started."""
+        """Add this service to a gRPC server that has not been started yet."""
         admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, server)
 
-    async def reply(self, context: Any, work: Awaitable[Any]) -> Any:
-        """The answer of ``work``, or its error as a status."""
+    async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
+        """Return the result of ``work``, or abort the RPC with the status that corresponds to its error."""
         try:
             return await work
         except LifecycleError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         except NotRunningError:
             if self._has_started():
-                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._why_off())
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_disabled_gossip())
             await context.abort(grpc.StatusCode.UNAVAILABLE, NOT_READY)
         except (ValueError, PublishError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except GossipError as error:
             await context.abort(grpc.StatusCode.INTERNAL, str(error))
 
-    async def operate(self, context: Any, work: Coroutine[Any, Any, Any], name: str) -> Any:
-        """Run an operation to its end, unless another one is under way."""
-        if self._running is not None:
+    async def run_operation(self, context: Any, work: Coroutine[Any, Any, Any], name: str) -> Any:
+        """Run an operation to completion, or abort the RPC if another operation is in progress."""
+        if self._operation_task is not None:
             work.close()
-            busy = f"another operation is under way: {self._running.get_name()}; try again when it has ended"
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, busy)
-        logger.info("operation=%s begins", name)
-        self._running = asyncio.create_task(work, name=name)
-        self._running.add_done_callback(self._ended)
-        return await self.reply(context, asyncio.shield(self._running))
+            message = (
+                f"another operation is in progress: {self._operation_task.get_name()}; try again when it has finished"
+            )
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, message)
+        logger.info("operation=%s started", name)
+        self._operation_task = asyncio.create_task(work, name=name)
+        self._operation_task.add_done_callback(self._on_operation_done)
+        return await self.await_response(context, asyncio.shield(self._operation_task))
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
-        self._running = None
-        # Read here, too: the caller may have gone.
+    def _on_operation_done(self, task: asyncio.Task[Any]) -> None:
+        self._operation_task = None
+        # Retrieve the exception here too, because the client may have disconnected.
         error = None if task.cancelled() else task.exception()
         outcome = (
             "done"
             if error is None
-            else f"refused: {error}"
+            else f"rejected: {error}"
             if isinstance(error, LifecycleError)
             else f"failed: {error}"
         )
         logger.info("operation=%s %s", task.get_name(), outcome)
 
-    # -- what the node knows -----------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------------
 
     @_rpc
     async def GetClusterView(self, _: admin_pb2.GetClusterViewRequest) -> admin_pb2.GetClusterViewResponse:  # noqa: N802 - generated name, as all below
-        """All endpoints as this node sees them."""
+        """Return this node's view of all endpoints."""
         ages = self._node.evidence_ages()
         members = sorted(self._node.members(), key=lambda view: view.endpoint)
         return admin_pb2.GetClusterViewResponse(
             cluster_name=self._node.cluster_name,
             local_endpoint=self._node.endpoint,
-            endpoints=(_endpoint_view(view, ages.get(view.endpoint, -1.0)) for view in members),
+            endpoints=(_encode_endpoint_view(view, ages.get(view.endpoint, -1.0)) for view in members),
         )
 
     @_rpc
     async def GetFailureDetector(self, _: admin_pb2.GetFailureDetectorRequest) -> admin_pb2.GetFailureDetectorResponse:  # noqa: N802
-        """Phi of every other endpoint."""
-        return fill(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS)
+        """Return the phi value of every other endpoint."""
+        return fill_message(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS)
 
     @_rpc
     async def GetNodeInfo(self, _: admin_pb2.GetNodeInfoRequest) -> admin_pb2.GetNodeInfoResponse:  # noqa: N802
-        """This node, its settings and counters."""
+        """Return this node's identity, settings and counters."""
         info = self._node.info()
-        own = self._own()
+        local_view = self._get_local_view()
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
             memory_resident_bytes=resident_memory_bytes(),
-            status=own.status,
-            # Gossip may have been off already when it was drained: then it could not be published.
-            serving=own.serving and not self._drained,
-            health_reason=own.health_reason or ("draining" if self._drained else ""),
+            status=local_view.status,
+            # If gossip was already disabled when the node was drained, the health change was never published.
+            serving=local_view.serving and not self._drained,
+            health_reason=local_view.health_reason or ("draining" if self._drained else ""),
             failure=self._node.failure or "",
         )
-        return fill(response, dataclasses.replace(info, counters=()), _LIVENESS)
+        return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS)
 
     @_rpc
     async def GetSeeds(self, _: admin_pb2.GetSeedsRequest) -> admin_pb2.GetSeedsResponse:  # noqa: N802
-        """Seeds in force."""
-        return admin_pb2.GetSeedsResponse(seeds=self._others(self._node.info().seeds))
+        """Return the current seeds, excluding this node."""
+        return admin_pb2.GetSeedsResponse(seeds=self._exclude_local(self._node.info().seeds))
 
     @_rpc
     async def Explain(self, request: admin_pb2.ExplainRequest) -> admin_pb2.ExplainResponse:  # noqa: N802
-        """Why this node sees an endpoint as UP or DOWN."""
+        """Explain why this node considers an endpoint UP or DOWN."""
         explanation = await self._node.explain(request.endpoint)
-        response = admin_pb2.ExplainResponse(text=explanation_text(explanation, request.columns_max or WIDTH))
-        fill(response.explanation, explanation, _LIVENESS)
+        response = admin_pb2.ExplainResponse(text=format_explanation(explanation, request.columns_max or WIDTH))
+        fill_message(response.explanation, explanation, _LIVENESS)
         return response
 
     # -- operations --------------------------------------------------------------------------------------------------
 
     @_operation
     async def Leave(self, request: admin_pb2.LeaveRequest) -> admin_pb2.LeaveResponse:  # noqa: N802
-        """Leave the cluster for good."""
-        _check_wait(request.timeout_seconds)
-        status = self._own().status
+        """Leave the cluster permanently."""
+        _check_timeout(request.timeout_seconds)
+        status = self._get_local_view().status
         if status == Status.LEFT:
-            raise LifecycleError("this node has left already")
+            raise LifecycleError("this node has already left the cluster")
         self._require_gossip()
         if not may_follow(status, Status.LEFT):
-            raise LifecycleError(f"a node that is {status} cannot leave")
+            raise LifecycleError(f"a node with status {status} cannot leave the cluster")
         if self._application is not None:
             if not request.force:
                 self._application.check_leave()
@@ -218,7 +220,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         self._node.set_health(serving=False, reason="leaving")
         report = await self._node.leave(timeout_seconds=request.timeout_seconds)
         return admin_pb2.LeaveResponse(
-            endpoint=self._node.endpoint, knowing=sorted(report.knowing), unaware=sorted(report.unaware)
+            endpoint=self._node.endpoint,
+            informed_peers=sorted(report.informed_peers),
+            uninformed_peers=sorted(report.uninformed_peers),
         )
 
     @_operation
@@ -234,30 +238,30 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_operation
     async def DisableGossip(self, _: admin_pb2.DisableGossipRequest) -> admin_pb2.DisableGossipResponse:  # noqa: N802
-        """Announce the shutdown."""
-        own = self._own()
-        active = self._node.info().gossip_active
-        if active and own.status != Status.NORMAL:
-            status = own.status or "not yet a member"
-            raise LifecycleError(f"gossip stays on while the node is {status}; stop the node instead")
-        if active:
+        """Announce a shutdown and stop gossiping."""
+        local_view = self._get_local_view()
+        is_active = self._node.info().gossip_active
+        if is_active and local_view.status != Status.NORMAL:
+            status = local_view.status or "not yet a member"
+            raise LifecycleError(f"cannot disable gossip while the node is {status}; stop the node instead")
+        if is_active:
             await self._node.disable_gossip()
-        return admin_pb2.DisableGossipResponse(endpoint=own.endpoint, changed=active)
+        return admin_pb2.DisableGossipResponse(endpoint=local_view.endpoint, changed=is_active)
 
     @_operation
     async def EnableGossip(self, _: admin_pb2.EnableGossipRequest) -> admin_pb2.EnableGossipResponse:  # noqa: N802
-        """Take part again."""
-        active = self._node.info().gossip_active
+        """Resume gossiping with a new generation."""
+        is_active = self._node.info().gossip_active
         if self._drained:
-            raise LifecycleError(self._why_off())
-        if not active:
+            raise LifecycleError(self._describe_disabled_gossip())
+        if not is_active:
             await self._node.enable_gossip()
         info = self._node.info()
-        return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not active, generation=info.generation)
+        return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not is_active, generation=info.generation)
 
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
-        """Remove a dead node."""
+        """Permanently remove a dead node from the cluster."""
         if self._application is not None:
             self._application.check_remove()
         endpoints = {view.host_id: view.endpoint for view in self._node.members()}
@@ -266,7 +270,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_operation
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802
-        """Remove whatever is at an endpoint."""
+        """Permanently remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
         if self._application is not None and not request.force:
             self._application.check_remove()
@@ -275,33 +279,33 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_rpc
     async def ReloadSeeds(self, _: admin_pb2.ReloadSeedsRequest) -> admin_pb2.ReloadSeedsResponse:  # noqa: N802
-        """Read all sources of seeds."""
+        """Reload all seed files and DNS names."""
         result = await self._node.reload_seeds()
         return admin_pb2.ReloadSeedsResponse(
-            seeds=self._others(result.seeds),
-            added=self._others(result.added),
-            removed=self._others(result.removed),
-            faults=result.faults,
+            seeds=self._exclude_local(result.seeds),
+            added=self._exclude_local(result.added),
+            removed=self._exclude_local(result.removed),
+            errors=result.errors,
         )
 
     @_rpc
     async def WaitSettled(self, request: admin_pb2.WaitSettledRequest) -> admin_pb2.WaitSettledResponse:  # noqa: N802
-        """Wait until the view stays the same."""
-        _check_wait(request.timeout_seconds)
+        """Wait until the cluster view stops changing."""
+        _check_timeout(request.timeout_seconds)
         self._require_gossip()
         settled = await self._node.wait_settled(timeout_seconds=request.timeout_seconds)
         return admin_pb2.WaitSettledResponse(settled=settled)
 
     @_rpc
     async def Broadcast(self, request: admin_pb2.BroadcastRequest) -> admin_pb2.BroadcastResponse:  # noqa: N802
-        """Send a signal to the application on every node."""
+        """Send a user event to the application on every node."""
         await self._node.broadcast(request.name, request.payload)
         return admin_pb2.BroadcastResponse(endpoint=self._node.endpoint)
 
     @_rpc
     async def AskAll(self, request: admin_pb2.AskAllRequest) -> admin_pb2.AskAllResponse:  # noqa: N802
-        """Ask the application on every node, or on some."""
-        _check_wait(request.timeout_seconds)
+        """Send a query to the application on all or selected nodes, and collect the answers."""
+        _check_timeout(request.timeout_seconds)
         answers = self._node.query(
             request.name,
             request.payload,
@@ -309,13 +313,13 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             endpoints=request.endpoints,
             where=(request.key, request.value) if request.key else None,
         )
-        given = sorted([(answer.peer, answer.payload) async for answer in answers])
+        sorted_answers = sorted([(answer.peer, answer.payload) async for answer in answers])
         return admin_pb2.AskAllResponse(
-            answers=(admin_pb2.EndpointAnswer(endpoint=peer, payload=payload) for peer, payload in given),
-            silent=answers.silent,
+            answers=(admin_pb2.EndpointAnswer(endpoint=peer, payload=payload) for peer, payload in sorted_answers),
+            unresponsive_peers=answers.unresponsive_peers,
         )
 
-    # -- the state of the node ---------------------------------------------------------------------------------------
+    # -- node state --------------------------------------------------------------------------------------------------
 
     def _has_started(self) -> bool:
         try:
@@ -323,31 +327,31 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         except NotRunningError:
             return False
 
-    def _own(self) -> EndpointView:
-        own = self._node.member(self._node.endpoint)
-        if own is None:
-            raise NotRunningError("a node knows itself")
-        return own
+    def _get_local_view(self) -> EndpointView:
+        local_view = self._node.member(self._node.endpoint)
+        if local_view is None:
+            raise NotRunningError("the local node is missing from its own cluster view")
+        return local_view
 
-    def _others(self, seeds: tuple[str, ...]) -> list[str]:
-        own = self._node.endpoint
-        return [seed for seed in seeds if seed != own]
+    def _exclude_local(self, seeds: tuple[str, ...]) -> list[str]:
+        local_view = self._node.endpoint
+        return [seed for seed in seeds if seed != local_view]
 
     def _require_gossip(self) -> None:
         if self._node.failure is not None or not self._node.info().gossip_active:
-            raise LifecycleError(self._why_off())
+            raise LifecycleError(self._describe_disabled_gossip())
 
-    def _why_off(self) -> str:
-        """Why gossip is off, and how to get it back."""
+    def _describe_disabled_gossip(self) -> str:
+        """Return a message that explains why gossip is disabled and how to enable it again."""
         if self._node.failure is not None:
             return self._node.failure
-        if self._own().status == Status.LEFT:
+        if self._get_local_view().status == Status.LEFT:
             return HAS_LEFT
         return DRAINED if self._drained else GOSSIP_OFF
 
 
 def resident_memory_bytes() -> int:
-    """Physical memory of this process now; where the system does not tell (no /proc), the most it ever had."""
+    """Return the current resident memory of this process, or its peak on systems without /proc."""
     try:
         return int(_STATM.read_text(encoding="ascii").split()[1]) * resource.getpagesize()
     except OSError:
@@ -355,12 +359,12 @@ def resident_memory_bytes() -> int:
         return peak if sys.platform == "darwin" else peak * 1024
 
 
-def _check_wait(timeout_seconds: float) -> None:
+def _check_timeout(timeout_seconds: float) -> None:
     if not 0 < timeout_seconds <= WAIT_SECONDS_MAX:
-        raise ValueError(f"timeout_seconds must be above 0 and at most {WAIT_SECONDS_MAX:g}, is {timeout_seconds:g}")
+        raise ValueError(f"timeout_seconds must be above 0 and at most {WAIT_SECONDS_MAX:g}, got {timeout_seconds:g}")
 
 
-def _endpoint_view(view: EndpointView, age_seconds: float) -> admin_pb2.EndpointView:
+def _encode_endpoint_view(view: EndpointView, age_seconds: float) -> admin_pb2.EndpointView:
     return admin_pb2.EndpointView(
         endpoint=view.endpoint,
         generation=view.generation,

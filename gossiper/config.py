@@ -1,4 +1,4 @@
-"""The settings of a gossiper: one frozen object that checks itself."""
+"""The configuration of a gossiper, as an immutable object that is validated on construction."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gossiper.errors import ConfigError
 from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
 from gossiper.version import __version__
-from peerkit.settings import SettingsError, build_from_environment, type_faults
+from peerkit.settings import SettingsError, build_from_environment, find_type_errors
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
 DATACENTER_DEFAULT: Final = "datacenter1"
 RACK_DEFAULT: Final = "rack1"
 DIGEST_FORMS: Final = ("compact", "plain")
-#: Hosts that mean every address of this machine, and none for others.
-_EVERY_ADDRESS: Final = frozenset({"0.0.0.0", "::"})
+#: Wildcard addresses, which a node can listen on but cannot advertise.
+_WILDCARD_HOSTS: Final = frozenset({"0.0.0.0", "::"})
 _DAY_SECONDS: Final = 86_400
-#: Settings that are one of a few words.
-_WORDS: Final = {
+#: The allowed values of each enumerated setting.
+_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT", "hibernate"),
     "digest_form": DIGEST_FORMS,
     "failure_detection": ("monitors", "heartbeats"),
     "conviction": ("monitors", "majority"),
 }
-#: Least and greatest value of numbers.
+#: The inclusive minimum and maximum of each numeric setting.
 _RANGES: Final = {
     "interval_seconds": (INTERVAL_MS_MIN / 1000, INTERVAL_MS_MAX / 1000),
     "seed_reload_seconds": (int(RELOAD_INTERVAL_SECONDS_MIN), _DAY_SECONDS),
@@ -52,85 +52,87 @@ _RANGES: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipConfig:
-    """Settings of one node. Only ``cluster_name`` and ``listen`` are required. Times are in seconds.
+    """The settings of one node. Only ``cluster_name`` and ``listen`` are required. All durations are in seconds.
 
-    The node:
-        cluster_name: Nodes with another one are refused. Give each cluster its own, also staging and production.
-        listen: ``host:port`` to listen on; port 0 takes a free one. ``host:7000-7019`` takes the first free one of
-            these, so that several processes of one machine can have the same settings.
-        advertise: ``host:port`` under which other nodes reach this one. Needed when it listens on 0.0.0.0 or ``::``.
-            Port 0: the one it listens on. Default: the address of ``listen``.
-        data_dir: Directory for the identity of the node. Default: none, so each start is that of a new node, which
-            takes the place of the one that was at its address before.
-        host_id: UUID of the node. Default: the one in ``data_dir``, which is made at the first start.
-        datacenter: Name of its data centre. Default: "datacenter1".
-        rack: Name of its rack or zone. Default: "rack1".
-        release_version: Version of the application, for operators. Default: the version of this library.
-        states: Application states that it publishes from the start, as a mapping of texts. Default: none.
-
-    Joining:
-        seeds: Endpoints that are asked first: ``host:port``, ``host:7000-7019``, ``file:/path``, ``dns:name:port`` or
-            ``srv:name``. A node without seeds, or a seed that finds nobody at the others, begins a cluster. Default:
-            none.
-        seed_reload_seconds: How often files and DNS names of seeds are read again. Default: 60.
-        shadow_timeout_seconds: How long a start looks for the cluster before it fails, or, for a seed, begins alone.
-            Only who does not answer is waited for, not who refuses connections. Default: 30 gossip intervals, at least
-            10 s.
-        initial_status: "NORMAL"; "BOOT", until the application calls ``set_status("NORMAL")``; or "hibernate".
-            Default: "NORMAL".
-        replace: Host id or endpoint of a dead node whose place this one takes. Default: none.
-        replace_needs_majority: Replace it only while most members are alive, for applications that keep data at
-            majorities: else the smaller side of a broken network could replace nodes that live on the other. Default:
-            False.
-        rejoin: Join although this node has left the cluster for good. Default: False.
-
-    Gossip:
-        interval_seconds: Time between two gossip rounds. Default: 1.
-        push_fanout: Number of live peers that are told of a change at once, not in the next round. With 0 changes
-            spread by rounds only, and crashes are noticed later. Default: 4.
-        quiet_keys: Application states that spread by rounds only, as they change all the time. Default: LOAD only.
-        partners: Number of peers from which that of a round is drawn, so that their connections stay open; one of them
-            is exchanged every 60 rounds. 0: all live peers. Default: 32.
-        digest_form: "compact", for peers that understand it, or "plain", for tools that speak only protobuf.
-            Default: "compact".
-
-    Failure detection:
-        failure_detection: "monitors": a few peers ask each node whether it is alive, and agree when it is not.
-            "heartbeats": each node decides alone, from heartbeats that others pass on, as Cassandra does.
+    Args:
+        cluster_name: The name of the cluster. Nodes with a different name are rejected. Use a unique name for each
+            cluster, including staging and production.
+        listen: The ``host:port`` to listen on. Port 0 selects a free port. A range such as ``host:7000-7019`` selects
+            the first free port in it, so that several processes on one machine can share their settings.
+        advertise: The ``host:port`` at which other nodes reach this one. It is required when listening on 0.0.0.0 or
+            ``::``. Port 0 stands for the listening port. Default: the ``listen`` address.
+        data_dir: The directory that stores the node's identity. Without one, each start creates a new node, which
+            replaces the previous node at the same address. Default: none.
+        host_id: The UUID of the node. Default: the one in ``data_dir``, which is generated on the first start.
+        datacenter: The name of the node's data center. Default: "datacenter1".
+        rack: The name of the node's rack or availability zone. Default: "rack1".
+        release_version: The application version shown to operators. Default: the version of this library.
+        states: The application states to publish at startup, as a mapping of strings to strings. Default: none.
+        seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
+            ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
+            finds no member at the other seeds. Default: none.
+        seed_reload_seconds: The interval at which seed files and DNS names are reloaded. Default: 60.
+        shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
+            cluster. Startup waits only for peers that do not reply, not for those that refuse the connection.
+            Default: 30 gossip intervals, but at least 10 seconds.
+        initial_status: The status after startup: "NORMAL", "BOOT" (until the application calls
+            ``set_status("NORMAL")``) or "hibernate". Default: "NORMAL".
+        replace: The host id or endpoint of a dead node that this node replaces. Default: none.
+        replace_needs_majority: Allow the replacement only while a majority of members is alive. Enable this if the
+            application stores data in quorums, because the minority side of a partition could otherwise replace nodes
+            that are alive on the other side. Default: False.
+        rejoin: Join even though this node has permanently left the cluster. Default: False.
+        interval_seconds: The time between gossip rounds. Default: 1.
+        push_fanout: The number of live peers to which a change is pushed immediately, without waiting for the next
+            round. With 0, changes spread only in rounds and crashes are detected later. Default: 4.
+        quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
+            Default: only LOAD.
+        partners: The size of the peer set from which each round's partner is chosen, so that connections can be reused.
+            One peer in the set is replaced every 60 rounds. 0 means all live peers. Default: 32.
+        digest_form: The digest encoding: "compact", which is used with peers that support it, or "plain", for tools
+            that only understand protobuf. Default: "compact".
+        failure_detection: With "monitors", a few peers probe each node and must agree that it is down. With
+            "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra.
             Default: "monitors".
-        monitors: Number of peers that monitor each node. Default: 4.
-        conviction: Who must agree that a node is DOWN. "monitors": three of them, in small clusters all. "majority":
-            more than half of all members, so that the smaller side of a partition declares no node DOWN.
-            Default: "monitors".
-        phi_threshold: Suspicion above which a node is suspected; 8 is a silence that a healthy node keeps once in 10^8
-            times. Default: 8.
-        acceptable_pause_seconds: A process may stand still for so long without being suspected. Default: 3.
-        local_pause_seconds: After its own process stood still for longer than this, the node suspects no peer for as
-            long again. Default: 5; with "heartbeats" at most 10 gossip intervals.
-        forget_seconds: A node that has been DOWN for so long is forgotten, as if it had never been there. 0:
-            never. Default: 86400 (a day).
-
-    Deadlines:
-        rpc_timeout_seconds: Deadline of one message. Default: one gossip interval, at least 2 s.
-        shutdown_grace_seconds: How long a stop waits for peers to take the announcement. Default: 2.
-
-    Security:
-        allowed_networks: Where other members may be: networks such as ``10.0.0.0/8``, and names of hosts or domains.
-            Others are neither remembered nor called, whoever speaks of them. Seeds are always asked. Default: this
-            machine if others reach this node at a loopback address, else everywhere.
-        tls: Directory with the certificate of this node, as ``gossiper tls`` makes it: ca.crt, tls.crt and tls.key. New
-            files are used without a restart. Default: none: everything is plain text, and whoever reaches ``listen``
-            can say anything.
-        tls_optional: Also speak plain text with nodes that have no TLS yet, while a running cluster changes over.
-            Default: False.
-
-    For tests:
-        random_seed: Makes the choice of peers repeatable. Default: none.
+        monitors: The number of peers that monitor each node. Default: 4.
+        conviction: The agreement required to mark a node DOWN. "monitors" requires three monitors, or all of them in a
+            small cluster. "majority" requires more than half of all members, so that the minority side of a partition
+            marks no node DOWN. Default: "monitors".
+        phi_threshold: The suspicion level above which a node is suspected. A value of 8 corresponds to a silence that
+            a healthy node exceeds with a probability of 10^-8. Default: 8.
+        acceptable_pause_seconds: How long a process may pause without being suspected. Default: 3.
+        local_pause_seconds: If the local process pauses for longer than this, the node suspects no peer for this long
+            afterward. Default: 5, but at most 10 gossip intervals with "heartbeats".
+        forget_seconds: How long a node must be DOWN before it is dropped from the cluster view. 0 means never.
+            Default: 86400 (one day).
+        rpc_timeout_seconds: The deadline for one request. Default: one gossip interval, but at least 2 seconds.
+        shutdown_grace_seconds: How long to wait for peers to acknowledge the shutdown announcement. Default: 2.
+        allowed_networks: The networks (such as ``10.0.0.0/8``), host names and domains that members may belong to.
+            Other endpoints are never stored or contacted, whichever peer reports them. Seeds are always contacted.
+            Default: only loopback if this node advertises a loopback address, otherwise unrestricted.
+        tls: The directory with this node's ca.crt, tls.crt and tls.key, as created by ``gossiper tls``. Renewed files
+            are loaded without a restart. Without TLS, traffic is unencrypted and anyone who can reach ``listen`` can
+            forge messages. Default: none.
+        tls_optional: Also allow plaintext connections, while a running cluster migrates to TLS. Default: False.
+        random_seed: A seed that makes peer selection reproducible in tests. Default: none.
 
     Raises:
-        ConfigError: lists everything that is wrong.
+        ConfigError: One or more settings are invalid. The error lists all of them.
+
+    Example:
+        >>> from gossiper import GossipConfig
+        >>> config = GossipConfig(
+        ...     cluster_name="shop",
+        ...     listen="127.0.0.1:0",
+        ...     seeds=("127.0.0.1:7000",),
+        ...     states={"role": "web"},
+        ...     interval_seconds=0.5,
+        ... )
+        >>> config.join_timeout_seconds
+        15.0
     """
 
+    # Identity and addresses
     cluster_name: str
     listen: str
     advertise: str | None = None
@@ -141,6 +143,7 @@ class GossipConfig:
     release_version: str | None = None
     states: Mapping[str, str] | tuple[tuple[str, str], ...] = ()
 
+    # Joining
     seeds: tuple[str, ...] = ()
     seed_reload_seconds: float = 60.0
     shadow_timeout_seconds: float | None = None
@@ -149,12 +152,14 @@ class GossipConfig:
     replace_needs_majority: bool = False
     rejoin: bool = False
 
+    # Gossip
     interval_seconds: float = 1.0
     push_fanout: int = 4
     quiet_keys: tuple[str, ...] = ()
     partners: int = PARTNERS_DEFAULT
     digest_form: str = "compact"
 
+    # Failure detection
     failure_detection: str = "monitors"
     monitors: int = 4
     conviction: str = "monitors"
@@ -163,126 +168,153 @@ class GossipConfig:
     local_pause_seconds: float | None = None
     forget_seconds: float = 86_400.0
 
+    # Timeouts
     rpc_timeout_seconds: float | None = None
     shutdown_grace_seconds: float = 2.0
 
+    # Security
     allowed_networks: tuple[str, ...] = ()
     tls: Path | None = None
     tls_optional: bool = False
 
+    # Testing
     random_seed: int | None = None
 
     def __post_init__(self) -> None:
-        """Check everything at once."""
+        """Normalize the settings and validate all of them, so that a single error lists every problem."""
         for key in ("data_dir", "tls"):
             path: Any = getattr(self, key)
             if isinstance(path, str):
                 object.__setattr__(self, key, Path(path))
-        faults = type_faults(self) or [*self._address_faults(), *self._value_faults()]
-        if faults:
-            raise ConfigError(faults)
+        errors = find_type_errors(self) or [*self._validate_addresses(), *self._validate_values()]
+        if errors:
+            raise ConfigError(errors)
         if self.replace is not None:
-            object.__setattr__(self, "replace", _canonical_name(self.replace))
+            object.__setattr__(self, "replace", _canonicalize_name(self.replace))
 
-    def _address_faults(self) -> list[str]:
-        faults, hosts = [], {}
+    def _validate_addresses(self) -> list[str]:
+        errors, hosts = [], {}
         for key, text in (("listen", self.listen), ("advertise", self.advertise)):
             try:
                 if text is not None:
                     endpoints = endpoints_of(text) if key == "listen" else (text,)
                     hosts[key] = parse_endpoint(endpoints[0])[0]
             except ValueError as error:
-                faults.append(f"{key}: {error}")
-        if hosts.get("advertise") in _EVERY_ADDRESS:
-            faults.append(f"advertise: {self.advertise} names no address that others can use")
-        if self.advertise is None and hosts.get("listen") in _EVERY_ADDRESS:
-            faults.append(f"advertise: needed because listen ({self.listen}) names no address that others can use")
+                errors.append(f"{key}: {error}")
+        if hosts.get("advertise") in _WILDCARD_HOSTS:
+            errors.append(
+                f"advertise: must be an address that other nodes can reach, got the wildcard {self.advertise}"
+            )
+        if self.advertise is None and hosts.get("listen") in _WILDCARD_HOSTS:
+            errors.append(f"advertise: required because listen ({self.listen}) is a wildcard address")
         try:
             parse_entries(self.seeds)
         except ConfigError as error:
-            faults += error.faults
-        return faults
+            errors += error.problems
+        return errors
 
-    def _value_faults(self) -> list[str]:
-        faults = []
+    def _validate_values(self) -> list[str]:
+        errors = []
         name_bytes = len(self.cluster_name.encode())
         if not 1 <= name_bytes <= CLUSTER_NAME_BYTES_MAX:
-            faults.append(f"cluster_name: must have 1 to {CLUSTER_NAME_BYTES_MAX} bytes, has {name_bytes}")
+            errors.append(f"cluster_name: must be 1 to {CLUSTER_NAME_BYTES_MAX} bytes long, got {name_bytes}")
         if self.host_id is not None and not _is_uuid(self.host_id):
-            faults.append(f"host_id: must be a UUID, is {self.host_id!r}")
+            errors.append(f"host_id: must be a UUID, got {self.host_id!r}")
         for key, text in (("datacenter", self.datacenter), ("rack", self.rack)):
             if not text or not text.isprintable():
-                faults.append(f"{key}: must be printable text, is {text!r}")
-        for key, words in _WORDS.items():
-            if getattr(self, key) not in words:
-                faults.append(f"{key}: must be {', '.join(words[:-1])} or {words[-1]}, is {getattr(self, key)!r}")
-        for key, (least, greatest) in _RANGES.items():
+                errors.append(f"{key}: must be a non-empty printable string, got {text!r}")
+        for key, choices in _CHOICES.items():
+            if getattr(self, key) not in choices:
+                errors.append(f"{key}: must be {', '.join(choices[:-1])} or {choices[-1]}, got {getattr(self, key)!r}")
+        for key, (minimum, maximum) in _RANGES.items():
             value = getattr(self, key)
-            if value is not None and not least <= value <= greatest:
-                faults.append(f"{key}: must be {least} to {greatest}, is {value}")
+            if value is not None and not minimum <= value <= maximum:
+                errors.append(f"{key}: must be between {minimum} and {maximum}, got {value}")
         if self.partners and not PARTNERS_MIN <= self.partners <= CHANNELS_MAX:
-            faults.append(f"partners: must be 0 or {PARTNERS_MIN} to {CHANNELS_MAX}, is {self.partners}")
+            errors.append(f"partners: must be 0 or between {PARTNERS_MIN} and {CHANNELS_MAX}, got {self.partners}")
         try:
             Networks(self.allowed_networks)
         except ValueError as error:
-            faults.append(f"allowed_networks: {error}")
-        wrong = [name for name in self.quiet_keys if not is_key(name)]
-        if wrong:
-            faults.append(f"quiet_keys: {wrong[0]!r} is not the key of an application state")
-        return faults
+            errors.append(f"allowed_networks: {error}")
+        invalid_keys = [name for name in self.quiet_keys if not is_key(name)]
+        if invalid_keys:
+            errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
+        return errors
 
     def credentials(self) -> Tls | None:
-        """The certificate that ``tls`` names.
+        """Load the TLS credentials from the ``tls`` directory.
+
+        Returns:
+            The credentials, or None if ``tls`` is not set.
 
         Raises:
-            ConfigError: its files cannot be used.
+            ConfigError: The certificate or key files are missing or invalid.
         """
         if self.tls is None:
             return None
-        from peerkit.tls.credentials import TlsError, tls_in  # noqa: PLC0415 - in-memory users need no gRPC
+        from peerkit.tls.credentials import TlsError, get_shared_tls  # noqa: PLC0415 - in-memory users need no gRPC
 
         try:
-            return tls_in(self.tls, self.tls_optional)
+            return get_shared_tls(self.tls, self.tls_optional)
         except TlsError as error:
             raise ConfigError([f"tls: {error}"]) from None
 
     @property
     def interval_ms(self) -> int:
-        """The gossip interval as it is published."""
+        """The gossip interval in milliseconds, as published to peers."""
         return round(self.interval_seconds * 1000)
 
     @property
     def release(self) -> str:
-        """RELEASE_VERSION as it is published."""
+        """The version published as RELEASE_VERSION: ``release_version``, or else the version of this library."""
         return self.release_version or __version__
 
     @property
     def exchange_timeout_seconds(self) -> float:
-        """The deadline of one message in force."""
+        """The effective deadline for one request: ``rpc_timeout_seconds`` or its default."""
         return self.rpc_timeout_seconds or max(2.0, self.interval_seconds)
 
     @property
     def join_timeout_seconds(self) -> float:
-        """``shadow_timeout_seconds`` in force."""
+        """The effective timeout of the shadow round: ``shadow_timeout_seconds`` or its default."""
         return self.shadow_timeout_seconds or max(10.0, 30 * self.interval_seconds)
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:
-        """These settings, but environment variables win: ``GOSSIPER_LISTEN`` for ``listen``, and so on for all.
+        """Create a configuration from environment variables, such as ``GOSSIPER_LISTEN`` for ``listen``.
 
-        Lists have commas, as in ``GOSSIPER_SEEDS=10.0.0.1:7000,10.0.0.2:7000`` and ``GOSSIPER_STATES=role=web,zone=a``.
+        Lists and mappings are comma-separated, as in ``GOSSIPER_SEEDS=10.0.0.1:7000,10.0.0.2:7000`` and
+        ``GOSSIPER_STATES=role=web,zone=a``.
+
+        Args:
+            **settings: Values for the settings that the environment does not define.
+
+        Returns:
+            The validated configuration.
 
         Raises:
-            ConfigError: lists everything that is wrong, also variables for which there is no setting.
+            ConfigError: A setting is invalid, or a ``GOSSIPER_`` variable does not correspond to any setting.
         """
         try:
             return build_from_environment(cls, settings, "GOSSIPER_")
         except SettingsError as error:
-            raise ConfigError(error.faults) from None
+            raise ConfigError(error.problems) from None
 
     @classmethod
     def local(cls, *, cluster_name: str = "test", listen: str = "127.0.0.1:0", seeds: tuple[str, ...] = ()) -> Self:
-        """Settings for tests and demonstrations on one machine: ten rounds a second."""
+        """Create a configuration for tests and demonstrations on one machine.
+
+        Args:
+            cluster_name: The name of the cluster.
+            listen: The ``host:port`` to listen on. The default is a free loopback port.
+            seeds: The endpoints to contact first.
+
+        Returns:
+            A configuration with a gossip interval of 0.1 seconds.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
         return cls(cluster_name=cluster_name, listen=listen, seeds=seeds, interval_seconds=0.1)
 
 
@@ -294,8 +326,8 @@ def _is_uuid(text: str) -> bool:
     return True
 
 
-def _canonical_name(text: str) -> str:
-    """A host id or an endpoint as the cluster writes it; anything else as it is."""
+def _canonicalize_name(text: str) -> str:
+    """Return the canonical form of a host id or endpoint. Any other string is returned unchanged."""
     with suppress(ValueError):
         return str(uuid.UUID(text))
     with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""The metrics of gossip; :mod:`peerkit.metrics` says how a program exposes them."""
+"""Gossip metrics. See :mod:`peerkit.metrics` for how to expose them."""
 
 from __future__ import annotations
 
@@ -7,49 +7,50 @@ from typing import Final
 
 from peerkit.metrics import Metrics
 
-#: What each metric means; its labels stand in braces.
+#: The help text of each metric, keyed by the metric name followed by its labels in braces.
 TEXTS: Final = MappingProxyType(
     {
-        "gossiper_members{liveness}": "Members that this node sees as alive, suspect, down or unknown (not confirmed "
-        "yet), itself included. Those that have left are not counted.",
-        "gossiper_messages_total{kind,form,direction}": "Messages. form is compact, plain, or unknown when a message "
-        "could not be read; direction is sent or received.",
-        "gossiper_message_bytes_total{kind,form,direction}": "Bytes of messages, before compression.",
-        "gossiper_refused_total{reason}": "Messages from peers that were refused.",
-        "gossiper_refused_entries_total{reason}": "Parts that were left out of otherwise good messages.",
-        "gossiper_send_failures_total{reason}": "Messages without an answer.",
-        "gossiper_sends_skipped_total": "Messages that were not sent, as too many were under way. Gossip repeats "
-        "itself.",
-        "gossiper_channels": "Open channels to peers.",
-        "gossiper_rounds_total": "Gossip rounds.",
-        "gossiper_exchanges_total{kind}": "Digest exchanges, by their form: compact or plain.",
-        "gossiper_exchanges_ended_plain_total": "Exchanges that began compact and ended plain; they count as both in "
-        "gossiper_exchanges_total.",
-        "gossiper_states_deferred_total": "States that did not fit an answer, and follow in the next exchange.",
-        "gossiper_pushes_total": "Messages that passed changes on at once.",
-        "gossiper_push_news_total": "Pieces of news in such messages that the receivers did not know yet.",
-        "gossiper_rumours_dropped_total": "Changes that were not passed on at once, as there were too many. Digests "
-        "bring them later, but user events are lost to some nodes.",
+        "gossiper_members{liveness}": "Members that this node considers alive, suspect, down or unknown (not yet "
+        "confirmed), including itself. Members that have left are not counted.",
+        "gossiper_messages_total{kind,form,direction}": "Gossip messages. form is compact, plain, or unknown if the "
+        "message could not be decoded. direction is sent or received.",
+        "gossiper_message_bytes_total{kind,form,direction}": "Size of gossip messages in bytes, before compression.",
+        "gossiper_refused_total{reason}": "Messages from peers that were rejected.",
+        "gossiper_refused_entries_total{reason}": "Entries that were rejected in otherwise valid messages.",
+        "gossiper_send_failures_total{reason}": "Requests that received no reply.",
+        "gossiper_sends_skipped_total": "Messages that were skipped because too many were in flight. Later rounds "
+        "resend their contents.",
+        "gossiper_channels": "Open gRPC channels to peers.",
+        "gossiper_rounds_total": "Gossip rounds run by this node.",
+        "gossiper_exchanges_total{kind}": "Digest exchanges, by encoding (compact or plain).",
+        "gossiper_exchanges_ended_plain_total": "Compact exchanges that fell back to the plain encoding. They count as "
+        "both kinds in gossiper_exchanges_total.",
+        "gossiper_states_deferred_total": "States that did not fit in a reply and were deferred to the next exchange.",
+        "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",
+        "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
+        "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "
+        "deliver state changes later, but some nodes miss the user events.",
         "gossiper_monitored": "Endpoints that this node monitors.",
-        "gossiper_suspects": "Endpoints that some monitor suspects.",
-        "gossiper_local_health_score": "How far this node distrusts its own judgement, from 0 to 8.",
-        "gossiper_local_pauses_total": "How often this process stood still, and therefore suspected no peer.",
-        "gossiper_echo_mismatches_total": "ECHOs that another endpoint answered.",
-        "gossiper_certificate_seconds_left": "Seconds until the certificate of this node expires; negative afterwards. "
-        "Only with TLS.",
-        "gossiper_internal_errors_total": "Defects in the code; the log has their tracebacks.",
+        "gossiper_suspects": "Endpoints that at least one monitor suspects.",
+        "gossiper_local_health_score": "Local health score, from 0 (healthy) to 8. A higher score makes this node "
+        "slower to suspect peers.",
+        "gossiper_local_pauses_total": "Pauses of this process that temporarily suspended failure detection.",
+        "gossiper_echo_mismatches_total": "Probes that were answered by a different endpoint than the target.",
+        "gossiper_certificate_seconds_left": "Seconds until this node's certificate expires, or a negative number if "
+        "it has expired. Only reported with TLS.",
+        "gossiper_internal_errors_total": "Unexpected exceptions, which indicate bugs. Their tracebacks are logged.",
         "gossiper_generations_not_persisted_total": "Generations that could not be written to disk.",
     }
 )
 
 
 class GossipMetrics(Metrics):
-    """All metrics of one node."""
+    """The gossip metrics of one node."""
 
     def __init__(self) -> None:
         super().__init__(TEXTS)
 
     def count_message(self, kind: str, form: str, direction: str, size_bytes: int) -> None:
-        """Count one message."""
+        """Count one message and its size."""
         self.increment("gossiper_messages_total", kind=kind, form=form, direction=direction)
         self.increment("gossiper_message_bytes_total", size_bytes, kind=kind, form=form, direction=direction)

@@ -1,16 +1,16 @@
-"""Seeds: the addresses of the first peers, from the settings, a file or DNS; read again while the node runs.
+"""The seed list: the first peers that a node contacts. Seeds come from the settings, files or DNS and are reloaded.
 
 =========================  ===========================================================================================
-``10.0.0.1:7000``          that endpoint
-``10.0.0.1:7000-7019``     each port of the range: processes of one machine that listen at the first free one
+``10.0.0.1:7000``          a single endpoint
+``10.0.0.1:7000-7019``     every port in the range, for processes on one machine that each use the first free port
 ``gossip.app:7000``        any node behind a service name or a load balancer
-``file:/etc/app/seeds``    one endpoint per line; ``#`` begins a comment
+``file:/etc/app/seeds``    one endpoint per line; ``#`` starts a comment
 ``dns:gossip.app:7000``    every A and AAAA record of the name, with that port
 ``srv:_gossip._tcp.app``   every target of the SRV records, resolved to its A and AAAA records, with the record's port
 =========================  ===========================================================================================
 
-A source is believed whole or not at all. After one bad line in a file, or one name that does not resolve, the list that
-it gave before stays in force, and the fault is logged.
+Each source is reloaded atomically. If a file has an invalid line or a name fails to resolve, the error is logged and
+the source keeps its previous seeds.
 """
 
 from __future__ import annotations
@@ -32,47 +32,47 @@ from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
 
-#: A few seeds are enough; but a DNS name may have an address for each node of a large cluster.
+#: The maximum number of seeds. A few are enough, but a DNS name may have an address for every node of a large cluster.
 SEEDS_MAX: Final = 4_096
-#: Entries that are a file or a DNS name: each is read in every interval.
+#: The maximum number of seed files and DNS names. All of them are read on every reload.
 SEED_SOURCES_MAX: Final = 64
-#: ``SEEDS_MAX`` of the longest endpoints fit; a larger file was named by mistake.
+#: The maximum size of a seed file. It fits ``SEEDS_MAX`` endpoints of maximum length, so a larger file is a mistake.
 SEED_FILE_BYTES_MAX: Final = 2 * 1024 * 1024
-#: Reading the sources more often is a busy loop.
+#: The minimum reload interval, which prevents busy polling.
 RELOAD_INTERVAL_SECONDS_MIN: Final = 1.0
-#: Nodes that were started together do not ask together for ever.
-RELOAD_JITTER_SHARE: Final = 0.1
-#: Bad lines of one file that are named.
+#: The jitter as a fraction of the reload interval, so that nodes started together do not keep reloading in lockstep.
+RELOAD_JITTER_FRACTION: Final = 0.1
+#: The maximum number of invalid lines reported for one file.
 _BAD_LINES_MAX: Final = 10
 
 _PREFIXES: Final = ("file:", "dns:", "srv:")
 _SRV_NAME: Final = re.compile(r"(_[a-z0-9-]{1,62}\._(?:tcp|udp))\.(.+)")
 
-#: Reads a file or asks DNS; raises SeedError.
-_Read = Callable[[], Awaitable[Iterable[str]]]
+#: A function that reads seeds from a file or from DNS, and raises SeedError on failure.
+_SourceReader = Callable[[], Awaitable[Iterable[str]]]
 
 
 @dataclass(frozen=True, slots=True)
 class ReloadResult:
-    """The list now in force, what changed, and why some sources kept their old list."""
+    """The result of a reload: the current seeds, the changes, and an error message for each source that failed."""
 
     seeds: tuple[str, ...]
     added: tuple[str, ...]
     removed: tuple[str, ...]
-    faults: tuple[str, ...]
+    errors: tuple[str, ...]
 
 
 class Seeds:
-    """The seed list of a node: :meth:`reload` at its start, then :meth:`run` as a task.
+    """The seed list of a node. Call :meth:`reload` at startup, then run :meth:`run` as a background task.
 
     Args:
-        entries: as in the table above.
-        interval_seconds: Mean time between two readings; each is up to a tenth shorter or longer.
-        rng: Draws the difference.
-        on_change: Called with every result whose list differs from the one before.
+        entries: The seed entries, in the formats listed in the module docstring.
+        interval_seconds: The mean time between reloads. Each interval varies by up to 10%.
+        rng: The random number generator for the jitter.
+        on_change: A function that is called with the result of every reload that changes the list.
 
     Raises:
-        ConfigError: names all entries that are wrong.
+        ConfigError: One or more entries are invalid. The error lists all of them.
     """
 
     def __init__(
@@ -86,105 +86,107 @@ class Seeds:
         self._interval_seconds = interval_seconds
         self._rng = rng
         self._on_change = on_change
-        self._sources: dict[str, _Read] = {}
-        self._given: dict[str, tuple[str, ...]] = {}
-        """The seeds of each entry, in order."""
+        self._sources: dict[str, _SourceReader] = {}
+        self._seeds_by_entry: dict[str, tuple[str, ...]] = {}
+        """The current seeds of each entry, in configuration order."""
         for entry, parsed in parse_entries(entries).items():
             if isinstance(parsed, tuple):
-                self._given[entry] = parsed
+                self._seeds_by_entry[entry] = parsed
             else:
                 self._sources[entry] = parsed
-                self._given[entry] = ()
-        self._reading = asyncio.Lock()
+                self._seeds_by_entry[entry] = ()
+        self._reload_lock = asyncio.Lock()
         self._warnings = LogLimiter(lambda: asyncio.get_running_loop().time())
 
     @property
     def seeds(self) -> tuple[str, ...]:
-        """The list in force."""
-        return tuple(dict.fromkeys(seed for given in self._given.values() for seed in given))
+        """The current seeds, without duplicates."""
+        return tuple(dict.fromkeys(seed for entry_seeds in self._seeds_by_entry.values() for seed in entry_seeds))
 
     async def run(self) -> None:
-        """Read the sources again in every interval, until cancelled."""
+        """Reload the sources periodically until the task is canceled."""
         while True:
-            jitter = self._rng.uniform(-RELOAD_JITTER_SHARE, RELOAD_JITTER_SHARE)
+            jitter = self._rng.uniform(-RELOAD_JITTER_FRACTION, RELOAD_JITTER_FRACTION)
             await asyncio.sleep(self._interval_seconds * (1 + jitter))
             await self.reload()
 
     async def reload(self) -> ReloadResult:
-        """Read all sources now."""
-        async with self._reading:
-            before = self.seeds
-            faults = [fault for fault in await asyncio.gather(*map(self._read, self._sources)) if fault]
-            now = self.seeds
+        """Reload all sources now and return the result."""
+        async with self._reload_lock:
+            previous = self.seeds
+            errors = [message for message in await asyncio.gather(*map(self._reload_source, self._sources)) if message]
+            current = self.seeds
             result = ReloadResult(
-                now,
-                added=tuple(seed for seed in now if seed not in before),
-                removed=tuple(seed for seed in before if seed not in now),
-                faults=tuple(faults),
+                current,
+                added=tuple(seed for seed in current if seed not in previous),
+                removed=tuple(seed for seed in previous if seed not in current),
+                errors=tuple(errors),
             )
-            for fault in faults:
-                self._warnings.log(logger, logging.WARNING, fault, "seeds kept as they were: %s", fault)
-            if now != before:
-                logger.info("seeds_changed seeds=%d added=%s removed=%s", len(now), result.added, result.removed)
+            for message in errors:
+                self._warnings.log(
+                    logger, logging.WARNING, message, "reload failed, keeping the previous seeds: %s", message
+                )
+            if current != previous:
+                logger.info("seeds_changed seeds=%d added=%s removed=%s", len(current), result.added, result.removed)
                 self._on_change(result)
             return result
 
-    async def _read(self, entry: str) -> str:
-        """Read one source, and return its fault, or ""."""
+    async def _reload_source(self, entry: str) -> str:
+        """Reload one source. Return an error message, or an empty string on success."""
         try:
             seeds = tuple(dict.fromkeys(await self._sources[entry]()))
         except SeedError as error:
             return f"{entry}: {error}"
         except Exception as error:
-            # A defect costs this source, not the membership.
+            # A bug here should affect only this source, not membership.
             logger.exception("internal_error seeds=%s", entry)
             return f"{entry}: {type(error).__name__}"
         if len(seeds) > SEEDS_MAX:
-            return f"{entry}: {len(seeds)} seeds, at most {SEEDS_MAX} are allowed"
-        self._given[entry] = seeds
+            return f"{entry}: got {len(seeds)} seeds, but at most {SEEDS_MAX} are allowed"
+        self._seeds_by_entry[entry] = seeds
         return ""
 
 
-def parse_entries(entries: Iterable[str]) -> dict[str, tuple[str, ...] | _Read]:
-    """Check a seed list. Each entry becomes canonical endpoints, or a function that reads its source.
+def parse_entries(entries: Iterable[str]) -> dict[str, tuple[str, ...] | _SourceReader]:
+    """Return a mapping from each seed entry to its canonical endpoints, or to a function that reads its source.
 
     Raises:
-        ConfigError: names all entries that are wrong.
+        ConfigError: One or more entries are invalid. The error lists all of them.
     """
-    parsed: dict[str, tuple[str, ...] | _Read] = {}
-    faults: list[str] = []
+    parsed: dict[str, tuple[str, ...] | _SourceReader] = {}
+    errors: list[str] = []
     for entry in (text.strip() for text in entries):
         try:
             parsed[entry] = _parse_entry(entry)
         except ValueError as error:
-            faults.append(f"seeds: {error}")
-    sources = sum(entry.startswith(_PREFIXES) for entry in parsed)
-    if sources > SEED_SOURCES_MAX:
-        faults.append(f"seeds: {sources} files and DNS names, at most {SEED_SOURCES_MAX} are allowed")
-    seeds = sum(len(entry) for entry in parsed.values() if isinstance(entry, tuple))
-    if seeds > SEEDS_MAX:
-        faults.append(f"seeds: {seeds} endpoints, at most {SEEDS_MAX} are allowed")
-    if faults:
-        raise ConfigError(faults)
+            errors.append(f"seeds: {error}")
+    source_count = sum(entry.startswith(_PREFIXES) for entry in parsed)
+    if source_count > SEED_SOURCES_MAX:
+        errors.append(f"seeds: got {source_count} files and DNS names, but at most {SEED_SOURCES_MAX} are allowed")
+    seed_count = sum(len(entry) for entry in parsed.values() if isinstance(entry, tuple))
+    if seed_count > SEEDS_MAX:
+        errors.append(f"seeds: got {seed_count} endpoints, but at most {SEEDS_MAX} are allowed")
+    if errors:
+        raise ConfigError(errors)
     return parsed
 
 
-def _parse_entry(entry: str) -> tuple[str, ...] | _Read:
+def _parse_entry(entry: str) -> tuple[str, ...] | _SourceReader:
     kind, _, rest = entry.partition(":")
     match kind:
         case "file":
             if not rest.isprintable() or not Path(rest).is_absolute():
-                raise ValueError(f"{entry!r} is not file:/path")
+                raise ValueError(f"invalid entry {entry!r}: expected file:/path with an absolute path")
             return partial(_read_file, Path(rest))
         case "dns":
             name, colon, port = rest.rpartition(":")
             if not colon:
-                raise ValueError(f"{entry!r} is not dns:name:port")
+                raise ValueError(f"invalid entry {entry!r}: expected dns:name:port")
             return partial(_look_up, *_parse_name(name, port))
         case "srv":
             match = _SRV_NAME.fullmatch(rest.lower())
             if match is None:
-                raise ValueError(f"{entry!r} is not srv:_service._tcp.name")
+                raise ValueError(f"invalid entry {entry!r}: expected srv:_service._tcp.name")
             return partial(_look_up, f"{match[1]}.{_parse_name(match[2], '1')[0]}", None)
         case _:
             return _parse_seeds(entry)
@@ -193,35 +195,35 @@ def _parse_entry(entry: str) -> tuple[str, ...] | _Read:
 def _parse_seeds(text: str) -> tuple[str, ...]:
     seeds = endpoints_of(text)
     if seeds[0].endswith(":0"):
-        raise ValueError(f"{text!r}: port 0 cannot be connected to")
+        raise ValueError(f"invalid seed {text!r}: cannot connect to port 0")
     return seeds
 
 
 def _parse_name(text: str, port_text: str) -> tuple[str, int]:
-    """A host name, with its final dot if it has one, and the port."""
+    """Validate a host name and a port and return both, preserving a trailing dot in the name."""
     name, port = parse_endpoint(*_parse_seeds(canonical_endpoint(f"{text.removesuffix('.')}:{port_text}")))
     if ":" in name or name.replace(".", "").isdigit():
-        raise ValueError(f"{name} is an address and needs no DNS; write it as it is, with a port")
+        raise ValueError(f"{name} is an IP address and needs no DNS lookup; specify it directly as address:port")
     return name + "." * text.endswith("."), port
 
 
 async def _read_file(path: Path) -> list[str]:
-    # It is short and local, so it is read in the event loop.
-    return _endpoints_in(path)
+    # Seed files are small and local, so reading one on the event loop is acceptable.
+    return _parse_seed_file(path)
 
 
-def _endpoints_in(path: Path) -> list[str]:
+def _parse_seed_file(path: Path) -> list[str]:
     try:
         status = path.stat()
         if not stat.S_ISREG(status.st_mode):
-            raise SeedError("it is not a regular file")  # opening a pipe would wait for a writer
+            raise SeedError("not a regular file")  # opening a pipe would block until it has a writer
         if status.st_size > SEED_FILE_BYTES_MAX:
-            raise SeedError(f"it is larger than {SEED_FILE_BYTES_MAX} bytes, so it is not a list of seeds")
+            raise SeedError(f"the file is larger than {SEED_FILE_BYTES_MAX} bytes; check that it is a seed list")
         lines = path.read_text(encoding="utf-8-sig").split("\n")
     except OSError as error:
-        raise SeedError(f"it cannot be read: {error.strerror or error}") from None
+        raise SeedError(f"the file cannot be read: {error.strerror or error}") from None
     except UnicodeDecodeError:
-        raise SeedError("it is not UTF-8 text") from None
+        raise SeedError("the file is not UTF-8 text") from None
     seeds: list[str] = []
     bad_lines: list[str] = []
     for number, line in enumerate(lines, 1):
@@ -231,10 +233,12 @@ def _endpoints_in(path: Path) -> list[str]:
         except ValueError as error:
             bad_lines.append(f"line {number}: {error}")
     if bad_lines:
-        more = len(bad_lines) - _BAD_LINES_MAX
-        raise SeedError("; ".join(bad_lines[:_BAD_LINES_MAX]) + (f"; and {more} more" if more > 0 else ""))
+        omitted_count = len(bad_lines) - _BAD_LINES_MAX
+        raise SeedError(
+            "; ".join(bad_lines[:_BAD_LINES_MAX]) + (f"; and {omitted_count} more" if omitted_count > 0 else "")
+        )
     if not seeds:
-        raise SeedError("it names no seed; a node that begins a cluster names itself")
+        raise SeedError("the file contains no seeds; to start a new cluster, list the node's own endpoint")
     return seeds
 
 

@@ -1,7 +1,7 @@
-"""Seeds from DNS: all addresses of a name, or of the targets of a service.
+"""Seed discovery through DNS, from the addresses of a name or from the targets of its SRV records.
 
-By dnspython rather than ``getaddrinfo``: that one knows no SRV records, has no deadline, and blocks a thread. Answers
-are sorted, so that a name server that rotates them changes nothing.
+This module uses dnspython because ``getaddrinfo`` does not support SRV records, has no timeout and blocks a thread.
+Results are sorted, so that round-robin DNS does not change the seed list.
 """
 
 from __future__ import annotations
@@ -18,86 +18,86 @@ from dns.resolver import NXDOMAIN, LifetimeTimeout, NoAnswer
 from gossiper.core.endpoints import format_endpoint
 from gossiper.errors import SeedError
 
-#: Everything about one name, retries and all targets included; as long as most stub resolvers wait.
+#: The timeout for resolving one name, including retries and all SRV targets. Most stub resolvers use the same value.
 DNS_TIMEOUT_SECONDS: Final = 5.0
-#: A lost datagram is asked again after this share of the deadline.
-_TRIES: Final = 5
-#: Targets of one SRV name: each costs two queries.
+#: The number of attempts that fit in the timeout, in case datagrams are lost.
+_ATTEMPTS: Final = 5
+#: The maximum number of targets for one SRV name. Each target requires two queries.
 SRV_TARGETS_MAX: Final = 512
-#: Queries under way for one SRV name: a burst of more looks like an attack to a name server.
+#: The maximum number of concurrent lookups for one SRV name. A name server may treat a larger burst as an attack.
 _IN_FLIGHT_MAX: Final = 16
 
 
 async def look_up(name: str, port: int | None) -> list[str]:
-    """The endpoints behind a name: its addresses with ``port``, or without a port those of its SRV records.
+    """Return the addresses of ``name`` as endpoints with ``port``, or its SRV endpoints if ``port`` is None.
 
-    Names without a final dot are also looked for in the search list of the system.
+    Names without a trailing dot are also tried with the system's search domains.
 
     Raises:
-        SeedError: the name, or one target of it, did not resolve in time.
+        SeedError: The name or one of its targets could not be resolved within the timeout.
     """
     try:
-        # dnspython measures its deadline with the wall clock, which may jump; so it gets more than this one.
+        # dnspython measures its timeout with the wall clock, which can jump. Give it a longer one and enforce ours.
         async with asyncio.timeout(DNS_TIMEOUT_SECONDS):
             resolver = Resolver()
             resolver.lifetime = 2 * DNS_TIMEOUT_SECONDS
-            resolver.timeout = DNS_TIMEOUT_SECONDS / _TRIES
+            resolver.timeout = DNS_TIMEOUT_SECONDS / _ATTEMPTS
             if port is None:
-                return await _service(resolver, name)
-            return [format_endpoint(address, port) for address in await _addresses(resolver, name)]
+                return await _resolve_srv(resolver, name)
+            return [format_endpoint(address, port) for address in await _resolve_addresses(resolver, name)]
     except TimeoutError:
-        raise SeedError(f"no answer from the name server within {DNS_TIMEOUT_SECONDS:g} s") from None
+        raise SeedError(f"no response from the name server within {DNS_TIMEOUT_SECONDS:g} s") from None
     except (DNSException, OSError) as error:
-        raise SeedError(_reason(error)) from None
+        raise SeedError(_describe_error(error)) from None
 
 
-async def _addresses(resolver: Resolver, name: dns.name.Name | str) -> list[str]:
-    """All A and AAAA records; at least one."""
-    # Not resolve_name: its queries are never repeated. The second one is about the name that the first one found.
-    six = await resolver.resolve(name, "AAAA", search=True, raise_on_no_answer=False)
-    four = await resolver.resolve(six.qname, "A", raise_on_no_answer=False)
-    addresses = {ipaddress.ip_address(record.address) for record in (*four, *six)}
+async def _resolve_addresses(resolver: Resolver, name: dns.name.Name | str) -> list[str]:
+    """Return the sorted addresses in the A and AAAA records of ``name``. Raise SeedError if there are none."""
+    # Avoid resolve_name, which never retries. The A query uses the name that the AAAA query found in the search list.
+    ipv6_answer = await resolver.resolve(name, "AAAA", search=True, raise_on_no_answer=False)
+    ipv4_answer = await resolver.resolve(ipv6_answer.qname, "A", raise_on_no_answer=False)
+    addresses = {ipaddress.ip_address(record.address) for record in (*ipv4_answer, *ipv6_answer)}
     if not addresses:
         raise SeedError("the name has neither A nor AAAA records")
     return [str(address) for address in sorted(addresses, key=lambda a: (a.version, int(a)))]
 
 
-async def _service(resolver: Resolver, name: str) -> list[str]:
-    """The endpoints of the SRV records: by priority, then by weight."""
+async def _resolve_srv(resolver: Resolver, name: str) -> list[str]:
+    """Return the endpoints in the SRV records of ``name``, ordered by priority and then by weight."""
     answer = await resolver.resolve(name, "SRV", search=True)
     records = sorted(answer, key=lambda record: (record.priority, -record.weight, record.target, record.port))
     targets: list[dns.name.Name] = list(dict.fromkeys(record.target for record in records))
     if len(targets) > SRV_TARGETS_MAX:
-        raise SeedError(f"{len(targets)} targets, at most {SRV_TARGETS_MAX} are allowed")
+        raise SeedError(f"the SRV records have {len(targets)} targets, but at most {SRV_TARGETS_MAX} are allowed")
     if dns.name.root in targets:
-        raise SeedError("the service is declared absent (target .)")
+        raise SeedError("the SRV record marks the service as unavailable (target '.')")
     if any(record.port == 0 for record in records):
-        raise SeedError("a target has port 0, which cannot be connected to")
-    in_flight = asyncio.Semaphore(_IN_FLIGHT_MAX)
+        raise SeedError("an SRV target has port 0; expected a port from 1 to 65535")
+    semaphore = asyncio.Semaphore(_IN_FLIGHT_MAX)
 
-    async def addresses(target: dns.name.Name) -> list[str] | SeedError:
-        async with in_flight:
+    async def resolve_target(target: dns.name.Name) -> list[str] | SeedError:
+        async with semaphore:
             try:
-                return await _addresses(resolver, target)
+                return await _resolve_addresses(resolver, target)
             except (DNSException, OSError, SeedError) as error:
-                return SeedError(f"target {target}: {_reason(error)}")
+                return SeedError(f"target {target}: {_describe_error(error)}")
 
     endpoints: list[str] = []
-    answers = dict(zip(targets, await asyncio.gather(*map(addresses, targets)), strict=True))
+    answers = dict(zip(targets, await asyncio.gather(*map(resolve_target, targets)), strict=True))
     for record in records:
-        answer_of_target = answers[record.target]
-        if isinstance(answer_of_target, SeedError):
-            raise answer_of_target
-        endpoints += [format_endpoint(address, record.port) for address in answer_of_target]
+        result = answers[record.target]
+        if isinstance(result, SeedError):
+            raise result
+        endpoints += [format_endpoint(address, record.port) for address in result]
     return endpoints
 
 
-def _reason(error: Exception) -> str:
-    """The error in a few words, on one line."""
+def _describe_error(error: Exception) -> str:
+    """Return a short, single-line description of a DNS error."""
     if isinstance(error, LifetimeTimeout):
-        return "no answer in time"
+        return "the query timed out"
     if isinstance(error, NXDOMAIN):
-        return "there is no such name (NXDOMAIN)"
+        return "the name does not exist (NXDOMAIN)"
     if isinstance(error, NoAnswer):
         return "the name has no SRV record"
     return " ".join(str(error).split()) or type(error).__name__

@@ -1,4 +1,4 @@
-"""The ``gossiper`` command: run a member of its own, and look after the identity of a stopped node."""
+"""The ``gossiper`` command, which runs a standalone member and manages the identity of a stopped node."""
 
 from __future__ import annotations
 
@@ -13,9 +13,17 @@ from gossiper.cli.tls import tls
 from gossiper.config import GossipConfig
 from gossiper.core.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
-from gossiper.member.persistence import MemberFiles, reset
-from peerkit.cli import CommandGroup, examples, log_options, output_option, run_command, show, write_logs
-from peerkit.logs import rfc3339
+from gossiper.member.persistence import MemberFiles, reset_identity
+from peerkit.cli import (
+    CommandGroup,
+    configure_logging,
+    format_examples,
+    log_options,
+    output_option,
+    print_result,
+    run_command,
+)
+from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
 
 
@@ -23,10 +31,10 @@ from peerkit.settings import SettingsError, build, read_toml
     cls=CommandGroup,
     epilog="""\b
 Exit status:
-  0    done
-  1    failed: the port is in use, the cluster refused this node, ...
-  2    wrong usage or configuration
-  130  ended by a second Ctrl-C (143: by a second SIGTERM)
+  0    success
+  1    failure, for example the port is in use or the cluster rejected the node
+  2    invalid usage or configuration
+  130  interrupted by a second Ctrl-C (143 for a second SIGTERM)
 
 \b
 Examples:
@@ -37,21 +45,21 @@ Examples:
 )
 @click.version_option(package_name="gossiper")
 def gossiper() -> None:
-    """Run a member of a cluster, without an application. To ask a running member, use nodetool."""
+    """Run a standalone cluster member. Use nodetool to inspect a running member."""
 
 
 # -- run --------------------------------------------------------------------------------------------------------------
 
 
-def _states(ctx: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> dict[str, str]:
-    pairs = [text.partition("=") for text in texts]
+def _parse_states(ctx: click.Context, param: click.Parameter, arguments: tuple[str, ...]) -> dict[str, str]:
+    pairs = [text.partition("=") for text in arguments]
     for key, equals, _ in pairs:
         if not key or not equals:
-            raise click.BadParameter(f"{key!r} is not KEY=VALUE", ctx, param)
+            raise click.BadParameter(f"expected KEY=VALUE, got {key!r}", ctx, param)
     return {key: value for key, _, value in pairs}
 
 
-def _endpoint(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
+def _parse_endpoint_option(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
     try:
         return text if text is None or is_port(text) else canonical_endpoint(text)
     except ValueError as error:
@@ -66,7 +74,7 @@ Examples:
   gossiper run --config node.toml --output json | jq .event
 
 \b
-A configuration file may have every setting of gossiper.GossipConfig:
+A configuration file can contain any setting of gossiper.GossipConfig:
   cluster_name = "demo"
   listen = "10.0.0.1:7000"
   seeds = ["10.0.0.1:7000", "10.0.0.2:7000"]
@@ -76,41 +84,62 @@ A configuration file may have every setting of gossiper.GossipConfig:
   role = "db"
 """
 )
-@click.option("--config", "file", type=click.Path(path_type=Path), metavar="FILE", help="TOML file; options win.")
-@click.option("--cluster-name", metavar="NAME", help="Nodes of another cluster are refused.")
-@click.option("--listen", metavar="HOST:PORT", help="Address for other members; port 0 takes a free one.")
-@click.option("--advertise", metavar="HOST:PORT", help="Address that other members use, if it is not --listen.")
+@click.option(
+    "--config",
+    "file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="TOML configuration file. Command-line options override it.",
+)
+@click.option("--cluster-name", metavar="NAME", help="Cluster name. Nodes with a different name are rejected.")
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on for gossip. Port 0 selects a free port.")
+@click.option(
+    "--advertise", metavar="HOST:PORT", help="Address to advertise to other members, if it differs from --listen."
+)
 @click.option(
     "--seed",
     "seeds",
     multiple=True,
     metavar="HOST:PORT",
-    help="A member to ask first; may be repeated. Also file:PATH, dns:NAME:PORT or srv:NAME.",
+    help="Seed node to contact first. May be repeated. Also accepts file:PATH, dns:NAME:PORT or srv:NAME.",
 )
 @click.option(
     "--data",
     "data_dir",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Keeps the identity of the node. Without it the node cannot come back to its address.",
+    help="Directory that stores the node's identity. Without it, each start creates a new node.",
 )
-@click.option("--set", "states", multiple=True, metavar="KEY=VALUE", callback=_states, help="Publish a value.")
-@click.option("--datacenter", metavar="NAME", help="[default: datacenter1]")
-@click.option("--rack", metavar="NAME", help="[default: rack1]")
+@click.option(
+    "--set",
+    "states",
+    multiple=True,
+    metavar="KEY=VALUE",
+    callback=_parse_states,
+    help="Publish an application state. May be repeated.",
+)
+@click.option("--datacenter", metavar="NAME", help="Data center name.  [default: datacenter1]")
+@click.option("--rack", metavar="NAME", help="Rack name.  [default: rack1]")
 @click.option("--interval", "interval_seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
-@click.option("--replace", metavar="HOST_ID", help="Take the place of this dead node; HOST:PORT works, too.")
-@click.option("--rejoin", is_flag=True, default=None, help="Join although this node has left the cluster.")
+@click.option("--replace", metavar="HOST_ID", help="Replace this dead node. Also accepts HOST:PORT.")
+@click.option("--rejoin", is_flag=True, default=None, help="Join even though this node has left the cluster.")
 @click.option(
     "--tls",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Certificate of this node, as `gossiper tls node` makes it. Without it all is plain text.",
+    help="Certificate directory created by `gossiper tls node`. Without it, traffic is unencrypted.",
 )
 @click.option(
-    "--web", metavar="[HOST:]PORT", callback=_endpoint, help="Live page and /metrics, at http://127.0.0.1:PORT/."
+    "--web",
+    metavar="[HOST:]PORT",
+    callback=_parse_endpoint_option,
+    help="Serve the status page and /metrics at http://127.0.0.1:PORT/.",
 )
 @click.option(
-    "--admin", metavar="[HOST:]PORT", callback=_endpoint, help="For nodetool; a port alone is reached by you only."
+    "--admin",
+    metavar="[HOST:]PORT",
+    callback=_parse_endpoint_option,
+    help="Admin address for nodetool. With only a port, access is limited to the current user.",
 )
 @log_options("warning")
 @output_option
@@ -127,23 +156,23 @@ def run(
     output: str,
     **options: Any,
 ) -> None:
-    """Run a member, and print a line for each event.
+    """Run a member and print one line per event.
 
-    Ctrl-C or SIGTERM stops it: it tells the other members first. A second one ends it at once.
+    Ctrl-C or SIGTERM announces the shutdown to the other members and then exits. A second signal exits immediately.
     """
-    write_logs(log_level, log_format)
+    configure_logging(log_level, log_format)
     names = {str(param.name): param.opts[0] for param in ctx.command.params}
     config = load_config(file, {key: value for key, value in options.items() if value not in (None, (), {})}, names)
-    from gossiper.cli.run import run_member  # noqa: PLC0415 - it imports gRPC, for which --help need not wait
+    from gossiper.cli.run import run_member  # noqa: PLC0415 - importing gRPC would slow down --help
 
     run_member(config, admin=admin, web=web, as_json=output == "json")
 
 
 def load_config(file: Path | None, options: Mapping[str, Any], option_names: Mapping[str, str]) -> GossipConfig:
-    """The settings of ``file``, where ``options`` say nothing else. Values to publish come from both.
+    """Return the configuration from ``file``, overridden by ``options``. The ``states`` of both are merged.
 
     Raises:
-        SettingsError: lists all faults; ``option_names`` says how people know a setting on the command line.
+        SettingsError: One or more settings are invalid. The error refers to options by their ``option_names``.
     """
     values = {} if file is None else read_toml(file)
     states = values.get("states", {})
@@ -163,7 +192,7 @@ def load_config(file: Path | None, options: Mapping[str, Any], option_names: Map
 
 # -- generation -------------------------------------------------------------------------------------------------------
 
-_data = click.option(
+_data_option = click.option(
     "--data",
     "data_dir",
     required=True,
@@ -173,13 +202,13 @@ _data = click.option(
 )
 
 
-@gossiper.group(cls=CommandGroup, epilog=examples("gossiper generation show --data ./data"))
+@gossiper.group(cls=CommandGroup, epilog=format_examples("gossiper generation show --data ./data"))
 def generation() -> None:
-    """Show or reset the identity of a node that is stopped."""
+    """Show or reset the identity of a stopped node."""
 
 
-@generation.command("show", epilog=examples("gossiper generation show --data ./data"))
-@_data
+@generation.command("show", epilog=format_examples("gossiper generation show --data ./data"))
+@_data_option
 @output_option
 def show_command(*, data_dir: Path, output: str) -> None:
     """Show the generation and the host id of a node."""
@@ -187,24 +216,24 @@ def show_command(*, data_dir: Path, output: str) -> None:
         identity = files.load()
     if identity.generation is None:
         raise LocalStateError(f"no node has run in {data_dir}")
-    started = rfc3339(identity.generation)
-    content = {"generation": identity.generation, "generation_time": started, "host_id": identity.host_id}
-    show(output, content, f"generation: {identity.generation} ({started})\nhost id:    {identity.host_id}")
+    start_time = format_rfc3339(identity.generation)
+    content = {"generation": identity.generation, "generation_time": start_time, "host_id": identity.host_id}
+    print_result(output, content, f"generation: {identity.generation} ({start_time})\nhost id:    {identity.host_id}")
 
 
-@generation.command("reset", epilog=examples("gossiper generation reset --data ./data"))
-@_data
+@generation.command("reset", epilog=format_examples("gossiper generation reset --data ./data"))
+@_data_option
 @output_option
 def reset_command(*, data_dir: Path, output: str) -> None:
-    """Move a damaged identity file away.
+    """Move a corrupt identity file aside.
 
-    The node can start again then, and gets a new host id.
+    The node can then start again, with a new host id.
     """
-    moved_to = reset(data_dir)
+    moved_to = reset_identity(data_dir)
     text = f"moved to {moved_to}; the next start gets a new host id"
     if moved_to is None:
         text = f"nothing to reset: no node has run in {data_dir}"
-    show(output, {"moved_to": moved_to and str(moved_to)}, text)
+    print_result(output, {"moved_to": moved_to and str(moved_to)}, text)
 
 
 gossiper.add_command(tls)

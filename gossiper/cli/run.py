@@ -1,4 +1,4 @@
-"""``gossiper run``: a member in the foreground, with a line for each event."""
+"""The ``gossiper run`` command, which runs a member in the foreground and prints one line per event."""
 
 from __future__ import annotations
 
@@ -17,96 +17,96 @@ from gossiper.config import GossipConfig
 from gossiper.core.endpoints import is_port, parse_endpoint
 from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
-from gossiper.member.reports import event_fields
-from peerkit.cli import json_line
-from peerkit.logs import get_logger, rfc3339
+from gossiper.member.reports import event_to_dict
+from peerkit.cli import format_json_line
+from peerkit.logs import format_rfc3339, get_logger
 from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
-from peerkit.rpc.health import answer_tools
+from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import OPERATOR
 
-#: Calls of nodetool at a time.
+#: The maximum number of concurrent admin RPCs.
 ADMIN_CALLS_MAX: Final = 16
-#: How long a member that has stopped waits until its last events are read.
+#: How long to wait after shutdown for the remaining events to be written to standard output.
 OUTPUT_GRACE_SECONDS: Final = 3.0
 
 logger = get_logger(__name__)
 
 
 def run_member(config: GossipConfig, *, admin: str | None, web: str | None, as_json: bool) -> None:
-    """Run a member until a signal ends it.
+    """Run a member until the process receives SIGINT or SIGTERM.
 
     Raises:
-        GossipError: it cannot start, or the cluster has removed it.
-        BrokenPipeError: nobody reads the events any more.
+        GossipError: The member failed to start or was removed from the cluster.
+        BrokenPipeError: The reader of standard output closed the pipe.
     """
-    asyncio.run(_run(AsyncGossiper(config), admin, web, Output(as_json=as_json)))
+    asyncio.run(_run(AsyncGossiper(config), admin, web, EventWriter(as_json=as_json)))
 
 
-async def _run(member: AsyncGossiper, admin: str | None, web: str | None, output: Output) -> None:
-    stops: list[asyncio.Task[None]] = []
+async def _run(member: AsyncGossiper, admin: str | None, web: str | None, output: EventWriter) -> None:
+    stop_tasks: list[asyncio.Task[None]] = []
 
-    def on_signal(number: int) -> None:
-        if stops:
-            os._exit(128 + number)  # as a shell reports a process that a signal has ended
-        stops.append(asyncio.create_task(member.stop()))
+    def on_signal(signal_number: int) -> None:
+        if stop_tasks:
+            os._exit(128 + signal_number)  # the shell convention for a process terminated by a signal
+        stop_tasks.append(asyncio.create_task(member.stop()))
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
-    async with _administration(member, admin) as admin_endpoint:
-        page = _serve_page(member, web)
-        if stops:
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, on_signal, signal_number)
+    async with _serve_admin(member, admin) as admin_endpoint:
+        page_url = _serve_page(member, web)
+        if stop_tasks:
             return
         try:
             await member.start()
-        except NotRunningError:  # a signal came meanwhile
+        except NotRunningError:  # a signal arrived during startup
             return
-        printing = asyncio.create_task(_print_events(member, {"admin": admin_endpoint, "web": page}, output))
-        stopped = asyncio.create_task(member.wait_stopped())
-        await asyncio.wait({printing, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        print_task = asyncio.create_task(_print_events(member, {"admin": admin_endpoint, "web": page_url}, output))
+        stop_waiter = asyncio.create_task(member.wait_stopped())
+        await asyncio.wait({print_task, stop_waiter}, return_when=asyncio.FIRST_COMPLETED)
         await member.stop()
-        await stopped
+        await stop_waiter
         try:
             async with asyncio.timeout(OUTPUT_GRACE_SECONDS):
-                await printing
+                await print_task
         except TimeoutError:
-            # The reader hangs. Python would wait for the thread that writes.
+            # The reader is not consuming output. A normal exit would wait forever for the writer thread.
             os._exit(0 if member.failure is None else 1)
     if member.failure is not None:
         raise LifecycleError(member.failure)
 
 
 @asynccontextmanager
-async def _administration(member: AsyncGossiper, endpoint: str | None) -> AsyncIterator[str | None]:
-    """Serve nodetool, and give the address with the port that was taken."""
+async def _serve_admin(member: AsyncGossiper, endpoint: str | None) -> AsyncIterator[str | None]:
+    """Run the admin server for nodetool and yield its bound address, or None if ``endpoint`` is None."""
     if endpoint is None:
         yield None
         return
     tls = member.config.credentials()
     if tls is None and not is_port(endpoint) and not is_loopback(parse_endpoint(endpoint)[0]):
         logger.warning(
-            "--admin %s can be reached from other machines: anybody there can remove nodes without a password; "
-            "set tls, or give a port alone",
+            "--admin %s is reachable from other machines, so anyone there can remove nodes without authentication; "
+            "enable TLS, or specify only a port",
             endpoint,
         )
     server = new_server(calls_max=ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,))
     GossipAdmin(member).register(server)
-    answer_tools(server, member.why_not_ready, "gossiper.v1.GossipAdminService")
+    add_health_and_reflection(server, member.not_ready_reason, "gossiper.v1.GossipAdminService")
     try:
-        bound = await listen(server, endpoint, tls)
+        bound_endpoint = await listen(server, endpoint, tls)
     except ListenError as error:
         raise LocalStateError(str(error)) from None
     await server.start()
     try:
-        yield bound
+        yield bound_endpoint
     finally:
         await stop_server(server, 0.0)
 
 
 def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
-    """Serve the page until the process ends, and give its address."""
+    """Serve the status page until the process exits. Return its URL, or None if ``address`` is None."""
     if address is None:
         return None
-    from gossiper.web import WebPage  # noqa: PLC0415 - only who wants it pays for the memory
+    from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
     from peerkit.http import WebListener  # noqa: PLC0415 - as above
 
     try:
@@ -115,52 +115,54 @@ def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
         raise LocalStateError(str(error)) from None
 
 
-# -- lines ------------------------------------------------------------------------------------------------------------
+# -- event output -----------------------------------------------------------------------------------------------------
 
 
-async def _print_events(member: AsyncGossiper, listeners: Mapping[str, str | None], output: Output) -> None:
+async def _print_events(member: AsyncGossiper, listeners: Mapping[str, str | None], output: EventWriter) -> None:
     events = member.events()
-    started = {"event": "started", "endpoint": member.endpoint, "cluster_name": member.cluster_name}
+    start_fields = {"event": "started", "endpoint": member.endpoint, "cluster_name": member.cluster_name}
     identity = {"generation": member.generation, "host_id": member.host_id}
-    await output.line({**started, **identity, **listeners})
+    await output.write_event({**start_fields, **identity, **listeners})
     async for event in events:
-        await output.line(event_fields(event))
-    if member.failure is None:  # else the last event said so
-        await output.line({"event": "stopped", "endpoint": member.endpoint})
+        await output.write_event(event_to_dict(event))
+    if member.failure is None:  # after a failure, the last event has already reported the stop
+        await output.write_event({"event": "stopped", "endpoint": member.endpoint})
 
 
-class Output:
+class EventWriter:
     """Writes lines to standard output, as text or JSON."""
 
     def __init__(self, *, as_json: bool) -> None:
-        self._form = json_line if as_json else text_line
+        self._format_line = format_json_line if as_json else format_text_line
         self._is_failing = False
         if isinstance(sys.stdout, io.TextIOWrapper):
-            # Other members may publish characters that the encoding of the output does not have.
+            # Other members may publish characters that the output encoding cannot represent.
             sys.stdout.reconfigure(errors="backslashreplace")
 
-    async def line(self, fields: Mapping[str, Any]) -> None:
-        """Write a line in a thread, so that a slow reader does not delay gossip. A full disk costs lines only.
+    async def write_event(self, fields: Mapping[str, Any]) -> None:
+        """Write one line from a worker thread, so that a slow reader does not delay gossip.
+
+        Other write errors, such as a full disk, drop the line and are logged once.
 
         Raises:
-            BrokenPipeError: nobody reads any more.
+            BrokenPipeError: The reader closed the pipe.
         """
-        await asyncio.to_thread(self._write, self._form({"time": rfc3339(time.time()), **fields}))
+        await asyncio.to_thread(self._write, self._format_line({"time": format_rfc3339(time.time()), **fields}))
 
-    def _write(self, line: str) -> None:
+    def _write(self, write_event: str) -> None:
         try:
-            sys.stdout.write(line + "\n")
+            sys.stdout.write(write_event + "\n")
             sys.stdout.flush()
         except BrokenPipeError:
             raise
         except OSError as error:
             if not self._is_failing:
-                logger.warning("events are lost, standard output fails: %s", error.strerror or error)
+                logger.warning("cannot write to standard output, events are lost: %s", error.strerror or error)
             self._is_failing = True
 
 
-def text_line(fields: Mapping[str, Any]) -> str:
-    """``time event endpoint key=value ...``, with escapes for what is not printable."""
+def format_text_line(fields: Mapping[str, Any]) -> str:
+    """Format an event as ``time event endpoint key=value ...``, escaping unprintable characters."""
     words = [fields["time"], fields["event"], fields["endpoint"] or ""]
     for key, value in fields.items():
         if key == "values":

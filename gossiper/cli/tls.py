@@ -1,4 +1,4 @@
-"""``gossiper tls``: the authority of a cluster, and certificates for its nodes, clients and operators."""
+"""The ``gossiper tls`` commands, which create a cluster's certificate authority (CA) and issue certificates."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from typing import Any
 import click
 
 from gossiper.errors import LocalStateError
-from peerkit.cli import CommandGroup, examples, output_option, show
+from peerkit.cli import CommandGroup, format_examples, output_option, print_result
 
-_authority = click.option(
+_authority_option = click.option(
     "--authority",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("tls"),
     show_default=True,
     metavar="DIR",
-    help="Directory of the authority.",
+    help="Directory of the certificate authority (CA).",
 )
-_out = click.option(
+_out_option = click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Where the three files go.  [default: a directory in that of the authority]",
+    help="Output directory for ca.crt, tls.crt and tls.key.  [default: a subdirectory of the CA directory]",
 )
-_days = click.option(
-    "--days", type=click.FloatRange(min=0), default=365, show_default=True, help="How long it is good."
+_days_option = click.option(
+    "--days", type=click.FloatRange(min=0), default=365, show_default=True, help="Validity period in days."
 )
 
 
@@ -40,57 +40,59 @@ Examples:
   gossiper tls client website
   gossiper tls client alice --operator
 
-The same command again renews a certificate. A running node takes new files
-without a restart.""",
+Run the same command again to renew a certificate. A running node loads the new
+files without a restart.""",
 )
 def tls() -> None:
-    """Make certificates for nodes, clients and operators."""
+    """Issue certificates for nodes, clients and operators."""
 
 
-@tls.command(epilog=examples("gossiper tls init shop"))
+@tls.command(epilog=format_examples("gossiper tls init shop"))
 @click.argument("cluster_name")
-@click.option("--renew", is_flag=True, help="Make a new one; ca.crt then has both, until you delete the old one there.")
-@_authority
+@click.option(
+    "--renew", is_flag=True, help="Create a new CA. ca.crt contains both CAs until you delete the old one from it."
+)
+@_authority_option
 @output_option
 def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> None:
-    """Make the authority of a cluster."""
-    with _errors():
-        from peerkit.tls.ca import AUTHORITY_KEY, make_authority  # noqa: PLC0415 - needs an extra
+    """Create the certificate authority (CA) of a cluster."""
+    with _translate_tls_errors():
+        from peerkit.tls.ca import CA_KEY_FILE, create_ca  # noqa: PLC0415 - requires an optional dependency
 
-        make_authority(authority, cluster_name, renew=renew)
-    key = str(authority / AUTHORITY_KEY)
-    text = f"{key} lets anybody into cluster {cluster_name!r}: keep it safe, nodes do not need it"
-    show(output, {"cluster_name": cluster_name, "authority_key": key}, text)
+        create_ca(authority, cluster_name, renew=renew)
+    key = str(authority / CA_KEY_FILE)
+    text = f"{key} grants access to cluster {cluster_name!r}. Keep it safe; nodes do not need it."
+    print_result(output, {"cluster_name": cluster_name, "authority_key": key}, text)
 
 
-@tls.command(epilog=examples("gossiper tls node 10.0.0.1", "gossiper tls node db-1.shop.internal 10.0.0.1"))
+@tls.command(epilog=format_examples("gossiper tls node 10.0.0.1", "gossiper tls node db-1.shop.internal 10.0.0.1"))
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--host-id", default="", metavar="UUID", help="Of a node that exists; see nodetool info.")
-@_authority
-@_out
-@_days
+@click.option("--host-id", default="", metavar="UUID", help="Host id of an existing node, as shown by nodetool info.")
+@_authority_option
+@_out_option
+@_days_option
 @output_option
 def node(*, hosts: tuple[str, ...], host_id: str, authority: Path, out: Path | None, **options: Any) -> None:
-    """Make the certificate of the node that others reach at HOST."""
+    """Issue a certificate for the node that is reachable at HOST."""
     _issue(authority, out or authority / hosts[0], "node", name=host_id, hosts=hosts, **options)
 
 
-@tls.command(epilog=examples("gossiper tls client website", "gossiper tls client alice --operator"))
+@tls.command(epilog=format_examples("gossiper tls client website", "gossiper tls client alice --operator"))
 @click.argument("name")
-@click.option("--operator", is_flag=True, help="May also administer nodes over the network.")
-@_authority
-@_out
-@_days
+@click.option("--operator", is_flag=True, help="Also allow the holder to administer nodes over the network.")
+@_authority_option
+@_out_option
+@_days_option
 @output_option
 def client(*, name: str, operator: bool, authority: Path, out: Path | None, **options: Any) -> None:
-    """Make the certificate of an application or a person."""
+    """Issue a certificate for an application or a person."""
     _issue(authority, out or authority / name, "operator" if operator else "client", name=name, **options)
 
 
 @contextmanager
-def _errors() -> Iterator[None]:
-    """Also of what may not be installed."""
-    from peerkit.tls.credentials import TlsError  # noqa: PLC0415 - gRPC takes longer to import than --help may take
+def _translate_tls_errors() -> Iterator[None]:
+    """Convert TLS errors and a missing optional dependency into a LocalStateError."""
+    from peerkit.tls.credentials import TlsError  # noqa: PLC0415 - importing gRPC would slow down --help
 
     try:
         yield
@@ -101,9 +103,9 @@ def _errors() -> Iterator[None]:
 def _issue(
     authority: Path, target: Path, role: str, *, name: str, days: float, output: str, hosts: tuple[str, ...] = ()
 ) -> None:
-    with _errors():
-        from peerkit.tls.ca import issue  # noqa: PLC0415 - needs an extra
+    with _translate_tls_errors():
+        from peerkit.tls.ca import issue_certificate  # noqa: PLC0415 - requires an optional dependency
 
-        identity = issue(authority, target, role, name=name, hosts=hosts, days=days)
+        identity = issue_certificate(authority, target, role, name=name, hosts=hosts, days=days)
     content = {"directory": str(target), "identity": str(identity), "days": days}
-    show(output, content, f"{target}: {identity}, good for {days:g} days")
+    print_result(output, content, f"{target}: {identity}, valid for {days:g} days")

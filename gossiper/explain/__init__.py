@@ -1,1 +1,1 @@
-"""Why a node is held to be up or down, as values and as text."""
+"""Explanations of why a node is considered up or down, as structured data and as text."""

@@ -1,6 +1,6 @@
-"""Collects from the engine why this node sees an endpoint as UP or DOWN. Changes nothing.
+"""Builds an ``Explanation`` from the engine's state without modifying it.
 
-``explain`` of a member adds what it cannot know alone: whether the endpoint answers now, and how its peers see it.
+``AsyncGossiper.explain`` then adds the parts that need the network: a fresh probe and the opinions of peers.
 """
 
 from __future__ import annotations
@@ -19,85 +19,87 @@ from gossiper.core.state import ClusterState
 from gossiper.core.table import NO_EXPIRY, NO_PEER
 from gossiper.core.versions import Now
 from gossiper.explain.explanation import (
-    GOSSIP_IS_OFF,
-    Asked,
+    GOSSIP_DISABLED_REASON,
     Explanation,
+    HistoryEntry,
     ObserverHealth,
-    Past,
+    ProbeResult,
     Reason,
     SuspicionLevel,
 )
 from gossiper.explain.recorder import History, Recorder
 
-_BY_STATUS: Final = {
+_REASON_BY_STATUS: Final = {
     Status.SHUTDOWN: Reason.SHUT_DOWN,
     Status.HIBERNATE: Reason.HIBERNATES,
     Status.LEFT: Reason.LEFT,
     Status.REMOVING: Reason.REMOVED,
     Status.REMOVED: Reason.REMOVED,
 }
-_BY_LIVENESS: Final = {
+_REASON_BY_LIVENESS: Final = {
     Liveness.ALIVE: Reason.ANSWERS,
     Liveness.SUSPECT: Reason.SUSPECTED,
     Liveness.UNKNOWN: Reason.UNCONFIRMED,
     Liveness.DOWN: Reason.CONVICTED,
 }
-#: The change with which each verdict began; all others began with "dead".
-_BEGINNINGS: Final = {
+#: The kinds of change that lead to each reason. All other reasons start with a "dead" change.
+_INITIAL_CHANGES: Final = {
     Reason.ANSWERS: {"alive"},
     Reason.SUSPECTED: {"suspected"},
     Reason.FORGOTTEN: {"forgotten", "replaced"},
 }
 
 
-def endpoint_meant(engine: GossipEngine, name: str) -> str:
-    """The endpoint that ``name`` means: ``host:port``, a host that has one endpoint only, or a host id.
+def resolve_endpoint(engine: GossipEngine, name: str) -> str:
+    """Return the endpoint for ``name``, which is a ``host:port``, a host with only one endpoint, or a host id.
 
     Raises:
-        ValueError: it is none of them, or means several endpoints.
+        ValueError: ``name`` is malformed or matches several endpoints.
     """
     state = engine.state
-    if (endpoint := _with_host_id(state, name)) is not None:
+    if (endpoint := _find_by_host_id(state, name)) is not None:
         return endpoint
     with suppress(ValueError):
         return canonical_endpoint(name)
     try:
         host = parse_endpoint(f"[{name}]:0" if ":" in name else f"{name}:0")[0]
     except ValueError:
-        raise ValueError(f"{name!r} is no host:port, no host and no host id") from None
+        raise ValueError(f"{name!r} is not a valid host:port, host or host id") from None
     endpoints = sorted(
         endpoint
         for endpoint in map(state.table.endpoint, state.table.rows().tolist())
         if parse_endpoint(endpoint)[0] == host
     )
     if len(endpoints) > 1:
-        raise ValueError(f"{name} has {len(endpoints)} endpoints: {', '.join(endpoints)}; name one with its port")
+        raise ValueError(f"{name} has {len(endpoints)} endpoints: {', '.join(endpoints)}; specify the port")
     if endpoints:
         return endpoints[0]
-    return _with_host_id(state, state.full_host_id(name)) or host
+    return _find_by_host_id(state, state.full_host_id(name)) or host
 
 
-def _with_host_id(state: ClusterState, host_id: str) -> str | None:
-    saved = state.saved.with_host_id(host_id)
-    return state.endpoint_of(host_id) or (None if saved is None else saved.endpoint)
+def _find_by_host_id(state: ClusterState, host_id: str) -> str | None:
+    saved_peer = state.saved.with_host_id(host_id)
+    return state.endpoint_of(host_id) or (None if saved_peer is None else saved_peer.endpoint)
 
 
 def explain(engine: GossipEngine, recorder: Recorder, endpoint: str, now: Now) -> Explanation:
-    """Explain how ``engine`` sees a canonical endpoint; it need not be known."""
-    return _Collector(engine, recorder, endpoint, now).explanation()
+    """Explain the verdict of ``engine`` on ``endpoint``, which must be in canonical form but may be unknown."""
+    return _Collector(engine, recorder, endpoint, now).build()
 
 
-def with_answers(explanation: Explanation, asked: Asked | None, opinions: tuple[Opinion, ...]) -> Explanation:
-    """Add what the endpoint itself and other nodes answered."""
+def add_remote_results(
+    explanation: Explanation, probe_result: ProbeResult | None, opinions: tuple[Opinion, ...]
+) -> Explanation:
+    """Return a copy of ``explanation`` that includes the probe result and the opinions of peers."""
     reason = explanation.reason
-    if reason is Reason.SHUT_DOWN and asked is not None and asked.reason == GOSSIP_IS_OFF:
-        # Its last message was the same as before it ends, but it still runs.
+    if reason is Reason.SHUT_DOWN and probe_result is not None and probe_result.reason == GOSSIP_DISABLED_REASON:
+        # Disabling gossip sends the same announcement as a shutdown, but the probe shows that the process is running.
         reason = Reason.GOSSIP_OFF
-    return replace(explanation, reason=reason, asked=asked, opinions=opinions)
+    return replace(explanation, reason=reason, asked=probe_result, opinions=opinions)
 
 
 class _Collector:
-    """One explanation under way."""
+    """Collects the data for one explanation."""
 
     def __init__(self, engine: GossipEngine, recorder: Recorder, endpoint: str, now: Now) -> None:
         self.engine = engine
@@ -107,157 +109,160 @@ class _Collector:
         self.monitors = engine.monitors
         self.endpoint = endpoint
         self.now = now
-        self.changes = self._past(recorder.changes)
-        self.refused = engine.state.quarantine.last_refused(endpoint, now.monotonic)
-        """The last generation of a forgotten endpoint, which is not believed any more."""
-        self.saved = engine.state.saved.at(endpoint)
-        row = self.table.row(endpoint)
-        self.row = -1 if row is None else row
-        self.view = None if row is None else self.state.view(row)
-        self.reason = self._reason()
+        self.changes = self._get_history(recorder.changes)
+        self.quarantined_generation = engine.state.quarantine.last_refused(endpoint, now.monotonic)
+        """The last generation of a forgotten endpoint, which is quarantined."""
+        self.saved_peer = engine.state.saved.at(endpoint)
+        slot = self.table.row(endpoint)
+        self.slot = -1 if slot is None else slot
+        self.view = None if slot is None else self.state.view(slot)
+        self.reason = self._get_reason()
 
-    def explanation(self) -> Explanation:
-        """Put everything together."""
+    def build(self) -> Explanation:
+        """Build the explanation."""
         view, reason, table = self.view, self.reason, self.table
-        level = self._level()
-        monitored = bool(self.monitors.policy.count) and reason in {
+        level = self._get_suspicion_level()
+        is_monitored = bool(self.monitors.policy.count) and reason in {
             Reason.ANSWERS,
             Reason.SUSPECTED,
             Reason.THIS_NODE,
         }
-        monitors = tuple(self.monitors.monitors_of(self.row)) if monitored else ()
-        needed = self.monitors.needed(len(monitors)) if monitored else 0
-        heard = view is not None and self.row != self.state.local_row and np.isfinite(table.heard_at[self.row])
+        monitors = tuple(self.monitors.monitors_of(self.slot)) if is_monitored else ()
+        required_count = self.monitors.needed(len(monitors)) if is_monitored else 0
+        has_heartbeat = (
+            view is not None and self.slot != self.state.local_row and np.isfinite(table.heard_at[self.slot])
+        )
         return Explanation(
             endpoint=self.endpoint,
             observer=self.engine.config.endpoint,
             time_seconds=self.now.wall,
-            liveness=self._liveness(),
+            liveness=self._get_liveness(),
             reason=reason,
-            since_seconds=self._since(),
-            gossip_off_seconds=self._age(self.recorder.round_at) if self.engine.stopped else None,
-            generation=(view.generation if view else self.refused or 0) or (self.saved.generation if self.saved else 0),
+            since_seconds=self._get_verdict_age(),
+            gossip_off_seconds=self._get_age(self.recorder.round_at) if self.engine.stopped else None,
+            generation=(view.generation if view else self.quarantined_generation or 0)
+            or (self.saved_peer.generation if self.saved_peer else 0),
             heartbeat=view.heartbeat if view else 0,
             status=view.status if view else "",
-            host_id=self._host_id(),
-            removed_by=self._removed_by(),
-            direct_age_seconds=self._age(float(table.answered_at[self.row])) if view else None,
-            heard_age_seconds=self._age(float(table.heard_at[self.row])) if heard else None,
-            heard_made_age_seconds=self._age(float(table.made_at[self.row])) if heard else None,
-            heard_from=self._heard_from() if heard else None,
+            host_id=self._get_host_id(),
+            removed_by=self._get_removed_by(),
+            direct_age_seconds=self._get_age(float(table.answered_at[self.slot])) if view else None,
+            heard_age_seconds=self._get_age(float(table.heard_at[self.slot])) if has_heartbeat else None,
+            heard_made_age_seconds=self._get_age(float(table.made_at[self.slot])) if has_heartbeat else None,
+            heard_from=self._get_heartbeat_source() if has_heartbeat else None,
             level=level,
-            health=self._health(),
+            health=self._get_health(),
             monitors=monitors,
-            monitors_needed=needed,
+            monitors_needed=required_count,
             suspected_by=tuple(suspicion.observer for suspicion in self.monitors.suspicions_of(self.endpoint))
-            if monitored
+            if is_monitored
             else (),
-            convicted_by=self._convicted_by() if reason is Reason.CONVICTED else (),
-            echos=self._past(self.recorder.echos),
+            convicted_by=self._get_convicted_by() if reason is Reason.CONVICTED else (),
+            echos=self._get_history(self.recorder.echos),
             changes=self.changes,
-            not_serving=None if view is None or view.serving else view.health_reason or "it did not say why",
+            not_serving=None if view is None or view.serving else view.health_reason or "no reason given",
         )
 
-    # -- the verdict ---------------------------------------------------------------------------------------------------
+    # -- verdict -----------------------------------------------------------------------------------------------------
 
-    def _reason(self) -> Reason:
+    def _get_reason(self) -> Reason:
         view = self.view
         if view is None:
-            return Reason.FORGOTTEN if self.changes or self.refused else Reason.NEVER_HEARD_OF
-        if self.row == self.state.local_row and view.status not in GONE_STATUSES:
+            return Reason.FORGOTTEN if self.changes or self.quarantined_generation else Reason.NEVER_HEARD_OF
+        if self.slot == self.state.local_row and view.status not in GONE_STATUSES:
             return Reason.THIS_NODE
         if not view.generation:
             return Reason.ONLY_ON_DISK
         if view.get(ApplicationState.REMOVED_BY) is not None:
             return Reason.REMOVED
-        if view.status in _BY_STATUS:
-            return _BY_STATUS[Status(view.status)]
-        if view.liveness is Liveness.DOWN and not np.isfinite(self.table.answered_at[self.row]):
+        if view.status in _REASON_BY_STATUS:
+            return _REASON_BY_STATUS[Status(view.status)]
+        if view.liveness is Liveness.DOWN and not np.isfinite(self.table.answered_at[self.slot]):
             return Reason.NEVER_ANSWERED
-        return _BY_LIVENESS[view.liveness]
+        return _REASON_BY_LIVENESS[view.liveness]
 
-    def _liveness(self) -> Liveness | None:
-        if self.view is not None and self.row == self.state.local_row and self.engine.stopped:
-            return Liveness.DOWN  # as all others see it
+    def _get_liveness(self) -> Liveness | None:
+        if self.view is not None and self.slot == self.state.local_row and self.engine.stopped:
+            return Liveness.DOWN  # this is how all other nodes see it
         return None if self.view is None else self.view.liveness
 
-    def _since(self) -> float | None:
-        """Seconds for which the verdict stands."""
-        if self.reason in {Reason.LEFT, Reason.REMOVED} and self.table.expire_ms[self.row] != NO_EXPIRY:
-            return max(0.0, self.now.wall - int(self.table.expire_ms[self.row]) / 1000 + GONE_EXPIRE_SECONDS)
+    def _get_verdict_age(self) -> float | None:
+        """Return the age of the current verdict in seconds, or None if it is unknown."""
+        if self.reason in {Reason.LEFT, Reason.REMOVED} and self.table.expire_ms[self.slot] != NO_EXPIRY:
+            return max(0.0, self.now.wall - int(self.table.expire_ms[self.slot]) / 1000 + GONE_EXPIRE_SECONDS)
         if self.reason is Reason.THIS_NODE:
             return max(0.0, self.now.wall - self.engine.generation)
         if self.reason in {Reason.UNCONFIRMED, Reason.ONLY_ON_DISK, Reason.NEVER_ANSWERED}:
-            return self._age(float(self.table.known_since[self.row]))
-        kinds = _BEGINNINGS.get(self.reason, {"dead"})
+            return self._get_age(float(self.table.known_since[self.slot]))
+        kinds = _INITIAL_CHANGES.get(self.reason, {"dead"})
         return next((change.age_seconds for change in reversed(self.changes) if change.what in kinds), None)
 
-    def _host_id(self) -> str | None:
-        return (self.view.host_id if self.view else None) or (self.saved.host_id if self.saved else None)
+    def _get_host_id(self) -> str | None:
+        return (self.view.host_id if self.view else None) or (self.saved_peer.host_id if self.saved_peer else None)
 
-    def _removed_by(self) -> str | None:
+    def _get_removed_by(self) -> str | None:
         host_id = None if self.view is None else self.view.get(ApplicationState.REMOVED_BY)
         return None if host_id is None else self.state.endpoint_of(host_id) or host_id
 
-    def _convicted_by(self) -> tuple[str, ...]:
+    def _get_convicted_by(self) -> tuple[str, ...]:
         return next((change.peers for change in reversed(self.changes) if change.what == "dead"), ())
 
-    # -- the evidence --------------------------------------------------------------------------------------------------
+    # -- evidence ----------------------------------------------------------------------------------------------------
 
-    def _age(self, monotonic: float) -> float | None:
+    def _get_age(self, monotonic: float) -> float | None:
         return max(0.0, self.now.monotonic - monotonic) if np.isfinite(monotonic) else None
 
-    def _heard_from(self) -> str:
-        peer = int(self.table.heard_from[self.row])
+    def _get_heartbeat_source(self) -> str:
+        peer = int(self.table.heard_from[self.slot])
         return self.endpoint if peer == NO_PEER else self.table.endpoint(peer)
 
-    def _past(self, history: History) -> tuple[Past, ...]:
+    def _get_history(self, history: History) -> tuple[HistoryEntry, ...]:
         now = self.now.monotonic
         return tuple(
-            Past(max(0.0, now - moment.monotonic), moment.what, moment.reason, moment.peers)
-            for moment in history.of(self.endpoint)
+            HistoryEntry(max(0.0, now - record.monotonic), record.what, record.reason, record.peers)
+            for record in history.get(self.endpoint)
         )
 
-    def _level(self) -> SuspicionLevel | None:
-        """Phi by the detector that decides on the endpoint; None where none does."""
-        if self.reason not in {*_BY_LIVENESS.values(), Reason.NEVER_ANSWERED}:
+    def _get_suspicion_level(self) -> SuspicionLevel | None:
+        """Return the suspicion level from the detector that is responsible for the endpoint, or None if none is."""
+        if self.reason not in {*_REASON_BY_LIVENESS.values(), Reason.NEVER_ANSWERED}:
             return None
-        rows = np.array([self.row], dtype=np.intp)
-        monitors, convicted = self.monitors, self.reason is Reason.CONVICTED
-        # An endpoint that is DOWN is not watched any more, but the rhythm of its answers is still there.
-        followed = monitors.detector.windows.last_seconds(rows)[0] >= self.table.known_since[self.row]
-        by_echo = self.row in monitors.watched or (convicted and bool(followed))
-        detector = monitors.detector if by_echo else self.state.detector
-        usual = float(detector.patience_seconds(rows)[0])
-        if not np.isfinite(usual):
+        slots = np.array([self.slot], dtype=np.intp)
+        monitors, is_convicted = self.monitors, self.reason is Reason.CONVICTED
+        # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
+        was_monitored = monitors.detector.windows.last_seconds(slots)[0] >= self.table.known_since[self.slot]
+        uses_probes = self.slot in monitors.watched or (is_convicted and bool(was_monitored))
+        detector = monitors.detector if uses_probes else self.state.detector
+        base_timeout = float(detector.patience_seconds(slots)[0])
+        if not np.isfinite(base_timeout):
             return None
-        silences = self.recorder.silences(self.row)
-        if convicted and self.endpoint in self.recorder.convictions:
+        silences = self.recorder.silences(self.slot)
+        if is_convicted and self.endpoint in self.recorder.convictions:
             silences = self.recorder.convictions[self.endpoint]
             silence = float(silences[-1])
-        elif self.row in monitors.watched:
-            silence = float(monitors.silence(rows, self.now.monotonic)[0])
+        elif self.slot in monitors.watched:
+            silence = float(monitors.silence(slots, self.now.monotonic)[0])
         else:
-            silence = self.now.monotonic - float(self.table.silent_since()[self.row])
+            silence = self.now.monotonic - float(self.table.silent_since()[self.slot])
         return SuspicionLevel(
-            detector="monitors" if by_echo else "heartbeats",
-            phi=float(detector.phi(rows, np.array([silence]))[0]),
+            detector="monitors" if uses_probes else "heartbeats",
+            phi=float(detector.phi(slots, np.array([silence]))[0]),
             threshold=detector.threshold,
             silence_seconds=silence,
-            patience_seconds=usual * monitors.health.multiplier if by_echo else usual,
-            patience_usual_seconds=usual,
+            patience_seconds=base_timeout * monitors.health.multiplier if uses_probes else base_timeout,
+            patience_usual_seconds=base_timeout,
             silence_curve=tuple(silences.tolist()),
             round_seconds=self.engine.config.interval_ms / 1000,
         )
 
-    def _health(self) -> ObserverHealth:
+    def _get_health(self) -> ObserverHealth:
         health = self.monitors.health
-        in_force = bool(self.monitors.policy.count) and health.score > 0
-        paused = health.paused_seconds > 0
+        is_degraded = bool(self.monitors.policy.count) and health.score > 0
+        was_paused = health.paused_seconds > 0
         return ObserverHealth(
-            patience_factor=health.multiplier if in_force else 1.0,
-            reason=health.reason if in_force else "",
-            paused_seconds=health.paused_seconds if paused else None,
-            pause_age_seconds=self._age(health.awake_since) if paused else None,
+            patience_factor=health.multiplier if is_degraded else 1.0,
+            reason=health.reason if is_degraded else "",
+            paused_seconds=health.paused_seconds if was_paused else None,
+            pause_age_seconds=self._get_age(health.awake_since) if was_paused else None,
             grace_seconds=self.engine.grace_seconds,
         )

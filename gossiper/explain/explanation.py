@@ -1,8 +1,8 @@
-"""Why this node sees an endpoint as UP, DOWN or SUSPECT, as immutable values.
+"""Immutable data classes that describe why this node considers an endpoint UP, DOWN or SUSPECT.
 
-``gossiper.explain.collector`` collects them, ``gossiper.explain.text`` puts them into sentences, and the
-administration service sends them under the same names. Ages are seconds before the explanation was made; None means
-never, or not known.
+``gossiper.explain.collector`` builds them, ``gossiper.explain.text`` formats them, and the admin service sends them in
+protobuf messages with the same field names. Ages are in seconds before the explanation was created. An age of None
+means that the event never happened or that its time is unknown.
 """
 
 from __future__ import annotations
@@ -13,143 +13,148 @@ from typing import Final
 
 from gossiper.core.messages import Liveness, Opinion
 
-#: The reason of an endpoint that answered that it takes no part in gossip.
-GOSSIP_IS_OFF: Final = "its gossip is off"
+#: The ``ProbeResult.reason`` for an endpoint that is reachable but has gossip disabled.
+GOSSIP_DISABLED_REASON: Final = "its gossip is disabled"
 
 
 class Reason(StrEnum):
-    """Why the endpoint is seen as it is."""
+    """The reason for the observer's verdict on an endpoint."""
 
     THIS_NODE = "this_node"
     ANSWERS = "answers"
-    """UP: it answered an ECHO in this generation, and signs of life keep coming."""
+    """UP: the endpoint replied to a probe in this generation and is still sending heartbeats."""
     SUSPECTED = "suspected"
-    """SUSPECT: a monitor gets no answer."""
+    """SUSPECT: at least one monitor gets no reply from the endpoint."""
     UNCONFIRMED = "unconfirmed"
-    """Other nodes know it; it has not answered the first ECHO yet."""
+    """Other nodes know the endpoint, but it has not replied to the first probe yet."""
     CONVICTED = "convicted"
-    """DOWN: silent for too long, for the monitors in ``convicted_by``, or without monitors for this node alone."""
+    """DOWN: the monitors in ``convicted_by``, or this node if there are no monitors, found it silent for too long."""
     NEVER_ANSWERED = "never_answered"
-    """DOWN: it fell silent before it ever answered an ECHO."""
+    """DOWN: the endpoint went silent before it ever replied to a probe."""
     SHUT_DOWN = "shut_down"
     GOSSIP_OFF = "gossip_off"
-    """DOWN: it runs, but its gossip was switched off."""
+    """DOWN: the process is running, but gossip is disabled on it."""
     HIBERNATES = "hibernates"
     LEFT = "left"
     REMOVED = "removed"
-    """By an operator, on the node ``removed_by``."""
+    """An operator removed the endpoint, using the node in ``removed_by``."""
     ONLY_ON_DISK = "only_on_disk"
-    """DOWN: known from an earlier run of this node; no other node has mentioned it since."""
+    """DOWN: the endpoint is known only from this node's saved peers, and no other node has reported it since."""
     FORGOTTEN = "forgotten"
-    """It was a member; for a while, nothing that is said of that generation is believed."""
+    """The endpoint is a former member. Gossip about its last generation is ignored during a quarantine period."""
     NEVER_HEARD_OF = "never_heard_of"
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
-    """Something that happened: to the endpoint (``Explanation.changes``), or to an ECHO (``Explanation.echos``)."""
+class HistoryEntry:
+    """A past liveness change (in ``Explanation.changes``) or probe result (in ``Explanation.echos``)."""
 
     age_seconds: float
     what: str
-    """A change: alive, suspected, trusted, dead, restarted, left, removed, replaced, forgotten. An ECHO: answered,
-    unanswered, asked (``peers`` were told to ask it, too), relayed (``peers`` got an answer)."""
+    """The kind of entry. A change is "alive", "suspected", "trusted", "dead", "restarted", "left", "removed",
+    "replaced" or "forgotten". A probe result is "answered", "unanswered", "asked" (an indirect probe was requested from
+    ``peers``) or "relayed" (``peers`` received a reply)."""
     reason: str = ""
     peers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SuspicionLevel:
-    """Phi and its threshold."""
+    """The phi value of an endpoint, its threshold and the silence from which it was computed."""
 
     detector: str
-    """``monitors``: phi of the answers to this node, which is or was a monitor. ``heartbeats``: of those in digests."""
+    """Either "monitors" if phi is based on this node's own probes, or "heartbeats" if it is based on gossip digests."""
     phi: float
-    """Now; when the endpoint is DOWN: at its conviction."""
+    """The current phi value, or the value at the time of conviction if the endpoint is DOWN."""
     threshold: float
     silence_seconds: float
-    """Since the last sign of life from anybody, or since this node woke from a pause."""
+    """The time since the last direct or relayed heartbeat, or since this node resumed after a pause."""
     patience_seconds: float
-    """The silence after which this node suspects the endpoint: longer than usual while it distrusts itself."""
+    """The silence after which this node suspects the endpoint. It is extended while local health is degraded."""
     patience_usual_seconds: float
-    """The silence at which phi reaches the threshold."""
+    """The length of silence at which phi reaches the threshold."""
     silence_curve: tuple[float, ...]
-    """The silence at the end of each of the last rounds, at most 60, oldest first."""
+    """The silence in seconds at the end of each recent round (at most 60), oldest first."""
     round_seconds: float
-    """Time between two points of the curve."""
+    """The time between consecutive points of ``silence_curve``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObserverHealth:
-    """How far this node trusts its own judgement."""
+    """The local health of the observer, which indicates how reliable its own verdicts are."""
 
     patience_factor: float
-    """How many times longer than usual it waits before it suspects an endpoint ..."""
+    """The factor by which the observer extends its timeout before it suspects an endpoint."""
     reason: str
-    """... and why."""
+    """The reason why the timeout is extended."""
     paused_seconds: float | None
-    """How long this process stood still, when it last did ..."""
+    """The duration of the most recent pause of the observer's process."""
     pause_age_seconds: float | None
-    """... and since when it runs again."""
+    """The time since that pause ended."""
     grace_seconds: float
-    """For so long no endpoint is convicted for missing heartbeats, because of that pause."""
+    """The remaining time after the pause during which no endpoint is convicted for missing heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """The result of an ECHO that was sent for this explanation."""
+class ProbeResult:
+    """The result of the probe that was sent while the explanation was being created."""
 
     answered: bool
     reason: str = ""
-    """Why there is no answer: deadline, unavailable, refused, ..., a colon, and the error of the network."""
+    """Why the probe failed: a reason code such as "deadline" or "unavailable", a colon, and the network error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """How the node ``observer`` sees ``endpoint``, why, and what would change that."""
+    """The verdict of the node ``observer`` on ``endpoint``, with its reason and the supporting evidence.
+
+    Ages are in seconds before the explanation was created. An age of None means that the event never happened or that
+    its time is unknown. Use :func:`format_explanation` to get a human-readable report.
+    """
 
     endpoint: str
     observer: str
     time_seconds: float
-    """Since the epoch, by the observer's clock."""
+    """The Unix time at which the explanation was created, according to the observer's clock."""
     liveness: Liveness | None
-    """None: the observer does not know the endpoint."""
+    """The verdict, or None if the observer does not know the endpoint."""
     reason: Reason
     since_seconds: float | None = None
     gossip_off_seconds: float | None = None
-    """Since when gossip is off on the observer, which has learned nothing since then. None: it is on."""
+    """The time since gossip was disabled on the observer, which froze its view, or None if gossip is enabled."""
 
     generation: int = 0
     heartbeat: int = 0
     status: str = ""
     host_id: str | None = None
     removed_by: str | None = None
-    """The node on which an operator removed it: its endpoint, or its host id when that is all that is known."""
+    """The endpoint of the node on which an operator ran the removal, or its host id if the endpoint is unknown."""
     direct_age_seconds: float | None = None
-    """Since it last answered an ECHO of the observer."""
+    """The time since the endpoint last replied to a probe from the observer."""
     heard_age_seconds: float | None = None
-    """Since its newest heartbeat arrived ..."""
+    """The time since the endpoint's latest heartbeat arrived at the observer."""
     heard_made_age_seconds: float | None = None
-    """... and since the endpoint made it ..."""
+    """The time since the endpoint generated that heartbeat."""
     heard_from: str | None = None
-    """... and from which node it came."""
+    """The node that delivered that heartbeat."""
 
     level: SuspicionLevel | None = None
     health: ObserverHealth | None = None
     monitors: tuple[str, ...] = ()
-    """Live nodes that monitor it; empty when failures are detected from heartbeats alone."""
+    """The live nodes that monitor the endpoint. It is empty if failure detection uses only heartbeats."""
     monitors_needed: int = 0
-    """So many of them must agree on a conviction."""
+    """The number of monitors that must agree on a conviction."""
     suspected_by: tuple[str, ...] = ()
     convicted_by: tuple[str, ...] = ()
-    """The monitors that agreed on its present conviction."""
-    echos: tuple[Past, ...] = ()
-    """Results of the last ECHOs, oldest first."""
-    changes: tuple[Past, ...] = ()
-    """The last changes of the verdict, oldest first."""
+    """The monitors that agreed on the current conviction."""
+    echos: tuple[HistoryEntry, ...] = ()
+    """The results of recent probes, oldest first."""
+    changes: tuple[HistoryEntry, ...] = ()
+    """The recent changes of the verdict, oldest first."""
 
-    asked: Asked | None = None
-    """Whether it answers now; None: it was not asked."""
+    asked: ProbeResult | None = None
+    """The result of probing the endpoint for this explanation, or None if it was not probed."""
     opinions: tuple[Opinion, ...] = ()
-    """How the live peers see it; those that have not answered are among them."""
+    """Each live peer's view of the endpoint, including placeholders for peers that did not answer."""
     not_serving: str | None = None
-    """Why its application does not serve, in its own words; None when it serves."""
+    """The reason that the endpoint's application gave for not serving, or None if it is serving."""

@@ -1,7 +1,6 @@
-"""Remembers how verdicts changed, which ECHOs were answered, and how long endpoints were silent.
+"""Records verdict changes, probe results and periods of silence, so that verdicts can be explained later.
 
-It watches the engine from outside, to explain a verdict later. Nothing is decided by it. Everything it keeps is
-bounded.
+The recorder only observes the engine and never influences its decisions. All of its history is bounded.
 """
 
 from __future__ import annotations
@@ -40,149 +39,156 @@ from gossiper.core.events import (
 from gossiper.core.messages import EchoReply, EchoRequest, GossipDigestAck2, IndirectEchoRequest
 from gossiper.core.table import NO_PEER
 
-#: Endpoints with a history; most have one or two moments of 150 bytes: 3 MB.
+#: The maximum number of endpoints with a history. Most have one or two 150-byte records, about 3 MB in total.
 ENDPOINTS_MAX: Final = 10_000
-#: Moments of an endpoint; more than there are kinds.
-MOMENTS_MAX: Final = 32
-#: Rounds for which the silence of each endpoint is kept: a minute at the usual interval.
-ROUNDS: Final = 60
-#: Convictions for which the silence before is kept, at 400 bytes each.
+#: The maximum number of records per endpoint. It must exceed the number of record kinds.
+RECORDS_MAX: Final = 32
+#: The number of rounds for which each endpoint's silence is kept, which is one minute at the default interval.
+ROUNDS_MAX: Final = 60
+#: The maximum number of convictions whose preceding silence is kept. Each takes about 400 bytes.
 CONVICTIONS_MAX: Final = 1_000
 
 
-class Moment(NamedTuple):
-    """Something that happened to an endpoint."""
+class HistoryRecord(NamedTuple):
+    """A timestamped liveness change or probe result of an endpoint."""
 
     monotonic: float
     what: str
-    """See ``explanation.Past``."""
+    """The kind of record, with the same values as ``HistoryEntry.what``."""
     reason: str = ""
     peers: tuple[str, ...] = ()
 
 
 class History:
-    """The last moments of each endpoint; the last one of each kind is kept longest."""
+    """The recent records of each endpoint. Eviction keeps the latest record of each kind."""
 
     def __init__(self) -> None:
-        self._moments: OrderedDict[str, tuple[Moment, ...]] = OrderedDict()
+        self._records: OrderedDict[str, tuple[HistoryRecord, ...]] = OrderedDict()
 
-    def add(self, endpoint: str, moment: Moment) -> None:
-        """Add the newest moment of an endpoint."""
-        moments = self._moments.pop(endpoint, ())
-        if len(moments) >= MOMENTS_MAX:
-            last = {kept.what: kept for kept in moments}
-            drop = next(i for i, kept in enumerate(moments) if last[kept.what] is not kept)
-            moments = moments[:drop] + moments[drop + 1 :]
-        self._moments[endpoint] = (*moments, moment)
-        if len(self._moments) > ENDPOINTS_MAX:
-            self._moments.popitem(last=False)
+    def add(self, endpoint: str, record: HistoryRecord) -> None:
+        """Append a record to the history of ``endpoint``, evicting an older one if the history is full."""
+        records = self._records.pop(endpoint, ())
+        if len(records) >= RECORDS_MAX:
+            latest_by_kind = {existing.what: existing for existing in records}
+            evict_index = next(i for i, existing in enumerate(records) if latest_by_kind[existing.what] is not existing)
+            records = records[:evict_index] + records[evict_index + 1 :]
+        self._records[endpoint] = (*records, record)
+        if len(self._records) > ENDPOINTS_MAX:
+            self._records.popitem(last=False)
 
-    def of(self, endpoint: str) -> tuple[Moment, ...]:
-        """The moments of an endpoint, oldest first."""
-        return self._moments.get(endpoint, ())
+    def get(self, endpoint: str) -> tuple[HistoryRecord, ...]:
+        """Return the records of ``endpoint``, oldest first."""
+        return self._records.get(endpoint, ())
 
 
 class Recorder:
-    """What happened lately at one node."""
+    """Records the recent liveness history that one node has observed."""
 
     def __init__(self, engine: GossipEngine) -> None:
         self.changes = History()
         self.echos = History()
         self.convictions: OrderedDict[str, NDArray[np.float32]] = OrderedDict()
-        """By endpoint: ``silences`` when it was convicted last; at the end the silence that convicted it."""
+        """The silence curve of each endpoint at its last conviction. The final value is the silence that caused it."""
         self.round_at = engine.state.now.monotonic
-        """When the last round was; longer ago than an interval when gossip is off."""
+        """The monotonic time of the last round. It stops advancing while gossip is disabled."""
         self._engine = engine
-        self._silences = np.full((ROUNDS, 0), np.inf, dtype=np.float32)
-        """A ring of rounds, with a column per row of the table."""
-        self._round_times = np.full(ROUNDS, -np.inf)
-        self._rounds = 0
+        self._silences = np.full((ROUNDS_MAX, 0), np.inf, dtype=np.float32)
+        """A ring buffer with one row per round and one column per slot of the endpoint table."""
+        self._round_times = np.full(ROUNDS_MAX, -np.inf)
+        self._round_count = 0
 
     def observe(self, event: EngineEvent, effects: Sequence[Effect]) -> None:
-        """Take note of an event that the engine has handled, and of its ``effects``."""
+        """Record an event that the engine has handled, together with the ``effects`` that it produced."""
         now = self._engine.state.now.monotonic
         match event:
             case RoundDue() if not self._engine.stopped:
                 self._end_round(now)
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
-                self.echos.add(peer, Moment(now, "answered"))
-            case SendFailed(peer, EchoRequest(), reason) if reason != "busy":  # else none was sent
-                self.echos.add(peer, Moment(now, "unanswered", reason))
+                self.echos.add(peer, HistoryRecord(now, "answered"))
+            case SendFailed(peer, EchoRequest(), reason) if reason != "busy":  # "busy" means that nothing was sent
+                self.echos.add(peer, HistoryRecord(now, "unanswered", reason))
             case RequestReceived(GossipDigestAck2() as message) if not message.hops:
-                self._note_relayed(message, now)
-        asked: dict[str, tuple[str, ...]] = {}
+                self._record_relayed_reply(message, now)
+        relays_by_target: dict[str, tuple[str, ...]] = {}
         for effect in effects:
             if isinstance(effect, Notify):
-                self._note_change(effect.event, now)
+                self._record_change(effect.event, now)
             elif isinstance(effect, Send) and isinstance(effect.request, IndirectEchoRequest):
-                asked[effect.request.endpoint] = (*asked.get(effect.request.endpoint, ()), effect.peer)
-        for endpoint, peers in asked.items():
-            self.echos.add(endpoint, Moment(now, "asked", peers=peers))
+                relays_by_target[effect.request.endpoint] = (
+                    *relays_by_target.get(effect.request.endpoint, ()),
+                    effect.peer,
+                )
+        for endpoint, peers in relays_by_target.items():
+            self.echos.add(endpoint, HistoryRecord(now, "asked", peers=peers))
 
-    def silences(self, row: int) -> NDArray[np.float32]:
-        """Seconds of silence at the end of each of the last rounds in which this generation was known, oldest first."""
-        if row >= self._silences.shape[1]:
+    def silences(self, slot: int) -> NDArray[np.float32]:
+        """Return the seconds of silence at the end of each recent round of the current generation, oldest first."""
+        if slot >= self._silences.shape[1]:
             return self._silences[:0, 0]
-        order = np.arange(self._rounds, self._rounds + ROUNDS) % ROUNDS
-        order = order[self._round_times[order] > self._engine.state.table.known_since[row]]
-        silences: NDArray[np.float32] = self._silences[order, row]
+        order = np.arange(self._round_count, self._round_count + ROUNDS_MAX) % ROUNDS_MAX
+        order = order[self._round_times[order] > self._engine.state.table.known_since[slot]]
+        silences: NDArray[np.float32] = self._silences[order, slot]
         return silences
 
     def _end_round(self, now: float) -> None:
         self.round_at = now
         silent_since = self._engine.monitors.silent_since()
-        missing = len(silent_since) - self._silences.shape[1]
-        if missing > 0:
-            self._silences = np.pad(self._silences, ((0, 0), (0, missing)), constant_values=np.inf)
-        self._silences[self._rounds % ROUNDS] = now - silent_since
-        self._round_times[self._rounds % ROUNDS] = now
-        self._rounds += 1
+        missing_columns = len(silent_since) - self._silences.shape[1]
+        if missing_columns > 0:
+            self._silences = np.pad(self._silences, ((0, 0), (0, missing_columns)), constant_values=np.inf)
+        self._silences[self._round_count % ROUNDS_MAX] = now - silent_since
+        self._round_times[self._round_count % ROUNDS_MAX] = now
+        self._round_count += 1
 
-    def _note_relayed(self, message: GossipDigestAck2, now: float) -> None:
-        """A peer that was asked for help may have got an answer from an endpoint that does not answer this node."""
+    def _record_relayed_reply(self, message: GossipDigestAck2, now: float) -> None:
+        """Record that a relay reached an endpoint that does not reply to this node, if ``message`` shows that."""
         for state in message.states:
-            row = self._engine.state.table.row(state.endpoint)
-            watched = None if row is None else self._engine.monitors.watched.get(row)
-            if watched is not None and not watched.answered and message.sender.endpoint in watched.relays:
-                self.echos.add(state.endpoint, Moment(now, "relayed", peers=(message.sender.endpoint,)))
+            slot = self._engine.state.table.row(state.endpoint)
+            monitor_state = None if slot is None else self._engine.monitors.watched.get(slot)
+            if (
+                monitor_state is not None
+                and not monitor_state.answered
+                and message.sender.endpoint in monitor_state.relays
+            ):
+                self.echos.add(state.endpoint, HistoryRecord(now, "relayed", peers=(message.sender.endpoint,)))
 
-    def _note_change(self, event: Event, now: float) -> None:
+    def _record_change(self, event: Event, now: float) -> None:
         match event:
             case EndpointAlive(endpoint):
-                self.changes.add(endpoint, Moment(now, "alive"))
+                self.changes.add(endpoint, HistoryRecord(now, "alive"))
             case EndpointSuspected(endpoint):
-                self.changes.add(endpoint, Moment(now, "suspected"))
+                self.changes.add(endpoint, HistoryRecord(now, "suspected"))
             case EndpointTrusted(endpoint):
-                self.changes.add(endpoint, Moment(now, "trusted", peers=self._heard_from(endpoint)))
+                self.changes.add(endpoint, HistoryRecord(now, "trusted", peers=self._get_heartbeat_relay(endpoint)))
             case EndpointDead(endpoint, _, _, reason, observers):
-                self.changes.add(endpoint, Moment(now, "dead", reason, observers))
+                self.changes.add(endpoint, HistoryRecord(now, "dead", reason, observers))
                 if reason == "convicted":
-                    self._keep_silences(endpoint, now)
+                    self._save_silence_curve(endpoint, now)
             case EndpointRestarted(endpoint, _, new) if new.status not in GONE_STATUSES:
-                self.changes.add(endpoint, Moment(now, "restarted"))
+                self.changes.add(endpoint, HistoryRecord(now, "restarted"))
             case EndpointLeft(endpoint):
-                self.changes.add(endpoint, Moment(now, "left"))
+                self.changes.add(endpoint, HistoryRecord(now, "left"))
             case EndpointRemoved(endpoint, _, _, removed_by):
-                self.changes.add(endpoint, Moment(now, "removed", removed_by))
+                self.changes.add(endpoint, HistoryRecord(now, "removed", removed_by))
             case EndpointReplaced(endpoint, old):
-                self.changes.add(old.endpoint, Moment(now, "replaced", peers=(endpoint,)))
+                self.changes.add(old.endpoint, HistoryRecord(now, "replaced", peers=(endpoint,)))
             case EndpointForgotten(endpoint, _, reason):
-                self.changes.add(endpoint, Moment(now, "forgotten", reason))
+                self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason))
 
-    def _heard_from(self, endpoint: str) -> tuple[str, ...]:
-        """The peer that reported the last sign of life; empty when it was the endpoint itself."""
+    def _get_heartbeat_relay(self, endpoint: str) -> tuple[str, ...]:
+        """Return a tuple with the peer that relayed the latest heartbeat, or an empty tuple if it arrived directly."""
         table = self._engine.state.table
-        row = table.row(endpoint)
-        if row is None or table.answered_at[row] >= table.made_at[row] or table.heard_from[row] == NO_PEER:
+        slot = table.row(endpoint)
+        if slot is None or table.answered_at[slot] >= table.made_at[slot] or table.heard_from[slot] == NO_PEER:
             return ()
-        return (table.endpoint(int(table.heard_from[row])),)
+        return (table.endpoint(int(table.heard_from[slot])),)
 
-    def _keep_silences(self, endpoint: str, now: float) -> None:
-        row = self._engine.state.table.row(endpoint)
-        if row is None:
+    def _save_silence_curve(self, endpoint: str, now: float) -> None:
+        slot = self._engine.state.table.row(endpoint)
+        if slot is None:
             return
         self.convictions.pop(endpoint, None)
-        silence = np.float32(now - self._engine.monitors.silent_since()[row])
-        self.convictions[endpoint] = np.append(self.silences(row), silence)[-ROUNDS:]
+        silence = np.float32(now - self._engine.monitors.silent_since()[slot])
+        self.convictions[endpoint] = np.append(self.silences(slot), silence)[-ROUNDS_MAX:]
         if len(self.convictions) > CONVICTIONS_MAX:
             self.convictions.popitem(last=False)

@@ -1,1 +1,1 @@
-"""One running member of a cluster."""
+"""The runtime of a cluster member: the public API, startup, persistence and the protocol thread."""

@@ -1,4 +1,4 @@
-"""The part of a member that needs no waiting: who is there, what they say, and short orders. In any thread."""
+"""The non-blocking part of the member API: membership queries, subscriptions and short commands."""
 
 from __future__ import annotations
 
@@ -13,14 +13,19 @@ from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Ev
 from gossiper.core.messages import Query
 from gossiper.core.owners import Owner, Where
 from gossiper.errors import NotRunningError
-from gossiper.member.protocol_loop import ProtocolLoop, check_process
-from gossiper.member.reports import FailureDetectorReport, NodeInfo, evidence_ages, failure_detector_report
+from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
+from gossiper.member.reports import (
+    FailureDetectorReport,
+    NodeInfo,
+    build_failure_detector_report,
+    compute_evidence_ages,
+)
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Answers, Subscription, Watch
 
 
 class GossiperBase:
-    """All that ``Gossiper`` and ``AsyncGossiper`` have in common. Everything here works in any thread, and is quick."""
+    """The methods shared by ``Gossiper`` and ``AsyncGossiper``. All of them are thread-safe and return quickly."""
 
     def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop) -> None:
         self.config = runner.config
@@ -29,9 +34,9 @@ class GossiperBase:
         self._loop = loop
 
     @contextmanager
-    def _reading(self) -> Iterator[GossipEngine]:
-        """The engine, which changes nothing meanwhile."""
-        check_process()
+    def _lock_engine(self) -> Iterator[GossipEngine]:
+        """Yield the engine while holding its lock, so that its state cannot change."""
+        check_not_forked()
         engine = self._runner.engine
         with self._runner.lock:
             yield engine
@@ -40,20 +45,29 @@ class GossiperBase:
 
     @property
     def failure(self) -> str | None:
-        """Why this gossiper stopped by itself (it was removed, or another node has its host id); None: it did not."""
+        """The reason why this gossiper stopped by itself, or None if it did not.
+
+        A gossiper stops by itself when it is removed from the cluster, or when another node has its host id.
+        """
         return self._runner.failure
 
-    def why_not_ready(self) -> str:
-        """For probes: why this node should get no requests. Empty: it takes part, and its application serves."""
+    def not_ready_reason(self) -> str:
+        """Check whether this node should receive requests, for use in readiness probes.
+
+        Returns:
+            The reason why the node is not ready, or an empty string if it is gossiping and its application is serving.
+        """
         try:
-            own = self.member(self.endpoint)
-            if not self.info().gossip_active or own is None:
-                return self.failure or "gossip is off"
+            local_view = self.member(self.endpoint)
+            if not self.info().gossip_active or local_view is None:
+                return self.failure or "gossip is disabled"
         except NotRunningError:
             return "the node is starting"
-        if not own.serving:
-            return f"the application does not serve: {own.health_reason or 'it did not say why'}"
-        return "the application takes no requests" if own.get(ApplicationState.RPC_READY) == "false" else ""
+        if not local_view.serving:
+            return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
+        return (
+            "the application is not accepting requests" if local_view.get(ApplicationState.RPC_READY) == "false" else ""
+        )
 
     @property
     def cluster_name(self) -> str:
@@ -62,48 +76,56 @@ class GossiperBase:
 
     @property
     def endpoint(self) -> str:
-        """The ``host:port`` under which others know this node.
+        """The ``host:port`` that this node advertises to other nodes.
 
         Raises:
-            NotRunningError: not started yet.
+            NotRunningError: The gossiper has not been started.
         """
         return self._runner.engine.config.endpoint
 
     @property
     def host_id(self) -> str:
-        """The identity of this node, which survives restarts and changes of address."""
-        return self._runner.joined.host_id
+        """The UUID that identifies this node across restarts and address changes."""
+        return self._runner.startup_result.host_id
 
     @property
     def generation(self) -> int:
-        """The number of this run: greater than those of all earlier runs."""
+        """The generation number of the current run, which is greater than that of any earlier run."""
         return self._runner.engine.generation
 
     @property
-    def generation_before(self) -> int:
-        """The greatest generation of earlier runs, by the files of this node or the memory of others; 0: it is new.
+    def previous_generation(self) -> int:
+        """The highest generation of this node's earlier runs, or 0 for a new node.
 
-        A node that takes the place of another has no data of that one, so it is the present generation then. If it is
-        greater than the last run that the data of the application know of, these data are older than the node.
+        It comes from the data directory or from what peers remember. For a node that replaces another, it equals the
+        current generation, because the node has none of the replaced node's data. If it is greater than the last
+        generation recorded in the application's data, that data is stale.
         """
-        return self._runner.joined.generation_before
+        return self._runner.startup_result.previous_generation
 
     @property
-    def values_before(self) -> Mapping[str, str]:
-        """The values that this node had published in its last run, if other members remember them."""
-        return self._runner.joined.values_before
+    def previous_values(self) -> Mapping[str, str]:
+        """The values that this node published during its previous run, if other members still remember them."""
+        return self._runner.startup_result.previous_values
 
     def info(self) -> NodeInfo:
-        """Describe this node."""
+        """Describe this node.
+
+        Returns:
+            A snapshot of the node's identity, settings and counters.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
         runner, config = self._runner, self.config
-        with self._reading() as engine:
-            heartbeat, generation, is_silent = engine.heartbeat, engine.generation, engine.stopped
+        with self._lock_engine() as engine:
+            heartbeat, generation, is_stopped = engine.heartbeat, engine.generation, engine.stopped
         return NodeInfo(
             endpoint=self.endpoint,
             host_id=self.host_id,
             generation=generation,
             heartbeat=heartbeat,
-            gossip_active=runner.running and not is_silent,
+            gossip_active=runner.running and not is_stopped,
             uptime_seconds=runner.clock().monotonic - runner.started_at.monotonic,
             datacenter=config.datacenter,
             rack=config.rack,
@@ -113,42 +135,92 @@ class GossiperBase:
             counters=tuple(self.metrics.snapshot()),
         )
 
-    # -- the members -------------------------------------------------------------------------------------------------
+    # -- membership --------------------------------------------------------------------------------------------------
 
     def members(self) -> tuple[EndpointView, ...]:
-        """All known endpoints as this node sees them, itself included, ordered by endpoint."""
-        with self._reading() as engine:
-            views = [engine.state.view(row) for row in engine.state.table.rows().tolist()]
+        """List all endpoints that this node knows, including itself.
+
+        Returns:
+            This node's view of each endpoint, sorted by endpoint.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        with self._lock_engine() as engine:
+            views = [engine.state.view(slot) for slot in engine.state.table.rows().tolist()]
         return tuple(sorted(views, key=lambda view: view.endpoint))
 
     def member(self, endpoint: str) -> EndpointView | None:
-        """One endpoint; None when it is not known."""
+        """Look up one endpoint.
+
+        Args:
+            endpoint: The ``host:port`` to look up.
+
+        Returns:
+            This node's view of the endpoint, or None if the endpoint is unknown.
+
+        Raises:
+            ValueError: ``endpoint`` is not a valid ``host:port``.
+            NotRunningError: The gossiper has not been started.
+        """
         endpoint = canonical_endpoint(endpoint)
-        with self._reading() as engine:
-            row = engine.state.table.row(endpoint)
-            return None if row is None else engine.state.view(row)
+        with self._lock_engine() as engine:
+            slot = engine.state.table.row(endpoint)
+            return None if slot is None else engine.state.view(slot)
 
     def is_alive(self, endpoint: str) -> bool:
-        """True if this node sees an endpoint as UP."""
+        """Check whether this node considers an endpoint UP.
+
+        Args:
+            endpoint: The ``host:port`` to check.
+
+        Returns:
+            True if the endpoint is UP, and False if it is not or if it is unknown.
+
+        Raises:
+            ValueError: ``endpoint`` is not a valid ``host:port``.
+            NotRunningError: The gossiper has not been started.
+        """
         view = self.member(endpoint)
         return view is not None and view.alive
 
     def owner(self, key: str, *, where: Where | None = None, serving: bool = False) -> Owner | None:
-        """The member that is responsible for ``key``, as this node sees it: a live one, and the same on all nodes.
+        """Find the live member that is responsible for ``key``.
 
-        None while nobody matches, gossip is off, or the cluster has not settled after the start of this node. It is no
-        lock: for a while two nodes can both see themselves as the owner; see ``docs/in-a-web-service.md``.
+        Nodes that have the same view of the cluster choose the same owner. When a member fails, only its keys move, and
+        a new member takes over only its own share. Ownership is not a lock: two nodes can both consider themselves the
+        owner for a short time. See ``docs/in-a-web-service.md``.
 
         Args:
-            key: Anything. When a member is lost, only its keys move; a new one takes only its share.
-            where: Only members that publish this application state: (key, value).
-            serving: Only members that can serve; see ``set_health``.
+            key: An arbitrary string, such as a job name or a customer id.
+            where: A (key, value) pair. Only members that publish this application state are considered.
+            serving: If True, only members that are serving are considered. See :meth:`set_health`.
+
+        Returns:
+            The owner, or None if no member matches, gossip is disabled, or the cluster view has not settled since this
+            node started.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
         """
         return next(iter(self.owners(key, 1, where=where, serving=serving)), None)
 
     def owners(self, key: str, count: int, *, where: Where | None = None, serving: bool = False) -> tuple[Owner, ...]:
-        """Up to ``count`` members for ``key``, the owner first. When it is lost, the next one is the owner."""
-        check_process()
+        """Find the owner of ``key`` and the members that would succeed it.
+
+        Args:
+            key: An arbitrary string, such as a job name or a customer id.
+            count: The maximum number of members to return.
+            where: A (key, value) pair. Only members that publish this application state are considered.
+            serving: If True, only members that are serving are considered. See :meth:`set_health`.
+
+        Returns:
+            The members in order of succession, starting with the owner. Empty whenever :meth:`owner` returns None.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        check_not_forked()
         runner = self._runner
         if runner.engine.stopped or not runner.running:
             return ()
@@ -163,20 +235,38 @@ class GossiperBase:
         )
 
     def leader(self, role: str) -> Owner | None:
-        """One of the members that publish ``role`` under the key "role" and can serve; otherwise as ``owner``."""
+        """Choose a leader among the serving members that have a given role.
+
+        This is a shortcut for :meth:`owner` and has the same guarantees. In particular, it is not a lock.
+
+        Args:
+            role: The value that candidates publish under the key "role".
+
+        Returns:
+            The leader, or None in the same cases as :meth:`owner`.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
         return self.owner(role, where=("role", role), serving=True)
 
     def events(self) -> Subscription:
-        """Subscribe: an iterator that tells first what is known now, then every change, until the stop.
+        """Subscribe to cluster events.
 
-        Write ``async for event in g.events()`` in asyncio, and ``for event in g.events()`` in a thread. Leave it by
-        ``break``, and it ends. If you keep the subscription in a variable, call its ``close()``, or events go on to
-        queue.
+        Iterate with ``async for event in g.events()`` in asyncio, or with ``for event in g.events()`` in a thread.
+        Leaving the loop with ``break`` ends the subscription. If you keep the subscription in a variable, call its
+        ``close()`` method when you are done, or events will continue to be queued.
+
+        Returns:
+            An iterator that yields events for the current members, and then every change until the gossiper stops.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
         """
-        with self._reading():
+        with self._lock_engine():
             snapshot: list[Event] = []
             for view in self.members():
-                # Without a generation it is only remembered from an earlier run.
+                # An endpoint without a generation is known only from the saved peers of an earlier run.
                 if view.endpoint != self.endpoint and view.generation and view.status not in GONE_STATUSES:
                     snapshot.append(EndpointJoined(view.endpoint, view))
                     if view.alive:
@@ -186,11 +276,21 @@ class GossiperBase:
             return subscription
 
     def watch(self, key_prefix: str) -> Watch:
-        """Subscribe to application states whose key begins with ``key_prefix``: first all there are, then changes."""
+        """Subscribe to the application states that have a given key prefix, on all members.
+
+        Args:
+            key_prefix: The prefix of the keys to watch.
+
+        Returns:
+            An iterator that yields the current values, and then every change.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
         subscription = self.events()
 
         def catch_up() -> tuple[EndpointView, ...]:
-            with self._reading():
+            with self._lock_engine():
                 subscription.skip()
                 return self.members()
 
@@ -205,86 +305,122 @@ class GossiperBase:
         endpoints: Iterable[str] = (),
         where: tuple[str, str] | None = None,
     ) -> Answers:
-        """Ask every node, this one too, and read the answers: ``async for answer in g.query("disk free"): ...``.
+        """Send a query to every node, including this one.
 
-        In a thread write ``for``.
-
-        The nodes get a ``Query`` among their ``events()``, which the application answers with ``answer``. The iterator
-        ends when all live nodes that were asked have answered, at the latest after the timeout; its ``silent`` then
-        names those that have not.
+        Each node receives a ``Query`` from its ``events()`` and replies by calling ``answer``. Read the answers with
+        ``async for answer in g.query("disk free")`` in asyncio, or with ``for`` in a thread.
 
         Args:
-            name: The question; at most 256 bytes.
-            payload: More of it; at most 1024 bytes.
-            timeout_seconds: At most 60.
-            endpoints: Ask only these, at most 64, whether they seem alive or not.
-            where: Ask only those that publish this application state: (key, value).
+            name: The name of the query, at most 256 bytes.
+            payload: Data for the recipients, at most 1024 bytes.
+            timeout_seconds: How long to wait for answers, at most 60 seconds.
+            endpoints: If given, only these endpoints (at most 64) are queried, whether or not they appear to be alive.
+            where: A (key, value) pair. If given, only nodes that publish this application state are queried.
+
+        Returns:
+            An iterator over the answers. It ends when all live recipients have answered or the timeout expires. Its
+            ``unresponsive_peers`` attribute then lists the recipients that did not answer.
 
         Raises:
-            PublishError: a limit; no node was asked.
-            ValueError: one of ``endpoints`` is no endpoint.
-            NotRunningError: not started, or stopping.
+            PublishError: An argument exceeds its limit. The query was not sent.
+            ValueError: One of ``endpoints`` is not a valid ``host:port``.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        asked = tuple(dict.fromkeys(map(canonical_endpoint, endpoints)))
-        query = Query(self.endpoint, name, payload, milliseconds(timeout_seconds), asked, where)
-        return self._loop.call(self._runner.ask, query)
+        recipients = tuple(dict.fromkeys(map(canonical_endpoint, endpoints)))
+        query = Query(self.endpoint, name, payload, to_milliseconds(timeout_seconds), recipients, where)
+        return self._loop.call(self._runner.send_query, query)
 
     # -- operations --------------------------------------------------------------------------------------------------
 
     def set_status(self, status: str) -> None:
-        """Move on in the life of this node, for example from BOOT to NORMAL; see ``application_states.TRANSITIONS``.
+        """Change the lifecycle status of this node, for example from BOOT to NORMAL.
+
+        Args:
+            status: The new status. ``application_states.TRANSITIONS`` lists the allowed transitions.
 
         Raises:
-            LifecycleError: the status may not follow the present one.
+            LifecycleError: The transition from the current status is not allowed.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.order, ChangeStatus(status))
+        self._loop.call(self._runner.execute, ChangeStatus(status))
 
     def set_health(self, *, serving: bool, reason: str = "") -> None:
-        """Tell the cluster whether the application can serve; the node stays up either way.
+        """Publish whether the application can serve requests. The node remains UP either way.
+
+        Args:
+            serving: Whether the application can serve requests.
+            reason: A human-readable explanation of why it cannot.
 
         Raises:
-            LifecycleError: this node is leaving for good.
+            LifecycleError: This node is leaving the cluster.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         self._loop.call(self._runner.set_health, ChangeHealth(serving, reason))
 
     def remove(self, host_id: str, *, order: str = "") -> str:
-        """Remove a dead node from the cluster for good, by its host id or the beginning of it; returns all of it.
+        """Permanently remove a dead node from the cluster.
 
         Args:
-            host_id: of the dead node.
-            order: needed with TLS: this call, signed by an operator (``peerkit.tls.signatures.sign_order``).
+            host_id: The host id of the dead node, or a unique prefix of it.
+            order: An authorization for this removal, signed by an operator with ``peerkit.tls.signatures.sign_order``.
+                Required with TLS.
+
+        Returns:
+            The full host id of the removed node.
 
         Raises:
-            LifecycleError: it is unknown, this node itself, alive, or gone already.
-            ValueError: several host ids begin so.
+            LifecycleError: The node is unknown, is this node, is alive, or has already left or been removed.
+            ValueError: The prefix matches several host ids.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        with self._reading() as engine:
+        with self._lock_engine() as engine:
             host_id = engine.state.full_host_id(host_id)
-        self._loop.call(self._runner.order, RemoveRequested(host_id, order))
+        self._loop.call(self._runner.execute, RemoveRequested(host_id, order))
         return host_id
 
     def assassinate(self, endpoint: str, *, force: bool = False, order: str = "") -> None:
-        """Remove whatever is at ``endpoint`` for good, without asking it; never waits. ``order``: as for ``remove``.
+        """Permanently remove an endpoint from the cluster without contacting it. This method does not block.
+
+        Args:
+            endpoint: The ``host:port`` to remove.
+            force: Remove the endpoint even if it is still sending heartbeats.
+            order: An authorization signed by an operator, as for :meth:`remove`. Required with TLS.
 
         Raises:
-            LifecycleError: it is this node itself, gone already, or its heartbeat moves (unless ``force``).
-            ValueError: ``endpoint`` is no endpoint.
+            LifecycleError: The endpoint is this node, has already left or been removed, or is still sending heartbeats
+                and ``force`` is False.
+            ValueError: ``endpoint`` is not a valid ``host:port``.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.order, AssassinateRequested(canonical_endpoint(endpoint), force, order))
+        self._loop.call(self._runner.execute, AssassinateRequested(canonical_endpoint(endpoint), force, order))
 
     # -- failure detection -------------------------------------------------------------------------------------------
 
     def evidence_ages(self) -> dict[str, float]:
-        """Seconds since the last sign of life, by endpoint; endpoints that never gave any are missing."""
-        with self._reading() as engine:
-            return evidence_ages(engine.state, self._runner.clock())
+        """Report how long ago each endpoint was last known to be alive.
+
+        Returns:
+            The seconds since the last heartbeat or probe reply, by endpoint. Endpoints without either are omitted.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        with self._lock_engine() as engine:
+            return compute_evidence_ages(engine.state, self._runner.clock())
 
     def failure_detector(self) -> FailureDetectorReport:
-        """How much this node suspects each other endpoint now."""
-        with self._reading() as engine:
-            return failure_detector_report(engine, self._runner.recorder, self._runner.clock())
+        """Report the current state of the failure detector.
+
+        Returns:
+            The phi threshold, and the suspicion level of every other endpoint.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        with self._lock_engine() as engine:
+            return build_failure_detector_report(engine, self._runner.recorder, self._runner.clock())
 
 
-def milliseconds(timeout_seconds: float) -> int:
-    """Rounded; infinity is merely too much, as the engine will say."""
+def to_milliseconds(timeout_seconds: float) -> int:
+    """Convert a timeout to whole milliseconds, clamping infinity to a finite value that the engine will reject."""
     return round(1000 * min(timeout_seconds, 1e6))

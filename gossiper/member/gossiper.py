@@ -1,6 +1,6 @@
-"""A member of a cluster, as applications use it: ``AsyncGossiper`` for asyncio, ``Gossiper`` for threads.
+"""The public API of a cluster member: ``AsyncGossiper`` for asyncio and ``Gossiper`` for synchronous code.
 
-The protocol itself runs in ``ProtocolRunner``.
+Both classes delegate to ``ProtocolRunner``, which runs the protocol.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from gossiper.core.messages import (
     UserEvent,
 )
 from gossiper.errors import LifecycleError, PublishError, TransportError
-from gossiper.explain.collector import endpoint_meant, explain, with_answers
-from gossiper.explain.explanation import GOSSIP_IS_OFF, Asked, Explanation
-from gossiper.member.base import GossiperBase, milliseconds
+from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
+from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
+from gossiper.member.base import GossiperBase, to_milliseconds
 from gossiper.member.protocol_loop import ProtocolLoop
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
-from gossiper.member.watchdog import ApplicationWatch
+from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
 from gossiper.transport.base import Transport
@@ -45,9 +45,9 @@ from gossiper.transport.base import Transport
 if TYPE_CHECKING:
     import grpc.aio
 
-#: Polls that must agree before the cluster counts as settled (Cassandra's default).
+#: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
 SETTLE_POLLS: Final = 3
-#: A value that lives longer than a year is not meant to expire.
+#: The maximum TTL of a published value. A value that lives longer than a year should not have a TTL.
 TTL_SECONDS_MAX: Final = 366 * 86_400
 
 
@@ -59,7 +59,7 @@ T = TypeVar("T")
 def _in_protocol_loop(
     method: Callable[Concatenate[G, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[G, P], Coroutine[Any, Any, T]]:
-    """Have a method run where the protocol runs, wherever it is called."""
+    """Wrap a coroutine method so that it runs on the protocol's event loop, whichever loop calls it."""
 
     @functools.wraps(method)
     async def call(self: G, /, *args: P.args, **options: P.kwargs) -> T:
@@ -69,21 +69,38 @@ def _in_protocol_loop(
 
 
 class AsyncGossiper(GossiperBase):
-    """A member of a cluster, for asyncio.
+    """A cluster member for asyncio applications.
 
-    Use it as ``async with AsyncGossiper(config) as g:``, or call ``start`` and ``stop``. A stopped gossiper cannot be
-    started again. The protocol has a thread of its own, and goes on while the application blocks its event loop. If
-    that lasts, the cluster is told that this node is up and does not serve.
+    Use it as an async context manager, or call :meth:`start` and :meth:`stop`. A stopped gossiper cannot be restarted.
+
+    The protocol runs in a dedicated thread, so it keeps running while the application blocks its event loop. If the
+    loop stays blocked, the node reports itself as up but not serving.
+
+    Membership follows Cassandra's gossip protocol, which is based on Scuttlebutt (van Renesse et al., "Efficient
+    Reconciliation and Flow Control for Anti-Entropy Protocols", 2008). Failure detection is based on Hayashibara et
+    al., "The Phi Accrual Failure Detector" (2004).
 
     Args:
-        config: Its settings.
-        services: Each is called with the gRPC server of this node before that starts, to add services of the
-            application to it. They are served on the event loop in which the gossiper was started.
-        own_thread: False: the protocol shares the event loop of the caller. Calls to ``services`` then take less CPU,
-            but while that loop stands still, others see the node as down.
-        transport: Carries the messages, on the event loop of the caller; default: gRPC. For tests.
-        clock: Gives both clocks; for tests.
-        metrics: The counters of this node; the same that the transport has.
+        config: The settings of the node.
+        services: Functions that add the application's gRPC services to this node's server. Each is called with the
+            server before it starts. The services run on the event loop on which the gossiper was started.
+        own_thread: If False, the protocol shares the caller's event loop. Calls to ``services`` then use less CPU, but
+            other nodes consider this node down while that loop is blocked.
+        transport: A replacement for the gRPC transport, for tests. It runs on the caller's event loop.
+        clock: A function that returns the monotonic time and the wall-clock time, for tests.
+        metrics: The object that collects this node's metrics. A custom ``transport`` should use the same one.
+
+    Example:
+        >>> import asyncio
+        >>> from gossiper import AsyncGossiper, GossipConfig
+        >>> async def main():
+        ...     async with AsyncGossiper(GossipConfig.local()) as seed:
+        ...         await seed.publish({"role": "db"})
+        ...         async with AsyncGossiper(GossipConfig.local(seeds=(seed.endpoint,))) as node:
+        ...             change = await anext(node.watch("role"))
+        ...             print(change.endpoint == seed.endpoint, change.value)
+        >>> asyncio.run(main())
+        True db
     """
 
     def __init__(
@@ -100,143 +117,185 @@ class AsyncGossiper(GossiperBase):
         own_thread = own_thread and transport is None
         self._application_loop: asyncio.AbstractEventLoop
         if own_thread:
-            services = [functools.partial(self._register, service) for service in services]
+            services = [functools.partial(self._register_service, service) for service in services]
         runner = ProtocolRunner(config, services=services, transport=transport, clock=clock, metrics=metrics)
         if own_thread:
-            runner.application = ApplicationWatch(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
+            runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         super().__init__(runner, ProtocolLoop(own_thread=own_thread))
 
     async def __aenter__(self) -> Self:
-        """Start."""
+        """Start the gossiper and return it."""
         await self.start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop."""
+        """Stop the gossiper."""
         await self.stop()
 
     async def start(self) -> None:
-        """Join the cluster: read or make the identity, listen, ask the seeds, and begin to gossip.
+        """Join the cluster: load or create the identity, open the port, contact the seeds and start gossiping.
 
         Raises:
-            LocalStateError: the port is in use, or the data directory is locked, corrupt, full or not writable.
-            JoinError: the cluster does not take this node, or (unless it is a seed) no member could be reached.
-            NotRunningError: ``stop`` was called meanwhile.
+            LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
+                gossiper has already been started.
+            JoinError: The cluster rejected this node, or the node is not a seed and could not reach any member.
+            NotRunningError: :meth:`stop` was called during startup.
+            asyncio.CancelledError: The call was canceled. All resources have been released.
         """
         self._application_loop = asyncio.get_running_loop()
-        if self._runner.application is not None and not self._loop.is_running_here():
-            patience_seconds = max(1.0, self.config.acceptable_pause_seconds)
-            self._runner.application.follow(self._application_loop, patience_seconds)
+        if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
+            timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
+            self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)
         try:
             await self._loop.run(self._runner.start)
         except asyncio.CancelledError:
-            await self.stop()  # until everything is closed
+            await self.stop()  # wait until all resources are released
             raise
 
-    def _register(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
+    def _register_service(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
         from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
 
         service(cast("grpc.aio.Server", ApplicationServer(server, self._application_loop)))
 
     async def stop(self) -> None:
-        """Tell live peers, wait for them up to ``shutdown_grace_seconds``, and close everything. Idempotent.
+        """Announce the shutdown to live peers and release all resources.
 
-        A start that is under way ends with ``NotRunningError``, and no peer is told.
+        This method waits up to ``shutdown_grace_seconds`` for peers to acknowledge the announcement, and is idempotent.
+        If startup is still in progress, :meth:`start` raises ``NotRunningError`` and no announcement is sent.
         """
         await self._loop.run(self._runner.stop)
 
     async def abort(self) -> None:
-        """End at once, as a crash does: for tests.
+        """Stop immediately to simulate a crash in tests.
 
-        No peer is told, and nothing more is written. Subscriptions end, and a ``publish`` that waits gets
-        ``NotRunningError``. Idempotent.
+        No peer is notified and nothing more is written to disk. Subscriptions end, and pending :meth:`publish` calls
+        raise ``NotRunningError``. This method is idempotent.
         """
         await self._loop.run(self._runner.abort)
 
     async def wait_stopped(self) -> str | None:
-        """Wait until this gossiper has stopped, and return ``failure``."""
+        """Wait until this gossiper has stopped.
+
+        Returns:
+            The reason why the gossiper stopped by itself (see ``failure``), or None after a normal stop.
+        """
         await self._loop.run(self._runner.wait_stopped)
         return self.failure
 
     @_in_protocol_loop
     async def wait_settled(self, *, timeout_seconds: float = 60.0) -> bool:
-        """Wait until known and live members are the same in three polls, one interval apart; False: not in time."""
-        same = 0
-        before: list[tuple[str, Liveness]] = []
+        """Wait until the known members and their liveness stay the same for three consecutive gossip intervals.
+
+        Args:
+            timeout_seconds: The maximum time to wait, in seconds.
+
+        Returns:
+            True if the cluster view settled, or False if the timeout expired first.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        stable_polls = 0
+        previous_view: list[tuple[str, Liveness]] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds):
-                while same < SETTLE_POLLS:
+                while stable_polls < SETTLE_POLLS:
                     await asyncio.sleep(self.config.interval_seconds)
-                    now = [(view.endpoint, view.liveness) for view in self.members()]
-                    # Cassandra compares only who is known, and so opens while all peers look down (CASSANDRA-18543).
-                    confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in now)
-                    same = same + 1 if now == before and confirmed else 0
-                    before = now
-        return same >= SETTLE_POLLS
+                    current_view = [(view.endpoint, view.liveness) for view in self.members()]
+                    # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
+                    all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
+                    stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
+                    previous_view = current_view
+        return stable_polls >= SETTLE_POLLS
 
     @_in_protocol_loop
     async def publish(self, values: Mapping[str, str | None], *, ttl_seconds: float | None = None) -> int:
-        """Publish values of this node; None deletes a key.
+        """Publish application states of this node to the cluster.
 
-        Keys that begin with a lower-case letter are the application's own. Of those in capitals it may publish the
-        ones that the gossiper does not write itself, such as ``TOKENS``; see ``application_states.MANAGED_KEYS``.
+        Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
+        that the gossiper does not manage, such as ``TOKENS``. See ``application_states.MANAGED_KEYS``.
 
-        All of one call get the same version, which is returned; peers see all of them or none. More than 15 calls in
-        one gossip interval wait for the next one and are merged. After ``ttl_seconds`` they count as absent
-        everywhere, also when this node is gone by then.
+        The update is atomic: peers see either all of the values or none of them. After 15 calls in one gossip interval,
+        further calls wait for the next interval and are merged.
+
+        Args:
+            values: The values to publish, by key. A value of None deletes the key.
+            ttl_seconds: The time in seconds, at most 366 days, after which the values expire on every node, even if
+                this node is down by then. By default they never expire.
+
+        Returns:
+            The version assigned to all of the values.
 
         Raises:
-            PublishError: a key that the gossiper writes itself or that is none, or a limit; nothing was published.
-            LifecycleError: this node is leaving for good.
-            NotRunningError: not started, or stopping.
+            PublishError: A key is invalid or managed by the gossiper, or a limit is exceeded. Nothing was published.
+            LifecycleError: This node is leaving the cluster.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         expires_at_ms = 0
         if ttl_seconds is not None:
             if not 0 < ttl_seconds <= TTL_SECONDS_MAX:
-                raise PublishError(f"ttl_seconds must be above 0 and at most {TTL_SECONDS_MAX}, is {ttl_seconds}")
+                raise PublishError(f"ttl_seconds must be above 0 and at most {TTL_SECONDS_MAX}, got {ttl_seconds}")
             expires_at_ms = round((self._runner.clock().wall + ttl_seconds) * 1000)
         return await self._runner.publish(dict(values), expires_at_ms)
 
     @_in_protocol_loop
     async def broadcast(self, name: str, payload: bytes = b"") -> None:
-        """Send a signal to the application on every node: each, this one too, gets a ``UserEvent`` in ``events()``.
+        """Send a ``UserEvent`` to the ``events()`` subscribers on every node, including this one.
 
-        It reaches all that are connected within a few message delays, and no node that joins or returns later:
-        ``publish`` what has to last. Waits only while very many are on their way.
+        The event reaches all connected nodes within a few network delays. Nodes that join or reconnect later do not
+        receive it, so use :meth:`publish` for lasting state. This method waits only if too many events are in flight.
+
+        Args:
+            name: The name of the event, 1 to 256 bytes.
+            payload: Data for the recipients, at most 1024 bytes.
 
         Raises:
-            PublishError: ``name`` has more than 256 bytes or none, or ``payload`` more than 1024; nothing was sent.
-            NotRunningError: not started, or stopping.
+            PublishError: ``name`` is empty or too long, or ``payload`` is too long. Nothing was sent.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         runner = self._runner
-        while runner.running and not runner.engine.stopped and not runner.engine.user_events.has_room:  # noqa: ASYNC110 - read from the engine
+        while runner.running and not runner.engine.stopped and not runner.engine.user_events.has_room:  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(GATHER_SECONDS)
         endpoint = self.endpoint if runner.running else ""
-        runner.order(Broadcast(UserEvent(endpoint, name, payload)))
+        runner.execute(Broadcast(UserEvent(endpoint, name, payload)))
 
     @_in_protocol_loop
     async def answer(self, query: Query, payload: bytes = b"") -> bool:
-        """Answer a query, once; False when it is over or has been answered, which is no error.
+        """Answer a query. Each query can be answered only once.
+
+        Args:
+            query: A query received from ``events()``.
+            payload: The answer, at most 1024 bytes.
+
+        Returns:
+            True if the answer was sent, or False if the query has expired or was already answered.
 
         Raises:
-            PublishError: ``payload`` has more than 1024 bytes; the query can still be answered.
-            NotRunningError: not started, or stopping.
+            PublishError: ``payload`` is too long. The query can still be answered.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        in_time = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
-        self._runner.order(AnswerQuery(query, payload))
-        return in_time
+        is_open = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
+        self._runner.execute(AnswerQuery(query, payload))
+        return is_open
 
     @_in_protocol_loop
     async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
-        """Leave the cluster for good: tell all live peers, wait until they know, then switch gossip off.
+        """Leave the cluster permanently: notify all live peers, wait for them to confirm, and disable gossip.
 
-        If it is cancelled while it waits, the node has left all the same.
+        Canceling the call while it waits does not undo the departure.
+
+        Args:
+            timeout_seconds: The maximum time to wait for confirmations, in seconds.
+
+        Returns:
+            The live peers that confirmed the departure in time, and those that did not.
 
         Raises:
-            LifecycleError: this node is no member.
+            LifecycleError: This node is not a member of the cluster.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         runner = self._runner
-        runner.order(LeaveRequested())
+        runner.execute(LeaveRequested())
         engine = runner.engine
         version = engine.local.states_version
         try:
@@ -244,145 +303,175 @@ class AsyncGossiper(GossiperBase):
                 async with asyncio.timeout(timeout_seconds):
                     while engine.peers_that_know(version)[1] and runner.running:  # noqa: ASYNC110 - as above
                         await asyncio.sleep(self.config.interval_seconds / 2)
-            knowing, unaware = engine.peers_that_know(version)
+            informed_peers, uninformed_peers = engine.peers_that_know(version)
         finally:
-            runner.report(ShutdownRequested())
-        return LeaveReport(tuple(knowing), tuple(unaware))
+            runner.dispatch(ShutdownRequested())
+        return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
 
     @_in_protocol_loop
     async def drain(self) -> None:
-        """Say that this node no longer serves, then announce the shutdown; the process goes on without gossip.
+        """Mark this node as not serving and announce its shutdown. The process keeps running without gossip.
 
         Raises:
-            NotRunningError: gossip is off already.
+            NotRunningError: Gossip is already disabled.
         """
         self.set_health(serving=False, reason="draining")
-        await self._runner.switch_off()
+        await self._runner.disable_gossip()
 
     @_in_protocol_loop
     async def disable_gossip(self) -> None:
-        """Announce the shutdown and stop gossiping; ``enable_gossip`` undoes it.
+        """Announce a shutdown and stop gossiping until :meth:`enable_gossip` is called.
 
         Raises:
-            LifecycleError: this node is joining, or has left: that could not be undone.
-            NotRunningError: not started, or stopping.
+            LifecycleError: This node is joining or has left, so gossip could not be enabled again.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         if self._runner.running and (status := self._runner.engine.local.status) in SILENT_STATUSES:
-            raise LifecycleError(f"gossip stays on while the node is {status or 'not yet a member'}; stop it instead")
-        await self._runner.switch_off()
+            raise LifecycleError(
+                f"cannot disable gossip while the node is {status or 'not yet a member'}; stop the node instead"
+            )
+        await self._runner.disable_gossip()
 
     @_in_protocol_loop
     async def enable_gossip(self) -> None:
-        """Take part again, in a new generation.
+        """Resume gossiping with a new generation.
 
         Raises:
-            LifecycleError: gossip is on, or this node has left.
-            LocalStateError: the generation cannot be written.
+            LifecycleError: Gossip is already enabled, or this node has left the cluster.
+            LocalStateError: The new generation cannot be written to disk.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        await self._runner.switch_on()
+        await self._runner.enable_gossip()
 
     @_in_protocol_loop
     async def reload_seeds(self) -> ReloadResult:
-        """Read all sources of seeds now; a source that fails keeps its old list and is named in the result."""
+        """Reload all seed files and DNS names now. A source that fails keeps its previous seeds.
+
+        Returns:
+            The current seeds, the seeds that were added and removed, and an error message for each failed source.
+        """
         return await self._runner.seeds.reload()
 
     @_in_protocol_loop
     async def opinions(self, endpoint: str, *, timeout_seconds: float = 2.0) -> tuple[Opinion, ...]:
-        """Ask all other live peers how they see ``endpoint``; ordered by peer, with those that do not answer in time.
+        """Ask all other live peers for their view of an endpoint.
+
+        Args:
+            endpoint: The ``host:port`` to ask about.
+            timeout_seconds: How long to wait for answers, at most 60 seconds.
+
+        Returns:
+            One opinion per peer, sorted by peer. ``liveness`` is None for a peer that did not answer in time.
 
         Raises:
-            PublishError: the timeout is not within 60 s.
-            ValueError: ``endpoint`` is no endpoint.
-            NotRunningError: not started, or stopping.
+            PublishError: ``timeout_seconds`` is out of range.
+            ValueError: ``endpoint`` is not a valid ``host:port``.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
-        about = canonical_endpoint(endpoint)
-        answers = self._runner.ask(Query(self.endpoint, "", timeout_ms=milliseconds(timeout_seconds), opinion_of=about))
-        opinions = [answer.opinion async for answer in answers if answer.opinion is not None and answer.peer != about]
-        return tuple(sorted([*opinions, *map(Opinion, answers.silent)], key=lambda opinion: opinion.peer))
+        target = canonical_endpoint(endpoint)
+        answers = self._runner.send_query(
+            Query(self.endpoint, "", timeout_ms=to_milliseconds(timeout_seconds), opinion_of=target)
+        )
+        opinions = [answer.opinion async for answer in answers if answer.opinion is not None and answer.peer != target]
+        return tuple(sorted([*opinions, *map(Opinion, answers.unresponsive_peers)], key=lambda opinion: opinion.peer))
 
     @_in_protocol_loop
     async def peer_views(self, *, timeout_seconds: float = 2.0) -> tuple[PeerView, ...]:
-        """Who sees whom: ask all live peers which members they do not see as alive; ordered by peer, this node too.
+        """Ask all live peers which members they do not consider alive.
 
-        An answer costs this node about 1 ms of CPU.
+        Processing each answer takes about 1 ms of CPU time on this node.
+
+        Args:
+            timeout_seconds: How long to wait for answers, at most 60 seconds.
+
+        Returns:
+            One view for each peer and one for this node, sorted by endpoint.
 
         Raises:
-            PublishError: the timeout is not within 60 s.
-            NotRunningError: not started, or stopping.
+            PublishError: ``timeout_seconds`` is out of range.
+            NotRunningError: The gossiper has not been started or is stopping.
         """
         runner = self._runner
         endpoints = [view.endpoint for view in self.members()]
         views = [PeerView(self.endpoint, runner.engine.monitors.not_alive())]
-        answers = runner.ask(Query(self.endpoint, VIEW_QUERY, timeout_ms=milliseconds(timeout_seconds)))
+        answers = runner.send_query(Query(self.endpoint, VIEW_QUERY, timeout_ms=to_milliseconds(timeout_seconds)))
         views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
-        return tuple(sorted([*views, *map(PeerView, answers.silent)], key=lambda view: view.peer))
+        return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))
 
     @_in_protocol_loop
     async def explain(self, endpoint: str, *, timeout_seconds: float = 2.0) -> Explanation:
-        """Why this node sees an endpoint as UP or DOWN, and what to do about it.
+        """Explain why this node considers an endpoint UP or DOWN.
 
-        Asks the endpoint itself and live peers, for at most ``timeout_seconds``. ``gossiper.explanation_text`` puts the
-        explanation into sentences.
+        This method probes the endpoint and asks live peers for their view of it. Pass the result to
+        ``gossiper.format_explanation`` for a human-readable report with advice.
 
         Args:
-            endpoint: ``host:port``, a host that has one endpoint only, or a host id. It need not be known.
-            timeout_seconds: For all answers together.
+            endpoint: A ``host:port``, a host with only one endpoint, or a host id. It may be unknown to this node.
+            timeout_seconds: The total time to wait for all answers, in seconds.
+
+        Returns:
+            The verdict, its reason and the supporting evidence.
 
         Raises:
-            ValueError: it is none of them, or the host has several endpoints.
-            NotRunningError: not started.
+            ValueError: ``endpoint`` is malformed or matches several endpoints.
+            PublishError: ``timeout_seconds`` is out of range.
+            NotRunningError: The gossiper has not been started.
         """
         runner = self._runner
-        name = endpoint_meant(runner.engine, endpoint)
-        # Explained first: the answers may take all the time there is, and describe the beginning of it.
+        name = resolve_endpoint(runner.engine, endpoint)
+        # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
+        # timeout.
         explanation = explain(runner.engine, runner.recorder, name, runner.clock())
         if not runner.running or not _has_port(name):
             return explanation
-        echo = asyncio.create_task(self._echo(name, timeout_seconds))
+        probe = asyncio.create_task(self._probe(name, timeout_seconds))
         try:
             opinions = () if runner.engine.stopped else await self.opinions(name, timeout_seconds=timeout_seconds)
-            asked = await echo
+            probe_result = await probe
         finally:
-            echo.cancel()
-        return with_answers(explanation, asked, opinions)
+            probe.cancel()
+        return add_remote_results(explanation, probe_result, opinions)
 
     def cut_off(self, *, cut: bool = True) -> None:
-        """For demonstrations and drills: gossip as if the network of this node were broken, until ``cut=False``.
+        """Simulate a network failure that isolates this node's gossip, for demonstrations and drills.
+
+        Args:
+            cut: True to start the simulated failure, or False to end it.
 
         Raises:
-            LifecycleError: the member has a transport that cannot do that; ``gossiper.testing`` cuts links by itself.
+            LifecycleError: The node does not use the gRPC transport. In tests, cut links with ``gossiper.testing``.
         """
         from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
 
         if not isinstance(self._runner.transport, GrpcTransport):
-            raise LifecycleError("only gossip over gRPC can be cut off")
+            raise LifecycleError("cut_off() requires the gRPC transport; in tests, cut links on the MemoryNetwork")
         self._runner.transport.cut_off = cut
 
-    async def _echo(self, endpoint: str, timeout_seconds: float) -> Asked | None:
-        """Ask an endpoint for a sign of life, which changes nothing here; None: it is this node itself."""
+    async def _probe(self, endpoint: str, timeout_seconds: float) -> ProbeResult | None:
+        """Probe ``endpoint`` without changing the engine's state. Return None if the endpoint is this node."""
         if endpoint == self.endpoint:
             return None
         view = self.member(endpoint)
         sender = Sender(self.cluster_name, PROTOCOL_VERSION, self.endpoint, self.generation)
         request = EchoRequest(sender, 0 if view is None else view.generation)
         if view is None or not view.alive:
-            # Only a new connection says why there is none.
+            # Only a new connection attempt reports why the endpoint is unreachable.
             await self._runner.transport.disconnect(endpoint)
         try:
             reply = await self._runner.transport.send(endpoint, request, timeout_seconds)
         except TransportError as error:
             if error.reason == "refused" and error.retriable:
-                return Asked(answered=False, reason=GOSSIP_IS_OFF)
-            return Asked(answered=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
+                return ProbeResult(answered=False, reason=GOSSIP_DISABLED_REASON)
+            return ProbeResult(answered=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
         if isinstance(reply, EchoReply) and reply.sender.endpoint == endpoint:
-            return Asked(answered=True)
-        return Asked(answered=False, reason="mismatch: another node answers there")
+            return ProbeResult(answered=True)
+        return ProbeResult(answered=False, reason="mismatch: a different node replied at that address")
 
 
-def _blocking(
+def _make_blocking(
     method: Callable[Concatenate[AsyncGossiper, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Gossiper, P], T]:
-    """The same method for threads."""
+    """Return a blocking version of an ``AsyncGossiper`` method."""
 
     @functools.wraps(method)
     def call(self: Gossiper, /, *args: P.args, **options: P.kwargs) -> T:
@@ -392,13 +481,23 @@ def _blocking(
 
 
 class Gossiper(GossiperBase):
-    """A member of a cluster, for threads and scripts: as ``AsyncGossiper``, but each call blocks until it has ended.
+    """A cluster member for synchronous applications and scripts.
 
-    Use it as ``with Gossiper(config) as g:``, or call ``start`` and ``stop``. All methods may be called in any thread.
+    It has the same methods as :class:`AsyncGossiper`, but each call blocks until it completes. All methods are
+    thread-safe. Use it as a context manager, or call :meth:`start` and :meth:`stop`.
 
     Args:
-        config: Its settings.
-        metrics: The counters of this node.
+        config: The settings of the node.
+        metrics: The object that collects this node's metrics. By default, a new one is created.
+
+    Example:
+        >>> from gossiper import GossipConfig, Gossiper
+        >>> with Gossiper(GossipConfig.local()) as seed:
+        ...     version = seed.publish({"role": "db"})
+        ...     with Gossiper(GossipConfig.local(seeds=(seed.endpoint,))) as node:
+        ...         change = next(node.watch("role"))
+        ...         print(change.endpoint == seed.endpoint, change.value)
+        True db
     """
 
     def __init__(self, config: GossipConfig, *, metrics: GossipMetrics | None = None) -> None:
@@ -406,57 +505,70 @@ class Gossiper(GossiperBase):
         super().__init__(self._member._runner, self._member._loop)  # noqa: SLF001 - the same member
 
     def __enter__(self) -> Self:
-        """Start."""
+        """Start the gossiper and return it."""
         self.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop."""
+        """Stop the gossiper."""
         self.stop()
 
     def alive(self, *, within_seconds: float = 10.0) -> None:
-        """Say that the application works, and will say so again within this time. Never waits.
+        """Report that the application is making progress, like resetting a watchdog timer. This method does not block.
 
-        If it does not, the cluster is told that this node is up and does not serve, until the next call. Without any
-        call nothing is expected.
+        If the next call is late, the node reports itself as up but not serving until that call arrives. The watchdog is
+        inactive until the first call.
+
+        Args:
+            within_seconds: The deadline for the next call, in seconds from now.
         """
-        if self._runner.application is not None:
-            self._runner.application.alive(within_seconds)
+        if self._runner.watchdog is not None:
+            self._runner.watchdog.alive(within_seconds)
 
     def start(self) -> None:
-        """As ``AsyncGossiper.start``. What was not stopped before stops when the interpreter ends."""
+        """Join the cluster and start gossiping. A gossiper that is still running at interpreter exit is stopped.
+
+        Raises:
+            LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
+                gossiper has already been started.
+            JoinError: The cluster rejected this node, or the node is not a seed and could not reach any member.
+            NotRunningError: :meth:`stop` was called during startup.
+        """
         self._start()
         atexit.register(self._stop_at_exit, os.getpid())
 
     def stop(self) -> None:
-        """As ``AsyncGossiper.stop``."""
+        """Announce the shutdown to live peers and release all resources.
+
+        This method waits up to ``shutdown_grace_seconds`` for peers to acknowledge the announcement, and is idempotent.
+        """
         self._stop()
         atexit.unregister(self._stop_at_exit)
 
-    def _stop_at_exit(self, started_in: int) -> None:
-        if os.getpid() == started_in:  # not in a fork
+    def _stop_at_exit(self, owner_pid: int) -> None:
+        if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
             self._stop()
 
-    _start = _blocking(AsyncGossiper.start)
-    _stop = _blocking(AsyncGossiper.stop)
-    abort = _blocking(AsyncGossiper.abort)
-    wait_stopped = _blocking(AsyncGossiper.wait_stopped)
-    wait_settled = _blocking(AsyncGossiper.wait_settled)
-    publish = _blocking(AsyncGossiper.publish)
-    broadcast = _blocking(AsyncGossiper.broadcast)
-    answer = _blocking(AsyncGossiper.answer)
-    leave = _blocking(AsyncGossiper.leave)
-    drain = _blocking(AsyncGossiper.drain)
-    disable_gossip = _blocking(AsyncGossiper.disable_gossip)
-    enable_gossip = _blocking(AsyncGossiper.enable_gossip)
-    reload_seeds = _blocking(AsyncGossiper.reload_seeds)
-    opinions = _blocking(AsyncGossiper.opinions)
-    peer_views = _blocking(AsyncGossiper.peer_views)
-    explain = _blocking(AsyncGossiper.explain)
+    _start = _make_blocking(AsyncGossiper.start)
+    _stop = _make_blocking(AsyncGossiper.stop)
+    abort = _make_blocking(AsyncGossiper.abort)
+    wait_stopped = _make_blocking(AsyncGossiper.wait_stopped)
+    wait_settled = _make_blocking(AsyncGossiper.wait_settled)
+    publish = _make_blocking(AsyncGossiper.publish)
+    broadcast = _make_blocking(AsyncGossiper.broadcast)
+    answer = _make_blocking(AsyncGossiper.answer)
+    leave = _make_blocking(AsyncGossiper.leave)
+    drain = _make_blocking(AsyncGossiper.drain)
+    disable_gossip = _make_blocking(AsyncGossiper.disable_gossip)
+    enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)
+    reload_seeds = _make_blocking(AsyncGossiper.reload_seeds)
+    opinions = _make_blocking(AsyncGossiper.opinions)
+    peer_views = _make_blocking(AsyncGossiper.peer_views)
+    explain = _make_blocking(AsyncGossiper.explain)
 
 
 def _has_port(name: str) -> bool:
-    """Whether ``name`` is an endpoint; a host without a port cannot be asked."""
+    """Return True if ``name`` is a full ``host:port``. A host without a port cannot be probed."""
     try:
         canonical_endpoint(name)
     except ValueError:

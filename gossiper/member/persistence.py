@@ -1,19 +1,20 @@
-"""The files of one member: its identity, and the peers that it knew.
+"""Persistent state of a member: its identity and the peers that it knows.
 
-``gossip.identity`` is text: the host id and the last generation. A generation is on disk before any peer hears of it,
-so none is ever used twice, whatever the clock does. A damaged file stops the start: a guess could be a generation that
-was used before::
+``gossip.identity`` is a text file that holds the host id and the latest generation. A generation is written to disk
+before it is sent to any peer, so no generation is ever reused, even if the clock goes backward. A corrupt file prevents
+startup, because a guessed generation might have been used before. The format is::
 
     gossiper-identity 1
     generation 1764000000
     host_id 6f9619ff-8b86-4d01-b42d-00cf4fc964ff
     checksum 0123456789abcdef0123456789abcdef        (xxh3_128, hexadecimal)
 
-``gossip.peers`` holds the other members, as one serialized ACK2 message and its checksum. With it a whole cluster that
-restarts finds itself while no seed is up (CASSANDRA-13851), a member that stays dead can still be replaced
-(CASSANDRA-16213), and a removed one is still refused. A damaged file is ignored: the other members tell it again.
+``gossip.peers`` holds the other members as one serialized ACK2 message followed by its checksum. It lets the nodes find
+each other after a full cluster restart while no seed is up (CASSANDRA-13851), keeps a dead member replaceable
+(CASSANDRA-16213), and ensures that a removed member is still rejected. A corrupt file is ignored, because gossip
+restores its contents.
 
-All methods block, so they are called in threads. One process at a time owns a directory.
+All file operations block, so callers run them in worker threads. Only one process at a time can own a data directory.
 """
 
 from __future__ import annotations
@@ -60,27 +61,30 @@ IDENTITY_NAME: Final = "gossip.identity"
 PEERS_NAME: Final = "gossip.peers"
 LOCK_NAME: Final = "gossip.lock"
 _HEADER: Final = "gossiper-identity 1"
-#: Enough to refuse a member that is gone for good.
-_GONE_KEYS: Final = frozenset(
+#: The application states needed to reject a member that has permanently left the cluster.
+_DEPARTED_KEYS: Final = frozenset(
     {ApplicationState.STATUS, ApplicationState.HOST_ID, ApplicationState.REMOVED_BY, ApplicationState.REPLACES}
 )
-#: The states of other members that are kept.
-_KEYS: Final = _GONE_KEYS | {ApplicationState.DC, ApplicationState.RACK}
+#: The application states of other members that are saved to disk.
+_PERSISTED_KEYS: Final = _DEPARTED_KEYS | {ApplicationState.DC, ApplicationState.RACK}
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of a member in its last run. ``generation`` is None at the first start."""
+    """The host id and latest generation of a member. ``generation`` is None before the first start."""
 
     generation: int | None
     host_id: str
 
 
 class MemberFiles:
-    """The files in ``directory``; with None everything is kept in memory.
+    """Reads and writes the files in a member's data directory.
 
-    The first method that needs the directory makes and locks it. After :meth:`close` nothing is written any more, as
-    another process may own the directory then.
+    The directory is created and locked on first use. Nothing is written after :meth:`close`, because another process
+    may own the directory by then.
+
+    Args:
+        directory: The data directory, or None to keep the identity in memory only.
     """
 
     def __init__(self, directory: Path | None) -> None:
@@ -91,7 +95,7 @@ class MemberFiles:
         self._identity: Identity | None = None
 
     def __enter__(self) -> Self:
-        """Nothing is opened yet."""
+        """Return this object. The directory is not locked until it is first used."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -99,131 +103,139 @@ class MemberFiles:
         self.close()
 
     def load(self) -> Identity:
-        """Read the identity; at the first start it has no generation and a new host id, which is not stored yet.
+        """Return the stored identity.
+
+        On the first start, the identity has no generation and a new host id that has not been stored yet.
 
         Raises:
-            LocalStateError: the file is corrupt, the directory unusable, or another process owns it.
+            LocalStateError: The file is corrupt, or the directory is unusable or locked by another process.
         """
         with self._mutex:
             if self._identity is None:
-                stored = None
+                stored_identity = None
                 if self.directory is not None:
-                    self._own(self.directory)
-                    stored = _read_identity(self.directory / IDENTITY_NAME)
-                self._identity = stored or Identity(None, str(uuid.uuid4()))
+                    self._ensure_locked(self.directory)
+                    stored_identity = _read_identity(self.directory / IDENTITY_NAME)
+                self._identity = stored_identity or Identity(None, str(uuid.uuid4()))
             return self._identity
 
     def store_generation(self, generation: int, host_id: str | None = None) -> None:
-        """Write a new generation; at the first start ``host_id`` too. After an error nothing has changed.
+        """Store a new generation and, on the first start, ``host_id``. Nothing changes if an error is raised.
 
         Raises:
-            LocalStateError: it is not greater than the stored one, ``host_id`` is not the stored one, or the file
-                cannot be written.
+            LocalStateError: ``generation`` is out of range or not greater than the stored one, ``host_id`` differs from
+                the stored one, or the file cannot be written.
         """
         with self._mutex:
-            known = self.load()
-            identity = Identity(generation, known.host_id if host_id is None else str(uuid.UUID(host_id)))
-            if known.generation is not None and identity.host_id != known.host_id:
+            current = self.load()
+            identity = Identity(generation, current.host_id if host_id is None else str(uuid.UUID(host_id)))
+            if current.generation is not None and identity.host_id != current.host_id:
                 raise LocalStateError(
-                    f"{self.directory or 'this node'} belongs to host id {known.host_id}, but host_id is set to "
-                    f"{identity.host_id}; remove that setting, or give the new node a data directory of its own"
+                    f"{self.directory or 'this node'} belongs to host id {current.host_id}, but host_id is set to "
+                    f"{identity.host_id}; remove that setting, or use a separate data directory for the new node"
                 )
-            if generation <= (known.generation or 0):
-                raise LocalStateError(f"generation {generation} is not greater than {known.generation}, the last one")
+            if generation <= (current.generation or 0):
+                raise LocalStateError(
+                    f"generation {generation} is not greater than the stored generation {current.generation}"
+                )
             if generation >= INTEGER_MAX:
-                raise LocalStateError(f"generation {generation} is impossible; check the system clock")
+                raise LocalStateError(f"generation {generation} is out of range; check the system clock")
             if self.directory is not None:
-                self._own(self.directory)
+                self._ensure_locked(self.directory)
                 text = f"{_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
                 _write(self.directory / IDENTITY_NAME, text.encode())
             self._identity = identity
 
     def load_peers(self) -> tuple[EndpointState, ...]:
-        """Read what the last run knew of other members; empty when there is no file, or a damaged one.
+        """Return the peer states saved by the previous run, or an empty tuple if the file is missing or corrupt.
 
         Raises:
-            LocalStateError: the directory is unusable, or another process owns it.
+            LocalStateError: The directory is unusable or locked by another process.
         """
         if self.directory is None:
             return ()
         path = self.directory / PEERS_NAME
         with self._mutex:
-            self._own(self.directory)
+            self._ensure_locked(self.directory)
             try:
-                return decode_ack2(_without_checksum(read_file(path))).states
+                return decode_ack2(_strip_checksum(read_file(path))).states
             except FileNotFoundError:
                 return ()
             except (OSError, ValueError, PeerProtocolError) as error:
-                logger.warning("%s cannot be read (%s); this node learns its peers from the seeds again", path, error)
+                logger.warning("%s cannot be read (%s); peers will be rediscovered through the seeds", path, error)
                 return ()
 
     def store_peers(self, sender: Sender, states: tuple[EndpointState, ...]) -> None:
-        """Write what is known of other members. Those that do not fit one message (some 30,000) are left out.
+        """Save the states of other members, dropping those that do not fit in one message (about 30,000 fit).
 
         Raises:
-            LocalStateError: the file cannot be written.
+            LocalStateError: The file cannot be written.
         """
         if self.directory is None:
             return
         while len(message := encode(GossipDigestAck2(sender, states))) > MESSAGE_BYTES_MAX:
-            logger.info("%d peers are too many for one file; half of them are saved", len(states))
+            logger.info("%d peers are too many for the peers file; keeping only half of them", len(states))
             states = states[: len(states) // 2]
         with self._mutex:
-            self._own(self.directory)
+            self._ensure_locked(self.directory)
             _write(self.directory / PEERS_NAME, message)
 
     def close(self) -> None:
-        """Unlock the directory, after any method that still runs. Idempotent; what was loaded stays readable."""
+        """Wait for any operation in progress, then unlock the directory.
+
+        This method is idempotent. An identity that was already loaded remains available.
+        """
         with self._mutex:
             self._closed = True
             if self._lock is not None:
                 self._lock.release()
                 self._lock = None
 
-    def _own(self, directory: Path) -> None:
+    def _ensure_locked(self, directory: Path) -> None:
         if self._closed:
-            raise LocalStateError(f"{directory} was given up by this node, which has stopped; start a new one")
+            raise LocalStateError(f"{directory} was released when this node stopped; start a new node")
         if self._lock is None:
-            self._lock = _lock(directory)
+            self._lock = _lock_directory(directory)
 
 
-def reset(directory: Path) -> Path | None:
-    """Set the identity file of a stopped node aside, corrupt or not; the next start takes a new host id.
+def reset_identity(directory: Path) -> Path | None:
+    """Rename the identity file of a stopped node, so that the node gets a new host id on its next start.
 
-    Its generation then comes from the clock and from what the cluster remembers. Saved peers stay.
+    The file is renamed whether or not it is corrupt. The next generation is derived from the clock and from the
+    generations that the cluster remembers. Saved peers are kept.
 
     Returns:
-        Where the file is now (``gossip.identity.corrupt``, in place of an earlier one); None: there was none.
+        The new path (``gossip.identity.corrupt``, which is overwritten if it exists), or None if there was no file.
 
     Raises:
-        LocalStateError: the node is running, or the directory is missing or unusable.
+        LocalStateError: The node is running, or the directory is missing or unusable.
     """
     path = directory / IDENTITY_NAME
     if not directory.is_dir():
-        raise LocalStateError(f"{directory} is not a directory; give the data directory of the node")
-    lock = _lock(directory)
+        raise LocalStateError(f"{directory} is not a directory; specify the node's data directory")
+    lock = _lock_directory(directory)
     try:
-        with _advice("cannot rename", path):
+        with _translate_os_errors("cannot rename", path):
             if not path.exists():
                 return None
-            aside = path.rename(path.with_name(f"{IDENTITY_NAME}.corrupt"))
+            new_path = path.rename(path.with_name(f"{IDENTITY_NAME}.corrupt"))
             sync_directory(directory)
-            return aside
+            return new_path
     finally:
         lock.release()
 
 
-def _lock(directory: Path) -> FileLock:
-    """Lock a directory for this process, until it releases the lock or ends."""
+def _lock_directory(directory: Path) -> FileLock:
+    """Lock ``directory`` until this process releases the returned lock or exits."""
     path = directory / LOCK_NAME
-    with _advice("cannot lock", path):
+    with _translate_os_errors("cannot lock", path):
         directory.mkdir(parents=True, exist_ok=True)
         try:
             lock = lock_file(path)
         except BlockingIOError:
-            process = path.read_text(errors="replace").strip()
+            pid = path.read_text(errors="replace").strip()
             raise LocalStateError(
-                f"{directory} is in use by another node{f' (process {process})' if process.isdigit() else ''}; "
+                f"{directory} is in use by another node{f' (process {pid})' if pid.isdigit() else ''}; "
                 "stop it, or give each node its own directory"
             ) from None
         try:
@@ -235,13 +247,13 @@ def _lock(directory: Path) -> FileLock:
 
 
 def _read_identity(path: Path) -> Identity | None:
-    with _advice("cannot read", path):
+    with _translate_os_errors("cannot read", path):
         try:
             data = read_file(path)
         except FileNotFoundError:
             return None
     try:
-        return _parse_identity(_without_checksum(data).decode("ascii"))
+        return _parse_identity(_strip_checksum(data).decode("ascii"))
     except ValueError as error:
         raise LocalStateError(
             f"{path} is corrupt ({error}); restore it from a backup, or run "
@@ -252,77 +264,78 @@ def _read_identity(path: Path) -> Identity | None:
 def _parse_identity(text: str) -> Identity:
     header, generation, host_id = text.splitlines()
     if header != _HEADER:
-        raise ValueError(f"it does not begin with {_HEADER!r}")
+        raise ValueError(f"expected the header {_HEADER!r}, got {header!r}")
     return Identity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
 
 
 def _write(path: Path, body: bytes) -> None:
-    with _advice("cannot write", path):
-        replace_file(path, body, _checksum(body))
+    with _translate_os_errors("cannot write", path):
+        replace_file(path, body, _format_checksum(body))
 
 
-def _checksum(body: bytes) -> bytes:
+def _format_checksum(body: bytes) -> bytes:
     return f"checksum {xxhash.xxh3_128_hexdigest(body)}\n".encode()
 
 
-def _without_checksum(data: bytes) -> bytes:
-    body = data[: -len(_checksum(b""))]
-    if data != body + _checksum(body):
-        raise ValueError("wrong checksum")
+def _strip_checksum(data: bytes) -> bytes:
+    body = data[: -len(_format_checksum(b""))]
+    if data != body + _format_checksum(body):
+        raise ValueError("checksum mismatch")
     return body
 
 
 @contextlib.contextmanager
-def _advice(action: str, path: Path) -> Iterator[None]:
-    """Turn an OSError into one line that says what to do."""
+def _translate_os_errors(action: str, path: Path) -> Iterator[None]:
+    """Convert an OSError into a LocalStateError with a one-line message that suggests a fix."""
     try:
         yield
     except OSError as error:
         raise LocalStateError(
-            f"{action} {path}: {error.strerror or error}; "
-            "give a data directory on a local disk that this user can write and that has free space"
+            f"{action} {path}: {error.strerror or error}; use a writable data directory on a local disk with free space"
         ) from error
 
 
-# -- the contents of gossip.peers --------------------------------------------------------------------------------------
+# -- contents of gossip.peers ------------------------------------------------------------------------------------------
 
 
-def peers_to_keep(engine: GossipEngine, wall_seconds: float) -> tuple[EndpointState, ...]:
-    """The states to write to disk: members that are gone for good, then all others.
+def collect_peer_states(engine: GossipEngine, wall_seconds: float) -> tuple[EndpointState, ...]:
+    """Return the endpoint states to save: departed members first, then all other peers.
 
-    Heartbeats are left out, so that nothing has to be written while the cluster stays as it is.
+    Heartbeats are omitted, so that the file does not have to be rewritten while membership is stable.
     """
     state = engine.state
-    gone: list[int] = []
+    departed_slots: list[int] = []
     peers: list[SavedPeer] = []
-    for row in state.table.rows().tolist():
-        view = state.view(row)
-        if row == state.local_row or not view.generation:
+    for slot in state.table.rows().tolist():
+        view = state.view(slot)
+        if slot == state.local_row or not view.generation:
             continue
         if view.status in GONE_STATUSES:
-            gone.append(row)
+            departed_slots.append(slot)
             continue
         if not view.confirmed:
-            continue  # perhaps invented, and would count after a restart
+            continue  # it may be forged, and would be treated as a member after a restart
         host_id, datacenter, rack = (
             view.get(key) or "" for key in (ApplicationState.HOST_ID, ApplicationState.DC, ApplicationState.RACK)
         )
         peers.append(SavedPeer(view.endpoint, host_id, datacenter, rack, view.generation, seen_now(wall_seconds)))
-    # If there is no room for all, removals are kept, which are short, and those that will be forgotten last.
-    gone.sort(key=lambda row: (ApplicationState.REMOVED_BY not in state.table.states[row], -state.table.expire_ms[row]))
-    # A member that is dead since an earlier run stays saved, until its time is over.
+    # The list may be truncated. Prefer removals, which are small, and then the entries that expire last.
+    departed_slots.sort(
+        key=lambda slot: (ApplicationState.REMOVED_BY not in state.table.states[slot], -state.table.expire_ms[slot])
+    )
+    # A member that has been down since an earlier run stays in the file until its entry expires.
     peers += state.saved.all()
     peers.sort(key=lambda peer: peer.endpoint)
     return (
-        *(_gone_state(state.table.endpoint_state(row, 0)) for row in gone),
-        *(_peer_state(peer, engine.config.interval_ms) for peer in peers),
+        *(_trim_departed_state(state.table.endpoint_state(slot, 0)) for slot in departed_slots),
+        *(_encode_peer(peer, engine.config.interval_ms) for peer in peers),
     )
 
 
-def changes_peers(event: Event) -> bool:
-    """True if ``event`` changes what :func:`peers_to_keep` returns."""
+def has_peer_changes(event: Event) -> bool:
+    """Return True if ``event`` affects the result of :func:`collect_peer_states`."""
     if isinstance(event, StateChanged):
-        return not _KEYS.isdisjoint(event.keys)
+        return not _PERSISTED_KEYS.isdisjoint(event.keys)
     return isinstance(
         event,
         EndpointJoined
@@ -335,43 +348,45 @@ def changes_peers(event: Event) -> bool:
     )
 
 
-def saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]:
-    """The peers among ``states`` that were members in the last run."""
-    return tuple(_peer(state) for state in states if not _is_gone(state))
+def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]:
+    """Return the peers in ``states`` that were still members during the previous run."""
+    return tuple(_decode_peer(state) for state in states if not _has_departed(state))
 
 
-def refuse_gone(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
-    """Have ``engine`` refuse those among ``states`` that are gone for good, unless their time is over."""
-    own = engine.config.endpoint
-    engine.state.apply([state for state in states if _is_gone(state) and state.endpoint != own], own)
+def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
+    """Load the departed members in ``states`` into ``engine``, which rejects them until their entries expire."""
+    local_endpoint = engine.config.endpoint
+    engine.state.apply(
+        [state for state in states if _has_departed(state) and state.endpoint != local_endpoint], local_endpoint
+    )
     engine.state.take_events()
-    engine.state.rejected.clear()  # from a time without TLS
+    engine.state.rejected.clear()  # these states were saved before TLS was enabled
 
 
-def _is_gone(state: EndpointState) -> bool:
+def _has_departed(state: EndpointState) -> bool:
     return any(key == ApplicationState.STATUS for key, _ in state.values)
 
 
-def _gone_state(state: EndpointState) -> EndpointState:
+def _trim_departed_state(state: EndpointState) -> EndpointState:
     if state.get(ApplicationState.SIGNATURE) is not None:
-        return state  # a part would prove nothing
-    return replace(state, values=tuple((key, value) for key, value in state.values if key in _GONE_KEYS))
+        return state  # the signature can only be verified against the full state
+    return replace(state, values=tuple((key, value) for key, value in state.values if key in _DEPARTED_KEYS))
 
 
-def _peer_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
-    """The values expire when the peer is to be forgotten."""
+def _encode_peer(peer: SavedPeer, interval_ms: int) -> EndpointState:
+    """Encode ``peer`` as an endpoint state whose values expire when the peer should be forgotten."""
     expires_at_ms = 1000 * (peer.seen_seconds + GONE_EXPIRE_SECONDS)
-    texts = (
+    fields = (
         (ApplicationState.HOST_ID, peer.host_id),
         (ApplicationState.DC, peer.datacenter),
         (ApplicationState.RACK, peer.rack),
     )
     version = version_of(REMEMBERED_HEARTBEAT, 1)
-    values = tuple((str(key), VersionedValue(version, text, expires_at_ms=expires_at_ms)) for key, text in texts)
+    values = tuple((str(key), VersionedValue(version, text, expires_at_ms=expires_at_ms)) for key, text in fields)
     return EndpointState(peer.endpoint, peer.generation, interval_ms, REMEMBERED_HEARTBEAT, 0, 0, values)
 
 
-def _peer(state: EndpointState) -> SavedPeer:
+def _decode_peer(state: EndpointState) -> SavedPeer:
     values = dict(state.values)
     host_id = values[ApplicationState.HOST_ID]
     return SavedPeer(

@@ -1,10 +1,10 @@
-"""Where the protocol runs: on an event loop of its own, in a thread of its own.
+"""The dedicated thread and event loop on which the protocol runs.
 
-So an application may block its event loop, compute for minutes or fill its thread pool, and its member goes on. Only a
-call into C that keeps the GIL stops both; ``acceptable_pause_seconds`` says for how long nobody minds.
+The application can block its own event loop, compute for minutes or exhaust its thread pool without affecting gossip.
+Only a C call that holds the GIL stalls both, and ``acceptable_pause_seconds`` sets how long peers tolerate that.
 
-The loop is a plain one of asyncio, also where the application uses uvloop. All members of a process share it. It never
-ends, because gRPC goes on calling the loops that it has seen.
+The loop is a standard asyncio loop even if the application uses uvloop, and all members in a process share it. It is
+never closed, because gRPC keeps scheduling callbacks on every loop that it has been used with.
 """
 
 from __future__ import annotations
@@ -24,61 +24,64 @@ from gossiper.errors import LifecycleError
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: They read and write files, and look up names.
-_THREADS: Final = 4
-_starting: Final = threading.Lock()
+#: The number of worker threads for file I/O and name resolution.
+_WORKER_THREADS: Final = 4
+_startup_lock: Final = threading.Lock()
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
-"""The loop of this process, by its process id; after a fork, that of the process before."""
+"""The protocol loop, keyed by the id of the process that created it. A forked child inherits its parent's entry."""
 
 
-def result_of(future: Future[T]) -> T:
-    """Block this thread until a future is done; returns or raises what it holds.
+def wait_for_result(future: Future[T]) -> T:
+    """Return the result of ``future``, or raise its exception, blocking the current thread until it is done.
 
-    Ctrl-C in the middle of ``Future.result`` can end in a RuntimeError about its lock. Here it is a KeyboardInterrupt.
+    Pressing Ctrl-C during ``Future.result`` can raise a RuntimeError about its lock. This function raises
+    KeyboardInterrupt instead.
     """
-    done = SimpleQueue[object]()
-    future.add_done_callback(done.put)
-    done.get()
+    completions = SimpleQueue[object]()
+    future.add_done_callback(completions.put)
+    completions.get()
     return future.result()
 
 
 class ProtocolLoop:
-    """Calls from any thread or event loop to the protocol.
+    """Dispatches calls from any thread or event loop to the event loop that runs the protocol.
 
     Args:
-        own_thread: False: the protocol runs on the event loop of the caller, as tests in virtual time need it.
+        own_thread: If False, the protocol runs on the caller's event loop, which tests in virtual time require.
     """
 
     def __init__(self, *, own_thread: bool) -> None:
         self._own_thread = own_thread
-        self._callers: asyncio.AbstractEventLoop | None = None
-        """Without a thread of its own: where the protocol runs."""
+        self._caller_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that runs the protocol when there is no dedicated thread."""
 
-    def is_running_here(self) -> bool:
-        """True in the thread of the protocol, and always without one."""
-        return not self._own_thread or running_loop() is _protocol_loop()
+    def is_protocol_thread(self) -> bool:
+        """Return True if the caller is on the protocol thread, or if there is no dedicated thread."""
+        return not self._own_thread or current_event_loop() is _get_protocol_loop()
 
     async def run(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
-        """Await ``function(...)`` there."""
-        if self.is_running_here():
-            self._callers = asyncio.get_running_loop()
+        """Await ``function(...)`` on the protocol loop and return its result."""
+        if self.is_protocol_thread():
+            self._caller_loop = asyncio.get_running_loop()
             return await function(*args, **options)
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(function(*args, **options), _protocol_loop()))
+        return await asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(function(*args, **options), _get_protocol_loop())
+        )
 
     def wait(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
-        """Have ``function(...)`` awaited there, and block this thread until it has ended."""
-        # First: nothing is begun after a fork.
-        loop = self._callers if self._callers is not None and not self._own_thread else _protocol_loop()
+        """Run the coroutine ``function(...)`` on the protocol loop, blocking the current thread until it finishes."""
+        # Get the loop first, so that no coroutine is created if the fork check fails.
+        loop = self._caller_loop if self._caller_loop is not None and not self._own_thread else _get_protocol_loop()
         future = asyncio.run_coroutine_threadsafe(function(*args, **options), loop)
         try:
-            return result_of(future)
+            return wait_for_result(future)
         except BaseException:
             future.cancel()  # this thread was interrupted
             raise
 
     def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Call a function that never waits there, and return what it does."""
-        if self.is_running_here():
+        """Call a non-blocking function on the protocol loop and return its result."""
+        if self.is_protocol_thread():
             return function(*args, **options)
 
         async def call() -> T:
@@ -88,60 +91,63 @@ class ProtocolLoop:
 
 
 def _log_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """All event loops get the events of gRPC, also those for a loop of the application that was closed: no news."""
+    """Log a loop error, unless it comes from a gRPC event that was meant for a closed application loop.
+
+    gRPC delivers its events to all event loops, so these errors are harmless.
+    """
     if "PollerCompletionQueue" not in repr(context.get("handle")):
         loop.default_exception_handler(context)
 
 
-class _Threads(ThreadPoolExecutor):
-    """While the interpreter ends no thread takes work any more, and a member that is stopped then does it itself."""
+class _WorkerPool(ThreadPoolExecutor):
+    """A thread pool that runs work inline during interpreter shutdown, so that a member can still stop cleanly."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
-        """As every executor does."""
+        """Schedule ``function``, or run it in the calling thread if the pool no longer accepts work."""
         try:
             return super().submit(function, *args, **options)
         except RuntimeError:
             future: Future[T] = Future()
             try:
                 future.set_result(function(*args, **options))
-            except Exception as error:  # noqa: BLE001 - it belongs to the waiter
+            except Exception as error:  # noqa: BLE001 - passed to the caller through the future
                 future.set_exception(error)
             return future
 
 
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop that runs in this thread."""
+def current_event_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that is running in the current thread, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
 
 
-def check_process() -> None:
-    """Refuse to go on in a process that was forked from one with members.
+def check_not_forked() -> None:
+    """Check that this process was not forked from one that had already started a gossiper.
 
     Raises:
-        LifecycleError: says what to do instead.
+        LifecycleError: The process was forked after a gossiper had been started.
     """
     if _loops and os.getpid() not in _loops:
         raise LifecycleError(
-            "this process was forked from one in which a gossiper had been started, and threads and connections do not "
-            "survive that: start gossipers after the fork, or have multiprocessing spawn its processes"
+            "this process was forked after a gossiper had been started, but threads and connections do not survive a "
+            "fork; start gossipers after the fork, or use the 'spawn' start method of multiprocessing"
         )
 
 
-def _protocol_loop() -> asyncio.AbstractEventLoop:
-    check_process()
-    with _starting:
+def _get_protocol_loop() -> asyncio.AbstractEventLoop:
+    check_not_forked()
+    with _startup_lock:
         if not _loops:
             if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
                 raise LifecycleError(
-                    "gevent or eventlet has replaced the threads of this process, and a member needs real ones: use "
-                    "threads or asyncio instead, as with `gunicorn --worker-class gthread`"
+                    "gevent or eventlet has monkey-patched threading, but a gossiper needs native threads; use "
+                    "threads or asyncio instead, for example `gunicorn --worker-class gthread`"
                 )
             loop = asyncio.SelectorEventLoop()
             loop.set_exception_handler(_log_error)
-            loop.set_default_executor(_Threads(_THREADS, thread_name_prefix="gossiper"))
+            loop.set_default_executor(_WorkerPool(_WORKER_THREADS, thread_name_prefix="gossiper"))
             threading.Thread(target=loop.run_forever, name="gossiper", daemon=True).start()
             _loops[os.getpid()] = loop
         return _loops[os.getpid()]

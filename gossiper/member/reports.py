@@ -1,4 +1,4 @@
-"""What a running member tells about itself: values made from its engine on request, and lines of the log."""
+"""Status reports built from a running member's engine, and event formatting for logs and JSON output."""
 
 from __future__ import annotations
 
@@ -37,34 +37,34 @@ class PhiReport:
 
     endpoint: str
     phi: float
-    """Suspicion, to be compared with the threshold; 0 while nothing has arrived."""
+    """The suspicion level, which is compared with the threshold. It is 0 until the first heartbeat arrives."""
     interval_mean_seconds: float
-    """Mean time between two signs of life."""
+    """The mean interval between heartbeats or probe replies."""
     sample_count: int
-    """Times of which that is the mean."""
+    """The number of intervals from which the mean was computed."""
     silence_seconds: float
-    """Since the last sign of life; negative: there never was one."""
+    """The time since the last heartbeat or probe reply. It is negative if there has been none."""
     patience_seconds: float
-    """Silence at which phi reaches the threshold; 0 while nothing has arrived."""
+    """The length of silence at which phi reaches the threshold. It is 0 until the first heartbeat arrives."""
     liveness: Liveness
     detector: str
-    """"monitors": this node asks the endpoint itself; "heartbeats": it hears of it in digests only."""
+    """Either "monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
 
 
 @dataclass(frozen=True, slots=True)
 class FailureDetectorReport:
-    """The failure detector as a whole."""
+    """The state of the failure detector for all endpoints."""
 
     phi_threshold: float
     local_pause_remaining_seconds: float
-    """Above 0 while this node convicts nobody, because its own process stood still."""
+    """The remaining time during which this node convicts no endpoint, because its own process was paused."""
     endpoints: tuple[PhiReport, ...]
-    """All endpoints but the local one, ordered by endpoint."""
+    """The reports for all endpoints except the local one, sorted by endpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """This node itself."""
+    """A snapshot of the local node's identity, settings and counters."""
 
     endpoint: str
     host_id: str
@@ -78,39 +78,45 @@ class NodeInfo:
     interval_seconds: float
     seeds: tuple[str, ...]
     counters: tuple[tuple[str, float], ...]
-    """``GossipMetrics.snapshot()``: (name, value), ordered by name."""
+    """The (name, value) pairs from ``GossipMetrics.snapshot()``, sorted by name."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveReport:
-    """The peers that were live when this node left, by whether they have shown that they know."""
+    """The peers that were alive when this node left, split by whether they confirmed its departure."""
 
-    knowing: tuple[str, ...]
-    unaware: tuple[str, ...]
+    informed_peers: tuple[str, ...]
+    uninformed_peers: tuple[str, ...]
 
 
-def evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
-    """Seconds since the last sign of life, by endpoint; endpoints that never gave any are missing."""
+def compute_evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
+    """Return the seconds since each endpoint's last heartbeat or probe reply, omitting endpoints that have none."""
     table = state.table
-    ages = {table.endpoint(int(row)): now.monotonic - float(table.heard_at[row]) for row in table.rows()}
+    ages = {table.endpoint(int(slot)): now.monotonic - float(table.heard_at[slot]) for slot in table.rows()}
     return {endpoint: age for endpoint, age in ages.items() if np.isfinite(age)}
 
 
-def failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) -> FailureDetectorReport:
-    """How much this node suspects each other member. Members that are gone for good are left out."""
+def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) -> FailureDetectorReport:
+    """Return the suspicion level of every other member, excluding members that have left or been removed."""
     state, monitors = engine.state, engine.monitors
-    # While gossip is off, the silence of the others means nothing.
-    at = recorder.round_at if engine.stopped else now.monotonic
-    rows = state.table.rows()
-    rows = rows[rows != state.local_row]
-    reports = _phi_reports(state, rows, at - state.table.silent_since()[rows], "heartbeats", state.detector)
+    # Silence is meaningless while gossip is disabled, so report the state as of the last round.
+    as_of = recorder.round_at if engine.stopped else now.monotonic
+    slots = state.table.rows()
+    slots = slots[slots != state.local_row]
+    reports = _build_phi_reports(state, slots, as_of - state.table.silent_since()[slots], "heartbeats", state.detector)
     if monitors.policy.count:
-        # An endpoint that is DOWN is not watched any more, but the rhythm of its answers is still there.
-        down = rows[state.table.liveness[rows] == LivenessCode.DOWN]
-        down = down[monitors.detector.windows.last_seconds(down) >= state.table.known_since[down]]
-        reports |= _phi_reports(state, down, at - monitors.silent_since()[down], "monitors", monitors.detector)
-        watched = monitors.watched_rows()
-        reports |= _phi_reports(state, watched, monitors.silence(watched, at), "monitors", monitors.detector)
+        # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
+        down_slots = slots[state.table.liveness[slots] == LivenessCode.DOWN]
+        down_slots = down_slots[
+            monitors.detector.windows.last_seconds(down_slots) >= state.table.known_since[down_slots]
+        ]
+        reports |= _build_phi_reports(
+            state, down_slots, as_of - monitors.silent_since()[down_slots], "monitors", monitors.detector
+        )
+        monitored_slots = monitors.watched_rows()
+        reports |= _build_phi_reports(
+            state, monitored_slots, monitors.silence(monitored_slots, as_of), "monitors", monitors.detector
+        )
     return FailureDetectorReport(
         state.detector.threshold,
         engine.grace_seconds,
@@ -118,53 +124,53 @@ def failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) 
     )
 
 
-def _phi_reports(
-    state: ClusterState, rows: Rows, silence: Seconds, name: str, detector: PhiAccrualFailureDetector
+def _build_phi_reports(
+    state: ClusterState, slots: Rows, silence: Seconds, name: str, detector: PhiAccrualFailureDetector
 ) -> dict[str, PhiReport]:
-    """Reports by endpoint."""
+    """Return the report for each of ``slots``, keyed by endpoint."""
     columns = zip(
-        rows.tolist(),
-        np.nan_to_num(detector.phi(rows, silence)).tolist(),
-        np.nan_to_num(detector.windows.means_seconds(rows)).tolist(),
-        detector.windows.sample_counts(rows).tolist(),
+        slots.tolist(),
+        np.nan_to_num(detector.phi(slots, silence)).tolist(),
+        np.nan_to_num(detector.windows.means_seconds(slots)).tolist(),
+        detector.windows.sample_counts(slots).tolist(),
         np.where(np.isfinite(silence), silence, -1.0).tolist(),
-        np.nan_to_num(detector.patience_seconds(rows)).tolist(),
+        np.nan_to_num(detector.patience_seconds(slots)).tolist(),
         strict=True,
     )
     reports = {}
-    for row, phi, mean, samples, seconds, patience in columns:
-        view = state.view(row)
+    for slot, phi, mean, samples, seconds, timeout in columns:
+        view = state.view(slot)
         if view.status in GONE_STATUSES:
             continue
-        reports[view.endpoint] = PhiReport(view.endpoint, phi, mean, samples, seconds, patience, view.liveness, name)
+        reports[view.endpoint] = PhiReport(view.endpoint, phi, mean, samples, seconds, timeout, view.liveness, name)
     return reports
 
 
 def log_event(event: Event) -> None:
-    """Write one line per change of membership; changes of values are frequent, and only for debugging."""
+    """Log one line for an event. Value changes and user events are frequent, so they are logged at debug level."""
     if isinstance(event, StateChanged | UserEvent | Query | EventsMissed):
         logger.debug("%s", event)
         return
     if isinstance(event, LocalStopped):
         logger.error("stopped endpoint=%s reason=%s", event.endpoint, event.reason)
         return
-    more = ""
+    details = ""
     if isinstance(event, EndpointDead | EndpointForgotten):
-        more = f" reason={event.reason}"
+        details = f" reason={event.reason}"
         if isinstance(event, EndpointDead) and event.reason == "convicted":
             count = len(event.observers)
-            more = f": {count} monitor{'s' * (count != 1)} got no answer" if count else ": its heartbeats stopped"
+            details = f": {count} monitor{'s' * (count != 1)} got no reply" if count else ": its heartbeats stopped"
     elif isinstance(event, EndpointRemoved):
-        more = f" by={event.removed_by}"
+        details = f" by={event.removed_by}"
     elif isinstance(event, EndpointReplaced):
-        more = f" old={event.old.endpoint} old_host_id={event.old.host_id}"
+        details = f" old={event.old.endpoint} old_host_id={event.old.host_id}"
     view = event.old if isinstance(event, EndpointForgotten) else event.new
     change = type(event).__name__.removeprefix("Endpoint").lower()
-    logger.info("%s endpoint=%s generation=%d%s", change, event.endpoint, view.generation, more)
+    logger.info("%s endpoint=%s generation=%d%s", change, event.endpoint, view.generation, details)
 
 
-#: All others are named after their class: EndpointJoined is "joined".
-_NAMES: Final = {
+#: Event names that differ from the default, which is derived from the class name (EndpointJoined becomes "joined").
+_EVENT_NAMES: Final = {
     "StateChanged": "changed",
     "LocalStopped": "stopped",
     "EventsMissed": "missed",
@@ -172,10 +178,10 @@ _NAMES: Final = {
 }
 
 
-def event_fields(event: Event) -> dict[str, Any]:
-    """An event for people and for JSON, such as ``{"event": "dead", "endpoint": ..., "reason": "shutdown"}``."""
+def event_to_dict(event: Event) -> dict[str, Any]:
+    """Convert an event to a JSON-compatible dict such as ``{"event": "dead", "endpoint": ..., "reason": ...}``."""
     kind = type(event).__name__
-    fields: dict[str, Any] = {"event": _NAMES.get(kind, kind.removeprefix("Endpoint").lower())}
+    fields: dict[str, Any] = {"event": _EVENT_NAMES.get(kind, kind.removeprefix("Endpoint").lower())}
     fields["endpoint"] = getattr(event, "endpoint", None)
     if isinstance(event, StateChanged):
         return {**fields, "values": {key: event.new.get(key) for key in event.keys}}

@@ -1,8 +1,9 @@
-"""The runner keeps a member going: it runs the gossip protocol. Applications call ``Gossiper``.
+"""The I/O driver of the gossip protocol. Applications use it through ``Gossiper`` or ``AsyncGossiper``.
 
-The engine (``gossiper.core.engine``) decides. The runner tells it what happened (a round is due, a message came) and
-does what it answers (send, write, notify). Everything belongs to one event loop, and one task owns all others: the
-engine needs no lock, and a peer that hangs costs one deadline in a task of its own.
+The engine (``gossiper.core.engine``) makes all decisions. The runner passes it events, such as a due round or a
+received message, and executes the effects that it returns, such as sending, persisting and notifying. Everything runs
+on one event loop under one root task, so the engine needs no lock of its own. Each send has its own task, so an
+unresponsive peer delays only that task, and only until its deadline.
 """
 
 from __future__ import annotations
@@ -67,11 +68,11 @@ from gossiper.errors import (
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
-from gossiper.member.joining import Joined, Joining
-from gossiper.member.persistence import MemberFiles, changes_peers, peers_to_keep
+from gossiper.member.persistence import MemberFiles, collect_peer_states, has_peer_changes
 from gossiper.member.reports import log_event
+from gossiper.member.startup import Startup, StartupResult
 from gossiper.member.subscriptions import Answers, Subscription
-from gossiper.member.watchdog import ApplicationWatch
+from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
 from gossiper.transport.base import Transport
@@ -86,13 +87,13 @@ logger = get_logger(__name__)
 Services = Sequence[Callable[["grpc.aio.Server"], None]]
 Clock = Callable[[], Now]
 
-#: Changed peers are saved every so many intervals.
+#: How often the peers file is checked for changes and saved, in gossip intervals.
 PEERS_STORE_INTERVALS: Final = 2
 
 
 def system_clock() -> Now:
-    """Both clocks of this machine; the monotonic one counts suspended time, which ``time.monotonic`` does not."""
-    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # that of Linux, that of macOS
+    """Return the monotonic and wall-clock times. Unlike ``time.monotonic``, this includes time spent suspended."""
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS
     return Now(time.clock_gettime(clock), time.time())
 
 
@@ -115,131 +116,135 @@ class ProtocolRunner:
             from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
 
             transport = GrpcTransport(
-                config.listen, metrics=metrics, services=services, tls=config.credentials(), on_ended=self._ended
+                config.listen,
+                metrics=metrics,
+                services=services,
+                tls=config.credentials(),
+                on_connection_lost=self._on_connection_closed,
             )
         self.transport = transport
         self.lock = threading.RLock()
-        """Held while the engine changes, and by other threads that read it. Nothing waits or logs under it."""
+        """Guards the engine against readers in other threads. Never block or log while holding it."""
         self.files = MemberFiles(config.data_dir)
-        self._rng = random.Random(config.random_seed)  # noqa: S311 - chooses peers, guards nothing
+        self._rng = random.Random(config.random_seed)  # noqa: S311 - used for peer selection, not for security
         self.seeds = Seeds(
             config.seeds,
             rng=self._rng,
             interval_seconds=config.seed_reload_seconds,
-            on_change=self._seeds_changed,
+            on_change=self._on_seeds_changed,
         )
         self.started_at = Now(0.0, 0.0)
         self.recorder: Recorder
-        """What happened lately, to explain it; set with ``engine``."""
+        """The recent history used for explanations. It is set together with ``engine``."""
         self.running = False
-        """The engine takes events: from the end of the start to the end of the announced shutdown."""
+        """True while the engine accepts events: from the end of startup until the shutdown has been announced."""
         self.failure: str | None = None
-        """Why this node stopped by itself; None: it did not."""
+        """The reason why this node stopped by itself, or None if it did not."""
         self.subscriptions: WeakValueDictionary[int, Subscription] = WeakValueDictionary()
-        """Numbered, so that events reach them in a fixed order."""
-        self.application: ApplicationWatch | None = None
-        """Set before the start by those whose application has a thread of its own."""
+        """The active subscriptions. They are numbered so that events are delivered in a deterministic order."""
+        self.watchdog: ApplicationWatchdog | None = None
+        """The application watchdog. It is set before startup if the protocol runs in a dedicated thread."""
         self._health = ChangeHealth(serving=True, reason="")
-        """As the application said last."""
-        self._standstill = ""
-        """Why the application does not serve although it did not say so."""
-        self._joining: Joining | None = None
-        self._joined: Joined | None = None
-        self._main: asyncio.Task[None] | None = None
-        self._start_over = asyncio.Event()
-        self._stopping = asyncio.Event()
+        """The health that the application reported most recently."""
+        self._stall_reason = ""
+        """The reason why the watchdog marked the application as not serving, or an empty string."""
+        self._startup: Startup | None = None
+        self._startup_result: StartupResult | None = None
+        self._main_task: asyncio.Task[None] | None = None
+        self._startup_done = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
-        self._sends: set[asyncio.Task[None]] = set()
+        self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
-        self._ticket = 0
-        """Number of the last publish or query; the engine names it when it tells what became of it."""
-        self._publishes: dict[int, asyncio.Future[int]] = {}
+        self._last_ticket = 0
+        """The id of the latest publish or query. The engine includes it in the effect that reports the result."""
+        self._pending_publishes: dict[int, asyncio.Future[int]] = {}
         self._queries: dict[int, Answers] = {}
         self._warnings = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
-        """The hour in which peers were saved; 0: they have changed since."""
+        """The hour in which the peers were last saved, or 0 if they have changed since then."""
 
     @property
-    def joined(self) -> Joined:
-        """The result of the start.
+    def startup_result(self) -> StartupResult:
+        """The result of startup.
 
         Raises:
-            NotRunningError: not started yet.
+            NotRunningError: Startup has not completed.
         """
-        if self._joined is None:
+        if self._startup_result is None:
             raise NotRunningError("the gossiper is not running")
-        return self._joined
+        return self._startup_result
 
     @property
     def engine(self) -> GossipEngine:
-        """The engine, whose state may be read at any time.
+        """The gossip engine. Its state may be read at any time.
 
         Raises:
-            NotRunningError: not started yet.
+            NotRunningError: Startup has not completed.
         """
-        return self.joined.engine
+        return self.startup_result.engine
 
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Join the cluster and begin to gossip; see ``Gossiper.start``."""
-        if self._main is not None:
-            raise LocalStateError("a gossiper is started once")
-        main = self._main = asyncio.create_task(self._live(), name=f"gossiper {self.config.listen}")
-        main.add_done_callback(lambda _: self._start_over.set())
+        """Join the cluster and start gossiping. This implements ``AsyncGossiper.start``."""
+        if self._main_task is not None:
+            raise LocalStateError("this gossiper has already been started; create a new one")
+        main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
+        main_task.add_done_callback(lambda _: self._startup_done.set())
         try:
-            await self._start_over.wait()
+            await self._startup_done.wait()
         except asyncio.CancelledError:
-            main.cancel()
-            await asyncio.wait([main])
+            main_task.cancel()
+            await asyncio.wait([main_task])
             raise
-        if self._joined is None:
-            if self._stopping.is_set() or main.cancelled():
+        if self._startup_result is None:
+            if self._stop_requested.is_set() or main_task.cancelled():
                 raise NotRunningError("the gossiper was stopped while it was starting")
-            main.result()
+            main_task.result()
 
     async def stop(self) -> None:
-        """Announce the shutdown and end; see ``Gossiper.stop``."""
-        if self._main is None:
+        """Announce the shutdown and stop. This implements ``AsyncGossiper.stop``."""
+        if self._main_task is None:
             return
-        if self._joined is None and not self._stopping.is_set():
-            self._main.cancel()
-        self._stopping.set()
-        # A cancelled stop must still end what runs; the task itself is bounded by the grace.
-        await asyncio.shield(asyncio.wait([self._main]))
-        if self._joined is not None and not self._main.cancelled():
-            self._main.result()
+        if self._startup_result is None and not self._stop_requested.is_set():
+            self._main_task.cancel()
+        self._stop_requested.set()
+        # Shutdown must continue even if this call is canceled. The grace period bounds how long it takes.
+        await asyncio.shield(asyncio.wait([self._main_task]))
+        if self._startup_result is not None and not self._main_task.cancelled():
+            self._main_task.result()
 
     async def abort(self) -> None:
-        """End at once, as a crash does; see ``Gossiper.abort``."""
-        if self._main is None or self._main.done():
+        """Stop immediately to simulate a crash. This implements ``AsyncGossiper.abort``."""
+        if self._main_task is None or self._main_task.done():
             return
-        # The transport goes first, so that no peer sees the end.
+        # Stop the transport first, so that no peer observes the shutdown.
         await self.transport.stop(0.0)
-        self._main.cancel()
-        await asyncio.wait([self._main])
+        self._main_task.cancel()
+        await asyncio.wait([self._main_task])
 
     async def wait_stopped(self) -> None:
-        """Wait for the end; at once when it was never started."""
-        if self._main is not None:
-            await asyncio.shield(asyncio.wait([self._main]))
+        """Wait until the runner has stopped. Return immediately if it was never started."""
+        if self._main_task is not None:
+            await asyncio.shield(asyncio.wait([self._main_task]))
 
-    async def _live(self) -> None:
-        """The whole life of the node. Where it is cancelled it was killed: nothing more is sent or written."""
+    async def _run(self) -> None:
+        """Run the node from startup to shutdown. Cancellation acts like a crash: nothing more is sent or written."""
         try:
             await self._join()
             self.running = True
-            self._start_over.set()
+            self._startup_done.set()
             await self._gossip()
             await self._store_peers()
         except Exception as error:
-            if self._joined is not None:
-                self.failure = f"a defect ended it: {error!r}"
+            if self._startup_result is not None:
+                self.failure = f"stopped by an internal error: {error!r}"
             raise
         finally:
             self.running = False
             self._tasks = None
-            self._end_waits("the gossiper stopped before the values were published")
+            self._fail_pending_publishes("the gossiper stopped before the values were published")
             for answers in self._queries.values():
                 answers.end()
             for subscription in tuple(self.subscriptions.values()):
@@ -247,12 +252,12 @@ class ProtocolRunner:
             try:
                 await self.transport.stop(self.config.shutdown_grace_seconds)
             finally:
-                # It waits for a write that is under way, also when nobody waits here any more.
+                # close() waits for any write in progress, and must finish even if this task is canceled.
                 await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self.files.close))
         logger.info("stopped endpoint=%s", self.engine.config.endpoint)
 
     async def _join(self) -> None:
-        self._joining = Joining(
+        self._startup = Startup(
             self.config,
             files=self.files,
             transport=self.transport,
@@ -260,73 +265,76 @@ class ProtocolRunner:
             clock=self.clock,
             rng=self._rng,
         )
-        joined = await self._joining.run(self._receive)
+        startup_result = await self._startup.run(self._handle_request)
         self.started_at = self.clock()
-        self._joined = joined
-        self.recorder = Recorder(joined.engine)
-        self.metrics.add_source(self._gauges)
-        engine = joined.engine
+        self._startup_result = startup_result
+        self.recorder = Recorder(startup_result.engine)
+        self.metrics.add_source(self._collect_gauges)
+        engine = startup_result.engine
         logger.info(
-            "started endpoint=%s generation=%d host_id=%s", engine.config.endpoint, engine.generation, joined.host_id
+            "started endpoint=%s generation=%d host_id=%s",
+            engine.config.endpoint,
+            engine.generation,
+            startup_result.host_id,
         )
 
     async def _gossip(self) -> None:
-        """Gossip until a stop is asked for, then announce it."""
+        """Gossip until a stop is requested, then announce the shutdown."""
         async with asyncio.TaskGroup() as tasks:
             self._tasks = tasks
             timers = [
-                tasks.create_task(self._rounds(), name="gossip rounds"),
+                tasks.create_task(self._run_rounds(), name="gossip rounds"),
                 tasks.create_task(self.seeds.run(), name="gossip seeds"),
-                tasks.create_task(self._keep_peers(), name="gossip peers"),
+                tasks.create_task(self._store_peers_periodically(), name="gossip peers"),
             ]
-            if self.application is not None:
-                timers.append(tasks.create_task(self._watch(self.application), name="gossip application"))
+            if self.watchdog is not None:
+                timers.append(tasks.create_task(self._run_watchdog(self.watchdog), name="gossip application"))
             try:
-                await self._stopping.wait()
+                await self._stop_requested.wait()
                 for timer in timers:
                     timer.cancel()
                 if self.failure is None:
                     await self._announce_shutdown()
             finally:
-                # From here on peers are refused: the group that would carry what they cause is ending.
+                # Reject requests from now on, because the task group that would run their effects is closing.
                 self.running = False
-            for task in self._sends:
+            for task in self._send_tasks:
                 task.cancel()
 
     async def _announce_shutdown(self) -> None:
-        before = set(self._sends)
-        self.report(ShutdownRequested())
-        announcements = self._sends - before
+        earlier_tasks = set(self._send_tasks)
+        self.dispatch(ShutdownRequested())
+        announcements = self._send_tasks - earlier_tasks
         if announcements:
             await asyncio.wait(announcements, timeout=self.config.shutdown_grace_seconds)
 
-    async def _rounds(self) -> None:
+    async def _run_rounds(self) -> None:
         interval = self.config.interval_seconds
-        due = self.clock().monotonic
+        due_at = self.clock().monotonic
         while True:
-            await asyncio.sleep(max(0.0, due - self.clock().monotonic))
-            # After a pause one round is run, not all that were missed.
+            await asyncio.sleep(max(0.0, due_at - self.clock().monotonic))
+            # After a pause, run a single round instead of catching up on all missed rounds.
             now = self.clock().monotonic
-            due = due + interval if due + interval > now else now + interval
-            self.report(RoundDue())
+            due_at = due_at + interval if due_at + interval > now else now + interval
+            self.dispatch(RoundDue())
 
-    async def _watch(self, application: ApplicationWatch) -> None:
-        """Tell the cluster when the application stands still, and when it moves again."""
+    async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
+        """Publish a health change whenever the application stalls or recovers."""
         while True:
-            await asyncio.sleep(application.look_seconds)
-            standstill = application.look()
-            if standstill != self._standstill:
-                with suppress(GossipError):  # gossip is off, or the node is leaving
-                    self.order(ChangeHealth(serving=False, reason=standstill) if standstill else self._health)
-                    self._standstill = standstill
+            await asyncio.sleep(watchdog.poll_interval_seconds)
+            stall_reason = watchdog.poll()
+            if stall_reason != self._stall_reason:
+                with suppress(GossipError):  # gossip is disabled, or the node is leaving
+                    self.execute(ChangeHealth(serving=False, reason=stall_reason) if stall_reason else self._health)
+                    self._stall_reason = stall_reason
 
-    async def _keep_peers(self) -> None:
+    async def _store_peers_periodically(self) -> None:
         while True:
             await asyncio.sleep(PEERS_STORE_INTERVALS * self.config.interval_seconds)
             await self._store_peers()
 
     async def _store_peers(self) -> None:
-        """Write down the other members when they have changed, and every hour, since memory of them ends after days."""
+        """Save the peers if they have changed, and at least hourly because saved entries expire after a few days."""
         wall_seconds = self.clock().wall
         if self.config.data_dir is None or self._peers_stored_at == seen_now(wall_seconds):
             return
@@ -334,110 +342,111 @@ class ProtocolRunner:
         config, generation = self.engine.config, self.engine.generation
         sender = Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, generation)
         try:
-            await asyncio.to_thread(self.files.store_peers, sender, peers_to_keep(self.engine, wall_seconds))
+            await asyncio.to_thread(self.files.store_peers, sender, collect_peer_states(self.engine, wall_seconds))
         except LocalStateError as error:
             self._peers_stored_at = 0
             self._warn("peers", f"peers cannot be saved: {error}")
         except Exception:
-            # A defect costs the file, not the membership.
+            # A bug here should affect only the peers file, not membership.
             self.metrics.increment("gossiper_internal_errors_total")
             logger.exception("internal_error saving peers")
 
-    # -- what applications ask for -----------------------------------------------------------------------------------
+    # -- application requests ----------------------------------------------------------------------------------------
 
-    def order(self, event: EngineEvent) -> None:
-        """Have the engine do what the application or an operator wants.
+    def execute(self, event: EngineEvent) -> None:
+        """Pass a command from the application or an operator to the engine.
 
         Raises:
-            NotRunningError: not started, or stopping.
-            GossipError: the engine refuses; nothing has changed.
+            NotRunningError: The runner has not been started or is stopping.
+            PublishError: A string in the command cannot be encoded as UTF-8.
+            GossipError: The engine rejected the command. Nothing has changed.
         """
-        if not self.running or self._stopping.is_set():
+        if not self.running or self._stop_requested.is_set():
             raise NotRunningError("the gossiper is not running")
         try:
             self._handle(event)
         except UnicodeEncodeError as error:
-            raise PublishError(f"{error.object!r} is no text: it holds half a character") from None
+            raise PublishError(f"{error.object!r} is not valid Unicode: it contains a lone surrogate") from None
 
     def set_health(self, health: ChangeHealth) -> None:
-        """Tell the cluster what the application says of itself. While it stands still, that is said again soon."""
-        self.order(health)
-        self._health, self._standstill = health, ""
+        """Publish the health that the application reports. If it is still stalled, the watchdog overrides it again."""
+        self.execute(health)
+        self._health, self._stall_reason = health, ""
 
     async def publish(self, values: dict[str, str | None], expires_at_ms: int) -> int:
-        """Publish values of this node; the version that they got."""
-        self._ticket += 1
-        ticket = self._ticket
-        published: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._publishes[ticket] = published
+        """Publish values of this node and return the version assigned to them."""
+        self._last_ticket += 1
+        ticket = self._last_ticket
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._pending_publishes[ticket] = future
         try:
-            self.order(Publish(values, ticket, expires_at_ms))
-            return await published
+            self.execute(Publish(values, ticket, expires_at_ms))
+            return await future
         finally:
-            self._publishes.pop(ticket, None)
+            self._pending_publishes.pop(ticket, None)
 
-    def ask(self, query: Query) -> Answers:
-        """Ask other nodes."""
-        self._ticket += 1
-        answers = self._queries[self._ticket] = Answers()
+    def send_query(self, query: Query) -> Answers:
+        """Send ``query`` and return an iterator over its answers."""
+        self._last_ticket += 1
+        answers = self._queries[self._last_ticket] = Answers()
         try:
-            self.order(AskAll(query, self._ticket))
+            self.execute(AskAll(query, self._last_ticket))
         except GossipError:
-            del self._queries[self._ticket]
+            del self._queries[self._last_ticket]
             raise
         return answers
 
     def subscribe(self, subscription: Subscription) -> None:
-        """Give it every event from now on, until nothing else refers to it any more."""
+        """Deliver all future events to ``subscription`` until it is closed or garbage collected."""
         self.subscriptions[max(self.subscriptions, default=0) + 1] = subscription
         if not self.running:
             subscription.close()
 
-    async def switch_off(self) -> None:
-        """Announce the shutdown; the node runs on without gossip."""
+    async def disable_gossip(self) -> None:
+        """Announce a shutdown and stop gossiping, but keep the node running."""
         if not self.running:
             raise NotRunningError("the gossiper is not running")
         await self._announce_shutdown()
-        self._end_waits("gossip was switched off before these values were published")
+        self._fail_pending_publishes("gossip was disabled before the values were published")
 
-    async def switch_on(self) -> None:
-        """Gossip again, in a new generation that is on disk before any peer hears of it."""
+    async def enable_gossip(self) -> None:
+        """Resume gossiping with a new generation, which is persisted before it is sent to any peer."""
         if not self.running:
             raise NotRunningError("the gossiper is not running")
         engine = self.engine
-        # One that was written just as gossip went off was never begun, but it is used up.
-        stored = (await asyncio.to_thread(self.files.load)).generation or 0
-        generation = next_generation(max(engine.generation, stored), self.clock().wall)
+        # A generation that was persisted just as gossip was disabled never took effect, but cannot be reused.
+        stored_generation = (await asyncio.to_thread(self.files.load)).generation or 0
+        generation = next_generation(max(engine.generation, stored_generation), self.clock().wall)
         if engine.stopped and engine.local.status == Status.SHUTDOWN:
             await asyncio.to_thread(self.files.store_generation, generation)
-        self.order(EnableRequested(generation))
+        self.execute(EnableRequested(generation))
 
-    def _end_waits(self, reason: str) -> None:
-        for published in self._publishes.values():
-            if not published.done():
-                published.set_exception(NotRunningError(reason))
-                # Read once here, or a caller that gave up would leave a warning about it.
-                published.exception()
+    def _fail_pending_publishes(self, reason: str) -> None:
+        for future in self._pending_publishes.values():
+            if not future.done():
+                future.set_exception(NotRunningError(reason))
+                # Mark the exception as retrieved, so that asyncio does not warn if the caller has stopped waiting.
+                future.exception()
 
-    # -- the engine: what happened, and what it wants ----------------------------------------------------------------
+    # -- engine events and effects -----------------------------------------------------------------------------------
 
-    def report(self, event: EngineEvent) -> None:
-        """Tell the engine what happened. A defect in it is logged and counted, and membership goes on."""
+    def dispatch(self, event: EngineEvent) -> None:
+        """Pass an event to the engine. Exceptions are logged and counted, so that a bug does not stop gossip."""
         try:
             self._handle(event)
         except Exception:
             self.metrics.increment("gossiper_internal_errors_total")
             logger.exception("internal_error event=%s", type(event).__name__)
 
-    def _receive(self, request: Request) -> Reply:
-        """Answer a request of a peer."""
-        if self._joined is None and self._joining is not None:
-            return self._joining.answer(request)
+    def _handle_request(self, request: Request) -> Reply:
+        """Handle a request from a peer and return the reply."""
+        if self._startup_result is None and self._startup is not None:
+            return self._startup.answer(request)
         if not self.running:
             raise PeerProtocolError("not_running", "this node has stopped")
         reply = self._handle(RequestReceived(request))
         if reply is None:
-            raise AssertionError("the engine answers every request it admits")
+            raise AssertionError("the engine accepted a request but produced no reply")
         return reply
 
     def _handle(self, event: EngineEvent) -> Reply | None:
@@ -453,65 +462,65 @@ class ProtocolRunner:
             if isinstance(effect, Answer):
                 reply = effect.reply
             else:
-                self._carry_out(effect)
+                self._apply_effect(effect)
         return reply
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
             case Send(peer, request):
                 self._send(peer, request)
             case WakeAt(monotonic):
                 delay_seconds = max(0.0, monotonic - self.clock().monotonic)
-                asyncio.get_running_loop().call_later(delay_seconds, self._timer_due)
+                asyncio.get_running_loop().call_later(delay_seconds, self._on_timer)
             case Notify(event):
                 self._notify(event)
             case Published(ticket, version):
-                published = self._publishes.pop(ticket, None)
-                if published is not None and not published.done():
-                    published.set_result(version)
+                future = self._pending_publishes.pop(ticket, None)
+                if future is not None and not future.done():
+                    future.set_result(version)
             case Answered(ticket, answer):
                 self._queries[ticket].put(answer)
-            case QueryOver(ticket, silent):
-                self._queries.pop(ticket).end(silent)
+            case QueryOver(ticket, unresponsive_peers):
+                self._queries.pop(ticket).end(unresponsive_peers)
             case PersistGeneration(generation):
                 self._spawn(self._persist(generation), name="persist generation")
             case Stop(reason):
                 self.failure = reason
-                self._stopping.set()
+                self._stop_requested.set()
             case Count(name, label, amount, label_name):
                 self.metrics.increment(name, amount, **({label_name: label} if label else {}))
             case Warn(key, text):
                 self._warn(key, text)
 
-    def _timer_due(self) -> None:
+    def _on_timer(self) -> None:
         if self.running:
-            self.report(TimerDue())
+            self.dispatch(TimerDue())
 
-    def _ended(self, peer: str) -> None:
+    def _on_connection_closed(self, peer: str) -> None:
         if self.running:
-            self.report(ConnectionEnded(peer))
+            self.dispatch(ConnectionEnded(peer))
 
-    def _seeds_changed(self, result: ReloadResult) -> None:
-        if self.running:  # else the engine will begin with them
-            self.report(SeedsChanged(result.seeds))
+    def _on_seeds_changed(self, result: ReloadResult) -> None:
+        if self.running:  # otherwise the engine receives the seeds when it is created
+            self.dispatch(SeedsChanged(result.seeds))
 
     def _notify(self, event: Event) -> None:
         log_event(event)
-        if changes_peers(event):
+        if has_peer_changes(event):
             self._peers_stored_at = 0
 
     async def _persist(self, generation: int) -> None:
         try:
             await asyncio.to_thread(self.files.store_generation, generation)
-        except Exception as error:  # noqa: BLE001 - there may be no thread to write it in; the engine tries again
-            self.report(GenerationNotPersisted(generation, str(error)))
+        except Exception as error:  # noqa: BLE001 - even starting a worker thread can fail; the engine retries
+            self.dispatch(GenerationNotPersisted(generation, str(error)))
         else:
-            self.report(GenerationPersisted(generation))
+            self.dispatch(GenerationPersisted(generation))
 
     def _warn(self, key: str, text: str) -> None:
         self._warnings.log(logger, logging.WARNING, key, "%s", text)
 
-    def _gauges(self) -> list[Sample]:
+    def _collect_gauges(self) -> list[Sample]:
         monitors, table, tls = self.engine.monitors, self.engine.state.table, self.config.credentials()
         certificate = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
         with self.lock:
@@ -527,16 +536,16 @@ class ProtocolRunner:
                 Sample("gossiper_suspects", float(len(monitors.suspects()))),
             ]
 
-    # -- sends -------------------------------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------------------------------
 
     def _send(self, peer: str, request: Request) -> None:
         kind = (peer, type(request))
-        # Repetitions to peers that hang leave room for messages to the others.
-        same_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self._sends) < SENDS_IN_FLIGHT_MAX // 2 else 1
-        if self._in_flight[kind] >= same_max or len(self._sends) >= SENDS_IN_FLIGHT_MAX:
-            # Gossip repeats itself: what is left out now is said again in the next round.
+        # Under load, limit retries to unresponsive peers so that capacity remains for the other peers.
+        per_peer_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self._send_tasks) < SENDS_IN_FLIGHT_MAX // 2 else 1
+        if self._in_flight[kind] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX:
+            # Skipping is safe, because gossip sends the same information again in the next round.
             self.metrics.increment("gossiper_sends_skipped_total")
-            self.report(SendFailed(peer, request, "busy"))
+            self.dispatch(SendFailed(peer, request, "busy"))
             return
         self._in_flight[kind] += 1
         self._spawn(self._deliver(peer, request), name=f"send {type(request).__name__} to {peer}")
@@ -546,8 +555,8 @@ class ProtocolRunner:
             work.close()
             return
         task = self._tasks.create_task(work, name=name)
-        self._sends.add(task)
-        task.add_done_callback(self._sends.discard)
+        self._send_tasks.add(task)
+        task.add_done_callback(self._send_tasks.discard)
 
     async def _deliver(self, peer: str, request: Request) -> None:
         event: EngineEvent
@@ -557,10 +566,10 @@ class ProtocolRunner:
             event = ReplyReceived(peer, request, reply)
         except TransportError as error:
             if not error.retriable:
-                self._warn(f"{peer} {error.reason}", f"{peer} refused a message: {error}")
+                self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")
             event = SendFailed(peer, request, error.reason)
         except Exception:
-            # A defect in a transport costs this message, not the membership.
+            # A bug in the transport should affect only this message, not membership.
             self.metrics.increment("gossiper_internal_errors_total")
             logger.exception("internal_error send=%s peer=%s", type(request).__name__, peer)
             event = SendFailed(peer, request, "internal_error")
@@ -569,4 +578,4 @@ class ProtocolRunner:
             self._in_flight[kind] -= 1
             if not self._in_flight[kind]:
                 del self._in_flight[kind]
-        self.report(event)
+        self.dispatch(event)

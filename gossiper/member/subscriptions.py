@@ -1,7 +1,7 @@
-"""What an application reads from a member: events, watched values, and answers to its queries.
+"""Iterators through which an application receives events, watched values and query answers.
 
-Each is an iterator: ``async for`` on any event loop, ``for`` in any thread. It never blocks gossip: a slow reader of
-events misses some, and is told how many.
+Each iterator supports ``async for`` on any event loop and ``for`` in any thread. A slow consumer never blocks gossip.
+Instead, the oldest events are dropped and the consumer is notified of how many it missed.
 """
 
 from __future__ import annotations
@@ -20,140 +20,145 @@ from gossiper.core.events import EndpointForgotten, EndpointReplaced, EndpointVi
 from gossiper.core.messages import Query, QueryAnswer, UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
-from gossiper.member.protocol_loop import result_of, running_loop
+from gossiper.member.protocol_loop import current_event_loop, wait_for_result
 
 T = TypeVar("T")
 
 
 class _Queue(Generic[T]):
-    """Carries items from the thread of the protocol to one reader, wherever that is."""
+    """A queue that passes items from the protocol thread to a single consumer in any thread or event loop."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._items: deque[T] = deque()
         self._closed = False
-        self._news: Future[None] | None = None
-        """What the reader waits for."""
+        self._wakeup: Future[None] | None = None
+        """The future that wakes up the waiting consumer."""
 
     def __iter__(self) -> Self:
-        """Itself."""
+        """Return this iterator."""
         return self
 
     def __next__(self) -> T:
-        """Block this thread until there is a next item."""
-        if running_loop() is not None:
-            raise LifecycleError("'for' would block the event loop of this thread; write 'async for'")
-        while (news := self._wait_for()) is not None:
-            result_of(news)
-        if (item := self._take()) is None:
+        """Return the next item, blocking the current thread until one is available."""
+        if current_event_loop() is not None:
+            raise LifecycleError("'for' would block this thread's event loop; use 'async for' instead")
+        while (wakeup := self._prepare_wait()) is not None:
+            wait_for_result(wakeup)
+        if (item := self._pop()) is None:
             raise StopIteration
         return item
 
     def __aiter__(self) -> Self:
-        """Itself."""
+        """Return this iterator."""
         return self
 
     async def __anext__(self) -> T:
         """Wait for the next item."""
-        while (news := self._wait_for()) is not None:
-            _waiting.add(self)
+        while (wakeup := self._prepare_wait()) is not None:
+            _awaited_queues.add(self)
             try:
-                await asyncio.wrap_future(news)
+                await asyncio.wrap_future(wakeup)
             finally:
-                _waiting.discard(self)
-        if (item := self._take()) is None:
+                _awaited_queues.discard(self)
+        if (item := self._pop()) is None:
             raise StopAsyncIteration
         return item
 
     def batch(self, timeout_seconds: float) -> list[T] | None:
-        """All items that wait, as soon as there is one; an empty list after the timeout, None at the end.
+        """Block the current thread until at least one item is available, then remove all queued items.
 
-        Blocks this thread.
+        Args:
+            timeout_seconds: The maximum time to wait, in seconds.
+
+        Returns:
+            The queued items, an empty list if the timeout expired, or None if the iterator is closed and empty.
         """
-        if (news := self._wait_for()) is not None:
+        if (wakeup := self._prepare_wait()) is not None:
             with suppress(TimeoutError):
-                news.result(timeout_seconds)
+                wakeup.result(timeout_seconds)
         items = []
-        while (item := self._take()) is not None:
+        while (item := self._pop()) is not None:
             items.append(item)
         return None if self._closed and not items else items
 
     def close(self) -> None:
-        """Take no more items; those that wait can still be read. Idempotent."""
+        """Stop accepting items. Items that are already queued can still be read. This method is idempotent."""
         with self._lock:
             self._closed = True
-            self._tell()
+            self._wake_consumer()
 
-    def _wait_for(self) -> Future[None] | None:
-        """None when there is an item, or will never be one."""
+    def _prepare_wait(self) -> Future[None] | None:
+        """Return a future to wait on, or None if an item is available or the queue is closed."""
         with self._lock:
             if self._items or self._closed:
                 return None
-            self._news = Future()
-            return self._news
+            self._wakeup = Future()
+            return self._wakeup
 
-    def _take(self) -> T | None:
-        """The next item; None at the end."""
+    def _pop(self) -> T | None:
+        """Remove and return the next item, or return None if the queue is empty."""
         with self._lock:
             return self._items.popleft() if self._items else None
 
-    def _tell(self) -> None:
-        news, self._news = self._news, None
-        # A reader that was cancelled has cancelled it, too.
-        if news is not None and news.set_running_or_notify_cancel():
-            news.set_result(None)
+    def _wake_consumer(self) -> None:
+        wakeup, self._wakeup = self._wakeup, None
+        # Canceling the consumer also cancels the future.
+        if wakeup is not None and wakeup.set_running_or_notify_cancel():
+            wakeup.set_result(None)
 
 
-#: The gossiper has only weak references to its subscriptions, and a task that waits for an event may have no other.
-_waiting: Final[set[_Queue[Any]]] = set()
+#: Strong references to the queues that tasks are waiting on. The gossiper references its subscriptions only weakly, so
+#: a waiting task could otherwise be garbage collected.
+_awaited_queues: Final[set[_Queue[Any]]] = set()
 
 
 class Subscription(_Queue[Event]):
-    """An iterator of events: first a snapshot of what is known, then every change, until the gossiper stops.
+    """An iterator that yields events for the current members, and then every change until the gossiper stops.
 
-    It ends with ``close``, or when nothing refers to it any more, as after a ``break`` out of ``async for event in
-    g.events()``. At most ``EVENT_QUEUE_MAX`` changes wait; beyond that the oldest are dropped, and one ``EventsMissed``
-    says how many. For one reader.
+    A subscription ends when it is closed or no longer referenced, for example after a ``break`` out of ``async for
+    event in g.events()``. At most ``EVENT_QUEUE_MAX`` changes are queued. Beyond that, the oldest are dropped and a
+    single ``EventsMissed`` reports their number. A subscription supports only one consumer.
     """
 
     def __init__(self, snapshot: Iterable[Event] = ()) -> None:
         super().__init__()
         self._items.extend(snapshot)
-        self._room = EVENT_QUEUE_MAX + len(self._items)
-        self._missed = 0
+        self._capacity = EVENT_QUEUE_MAX + len(self._items)
+        self._missed_count = 0
 
     def put(self, event: Event) -> None:
-        """Add one change; for the gossiper, which never waits here."""
+        """Queue an event without blocking. Only the gossiper calls this method."""
         with self._lock:
             if self._closed:
                 return
-            if len(self._items) >= self._room:
+            if len(self._items) >= self._capacity:
                 self._items.popleft()
-                self._missed += 1
+                self._missed_count += 1
             self._items.append(event)
-            self._tell()
+            self._wake_consumer()
 
     async def aclose(self) -> None:
         """Unsubscribe."""
         self.close()
 
     def skip(self) -> None:
-        """Drop all events that wait."""
+        """Discard all queued events."""
         with self._lock:
             self._items.clear()
-            self._missed = 0
+            self._missed_count = 0
 
-    def _take(self) -> Event | None:
+    def _pop(self) -> Event | None:
         with self._lock:
-            if self._missed:
-                missed, self._missed = self._missed, 0
-                return EventsMissed(missed)
+            if self._missed_count:
+                missed_count, self._missed_count = self._missed_count, 0
+                return EventsMissed(missed_count)
             return self._items.popleft() if self._items else None
 
 
 @dataclass(frozen=True, slots=True)
 class WatchedValue:
-    """A value under a watched prefix: ``value`` is None when it is deleted, expired, or its endpoint is gone."""
+    """An update of a watched key. ``value`` is None if the key was deleted or expired, or its member departed."""
 
     endpoint: str
     key: str
@@ -161,20 +166,20 @@ class WatchedValue:
 
 
 class Watch:
-    """An iterator over values whose key begins with a prefix: first those there are, then every change.
+    """An iterator over the values that have a given key prefix. It yields the current values, then every change.
 
-    A slow reader misses values in between, but never the last one.
+    A slow consumer may miss intermediate values, but always receives the latest one.
     """
 
     def __init__(
         self, subscription: Subscription, key_prefix: str, catch_up: Callable[[], Iterable[EndpointView]]
     ) -> None:
-        """Begin; ``catch_up`` drops all events that wait, and gives the members as they are after them."""
+        """Initialize the watch. ``catch_up`` must discard all queued events and return the current members."""
         self._subscription = subscription
         self._prefix = key_prefix
         self._catch_up = catch_up
-        self._ready: deque[WatchedValue] = deque()
-        self._known: dict[str, dict[str, str]] = {}
+        self._pending_updates: deque[WatchedValue] = deque()
+        self._last_values: dict[str, dict[str, str]] = {}
         self._compare_all()
 
     def close(self) -> None:
@@ -186,26 +191,26 @@ class Watch:
         self.close()
 
     def __iter__(self) -> Self:
-        """Itself."""
+        """Return this iterator."""
         return self
 
     def __next__(self) -> WatchedValue:
-        """Block this thread until there is a next value."""
-        while not self._ready:
-            self._take(next(self._subscription))
-        return self._ready.popleft()
+        """Return the next value, blocking the current thread until one is available."""
+        while not self._pending_updates:
+            self._apply_event(next(self._subscription))
+        return self._pending_updates.popleft()
 
     def __aiter__(self) -> Self:
-        """Itself."""
+        """Return this iterator."""
         return self
 
     async def __anext__(self) -> WatchedValue:
         """Wait for the next value."""
-        while not self._ready:
-            self._take(await anext(self._subscription))
-        return self._ready.popleft()
+        while not self._pending_updates:
+            self._apply_event(await anext(self._subscription))
+        return self._pending_updates.popleft()
 
-    def _take(self, event: Event) -> None:
+    def _apply_event(self, event: Event) -> None:
         if isinstance(event, EventsMissed):
             self._compare_all()
         elif isinstance(event, EndpointReplaced) and event.old.endpoint != event.endpoint:
@@ -218,40 +223,47 @@ class Watch:
 
     def _compare_all(self) -> None:
         views = {view.endpoint: view for view in self._catch_up()}
-        for endpoint in sorted(views.keys() | self._known.keys()):
+        for endpoint in sorted(views.keys() | self._last_values.keys()):
             self._compare(endpoint, views.get(endpoint))
 
     def _compare(self, endpoint: str, view: EndpointView | None) -> None:
-        """Tell what has changed at one endpoint since the last comparison."""
+        """Queue the values of ``endpoint`` that have changed since the previous comparison."""
         states = {} if view is None or view.status in GONE_STATUSES else view.states
-        now = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}
-        before = self._known.pop(endpoint, {})
-        if now:
-            self._known[endpoint] = now
-        for key in sorted(before.keys() | now.keys()):
-            if now.get(key) != before.get(key):
-                self._ready.append(WatchedValue(endpoint, key, now.get(key)))
+        current = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}
+        previous = self._last_values.pop(endpoint, {})
+        if current:
+            self._last_values[endpoint] = current
+        for key in sorted(previous.keys() | current.keys()):
+            if current.get(key) != previous.get(key):
+                self._pending_updates.append(WatchedValue(endpoint, key, current.get(key)))
 
 
 class Answers(_Queue[QueryAnswer]):
-    """An iterator of the answers to one query, as they come.
+    """An iterator that yields the answers to one query as they arrive.
 
-    It ends when all nodes that were asked have answered, at the latest after the timeout; ``silent`` then names those
-    that have not. Nothing has to be closed.
+    It ends when all recipients have answered or the timeout expires, and does not need to be closed.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.silent: tuple[str, ...] = ()
-        """Endpoints that were asked and have not answered, ordered; empty until the end."""
+        self.unresponsive_peers: tuple[str, ...] = ()
+        """The recipients that did not answer, in sorted order. It is empty until the query has finished."""
 
     def put(self, answer: QueryAnswer) -> None:
-        """Add an answer; for the gossiper."""
+        """Queue an answer. Only the gossiper calls this method.
+
+        Args:
+            answer: The answer of one recipient.
+        """
         with self._lock:
             self._items.append(answer)
-            self._tell()
+            self._wake_consumer()
 
-    def end(self, silent: tuple[str, ...] = ()) -> None:
-        """Take no more answers; those that wait can still be read."""
-        self.silent = silent
+    def end(self, unresponsive_peers: tuple[str, ...] = ()) -> None:
+        """Mark the query as finished. Queued answers can still be read. Only the gossiper calls this method.
+
+        Args:
+            unresponsive_peers: The recipients that did not answer.
+        """
+        self.unresponsive_peers = unresponsive_peers
         self.close()

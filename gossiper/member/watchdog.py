@@ -1,7 +1,7 @@
-"""Notices that an application stands still while its member goes on, so that the cluster can be told.
+"""A watchdog that detects when the application stalls while the protocol thread keeps running.
 
-It is looked at several times while it may be silent. The looks are counted, and no clock is read: when the whole
-process stands still, neither side moves, and the application is not to blame.
+The watchdog polls several times per timeout and counts polls instead of reading a clock. If the whole process is
+paused, polling pauses too, so the pause is not attributed to the application.
 """
 
 from __future__ import annotations
@@ -11,43 +11,48 @@ import math
 from contextlib import suppress
 
 
-class ApplicationWatch:
-    """Signs of life of one application: from its event loop by themselves, from threads by ``Gossiper.alive``.
+class ApplicationWatchdog:
+    """Tracks heartbeats from the application, which come from its event loop or from calls to ``Gossiper.alive``.
 
     Args:
-        look_seconds: Time between two calls of :meth:`look`.
+        poll_interval_seconds: The time between calls to :meth:`poll`.
     """
 
-    def __init__(self, look_seconds: float) -> None:
-        self.look_seconds = look_seconds
+    def __init__(self, poll_interval_seconds: float) -> None:
+        self.poll_interval_seconds = poll_interval_seconds
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._within_seconds = math.inf
-        self._signs = 0
-        self._signs_seen = 0
-        self._silent_looks = 0
+        self._timeout_seconds = math.inf
+        self._heartbeats = 0
+        self._heartbeats_seen = 0
+        self._missed_polls = 0
 
-    def follow(self, loop: asyncio.AbstractEventLoop, within_seconds: float) -> None:
-        """Expect signs of life from ``loop``, in which this is called."""
+    def monitor_loop(self, loop: asyncio.AbstractEventLoop, within_seconds: float) -> None:
+        """Start monitoring ``loop``, which must be the caller's event loop."""
         self._loop = loop
         self.alive(within_seconds)
 
     def alive(self, within_seconds: float) -> None:
-        """A sign of life, in any thread; the next one is due within this time."""
-        self._within_seconds = within_seconds
-        self._signs += 1
+        """Record a heartbeat and expect the next one within ``within_seconds``. This may be called from any thread."""
+        self._timeout_seconds = within_seconds
+        self._heartbeats += 1
 
-    def look(self) -> str:
-        """Say for how long the application has stood still, anew whenever that has doubled; "" when it moves."""
-        if self._signs != self._signs_seen:
-            self._signs_seen = self._signs
-            self._silent_looks = 0
+    def poll(self) -> str:
+        """Return a description of the current stall, or an empty string if the application is responsive.
+
+        The reported duration changes only when it has doubled, which limits how often the health is republished.
+        """
+        if self._heartbeats != self._heartbeats_seen:
+            self._heartbeats_seen = self._heartbeats
+            self._missed_polls = 0
         if self._loop is not None:
-            with suppress(RuntimeError):  # it has been closed, and moves no more
-                self._loop.call_soon_threadsafe(self.alive, self._within_seconds)
-        silent_seconds = self._silent_looks * self.look_seconds
-        self._silent_looks += 1
-        if silent_seconds < self._within_seconds:
+            with suppress(RuntimeError):  # the loop is closed, which counts as a stall
+                self._loop.call_soon_threadsafe(self.alive, self._timeout_seconds)
+        stall_seconds = self._missed_polls * self.poll_interval_seconds
+        self._missed_polls += 1
+        if stall_seconds < self._timeout_seconds:
             return ""
-        told_seconds = self._within_seconds * 2 ** int(math.log2(silent_seconds / self._within_seconds))
-        what = "its application has been silent" if self._loop is None else "its event loop has stood still"
-        return f"{what} for {told_seconds:g} s"
+        reported_seconds = self._timeout_seconds * 2 ** int(math.log2(stall_seconds / self._timeout_seconds))
+        description = (
+            "its application has been unresponsive" if self._loop is None else "its event loop has been blocked"
+        )
+        return f"{description} for {reported_seconds:g} s"

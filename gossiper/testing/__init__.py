@@ -1,8 +1,8 @@
-"""Test a service that uses a gossiper: whole clusters in one process, with faults at will, in virtual time.
+"""Tools for testing services that use a gossiper: in-process clusters, fault injection and virtual time.
 
-``MemoryCluster`` starts gossipers on an in-memory network. ``run`` runs a coroutine on a loop of virtual time, where a
-minute takes about as long as its computations; ``VirtualClock`` is the clock of one node there. For pytest there are
-fixtures in ``gossiper.testing.plugin``. See ``docs/testing.md``.
+``MemoryCluster`` starts gossipers on an in-memory network. ``run`` runs a coroutine on a virtual-time event loop, where
+waiting takes no real time, and ``VirtualClock`` is the clock of one node on such a loop. ``gossiper.testing.plugin``
+provides pytest fixtures. See ``docs/testing.md``.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from gossiper.transport.memory import MemoryTransport
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 RunVirtual = Callable[..., Any]
-"""The type of the fixture ``run_virtual``, for annotations."""
+"""The type of the ``run_virtual`` fixture, for use in annotations."""
 
 __all__ = [
     "Crossing",

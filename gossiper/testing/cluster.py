@@ -1,7 +1,7 @@
-"""A cluster of real gossipers in one process, on an in-memory network, on whatever event loop is running.
+"""A cluster of real gossipers that run in one process on an in-memory network.
 
-On a loop of virtual time (``gossiper.testing.run``) it does exactly the same each time; on an ordinary one it runs in
-real time, and a short ``interval_seconds`` is wanted.
+The cluster uses whichever event loop is running. On a virtual-time loop (``gossiper.testing.run``), it is fully
+deterministic. On an ordinary loop it runs in real time, so use a short ``interval_seconds``.
 """
 
 from __future__ import annotations
@@ -27,27 +27,40 @@ from gossiper.testing.virtual_loop import VirtualClock, VirtualEventLoop
 from gossiper.transport.memory import MemoryTransport
 from peerkit.rpc.fake_network import MemoryNetwork
 
-#: Long enough for a conviction (18 intervals) and what follows from it.
+#: The default timeout in gossip intervals. It is long enough for a conviction (18 intervals) and its consequences.
 TIMEOUT_INTERVALS: Final = 60.0
-#: How often a condition is looked at, in parts of an interval. Looking costs more than gossip itself.
+#: How often a condition is polled per gossip interval. Polling costs more CPU time than the gossip itself.
 _POLLS_PER_INTERVAL: Final = 5
-#: Differences named in an error; more would bury it.
+#: The maximum number of differences listed in an error message, to keep it readable.
 _DIFFERENCES_MAX: Final = 20
 
 Clock = Callable[[], Now]
 
 
 class MemoryCluster:
-    """Real gossipers that find each other over ``network``, where links can be cut and nodes can hang.
+    """A cluster of real gossipers on an in-memory network, for tests.
 
-    An async context manager; ``close`` does what its end does. The first node that is started is the seed of all.
-    Identities (generation and host id) are kept in a directory that is removed at the end, so that a restart is one.
+    Use the ``network`` attribute to cut links or make nodes hang. The first node that is started becomes the seed of
+    all others. Generations and host ids are stored in a temporary directory, so a restarted node keeps its identity.
+    Use the cluster as an async context manager, or call :meth:`close` when you are done.
 
     Args:
-        seed: of all random numbers: which peers are asked, and host ids.
-        interval_seconds: the gossip interval of nodes that are not given another.
-        cluster_name: the same for all.
-        config: further settings of :class:`~gossiper.GossipConfig` for all nodes.
+        seed: The random seed that determines peer selection and host ids.
+        interval_seconds: The default gossip interval of the nodes, in seconds.
+        cluster_name: The cluster name of all nodes.
+        **config: Additional :class:`~gossiper.GossipConfig` settings for all nodes.
+
+    Example:
+        >>> from gossiper.testing import MemoryCluster, run
+        >>> async def scenario():
+        ...     async with MemoryCluster() as cluster:
+        ...         first, second, third = [await cluster.start_node() for _ in range(3)]
+        ...         await cluster.converged()
+        ...         await cluster.kill(third)
+        ...         await cluster.converged()
+        ...         return [view.alive for view in first.members()]
+        >>> run(scenario())
+        [True, True, False]
     """
 
     def __init__(
@@ -55,24 +68,24 @@ class MemoryCluster:
     ) -> None:
         self.network = MemoryNetwork()
         self.clocks: dict[str, VirtualClock] = {}
-        """In virtual time the clock of each endpoint that was not given one; it stays its own over restarts."""
+        """The virtual clock of each endpoint that has no custom clock. An endpoint keeps it across restarts."""
         self._config: dict[str, Any] = {
             "cluster_name": cluster_name,
             "interval_seconds": interval_seconds,
             **config,
         }
         self._seed = seed
-        self._rng = random.Random(f"{seed}/memory cluster")  # noqa: S311 - repeatable on purpose, guards nothing
+        self._rng = random.Random(f"{seed}/memory cluster")  # noqa: S311 - must be reproducible, not secure
         self._interval_seconds = interval_seconds
         self._directory: tempfile.TemporaryDirectory[str] | None = None
-        self._running: dict[str, AsyncGossiper] = {}
-        self._clock_of: dict[str, Clock] = {}
+        self._nodes: dict[str, AsyncGossiper] = {}
+        self._clock_functions: dict[str, Clock] = {}
         self._data_dirs: dict[str, Path] = {}
-        self._first = ""
+        self._seed_endpoint = ""
         self._closed = False
 
     async def __aenter__(self) -> Self:
-        """Nothing runs yet."""
+        """Return the cluster, which has no nodes yet."""
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -81,92 +94,120 @@ class MemoryCluster:
 
     @property
     def nodes(self) -> tuple[AsyncGossiper, ...]:
-        """Those that run and gossip, in the order in which they were started."""
-        return tuple(node for node in self._running.values() if node.info().gossip_active)
+        """The running nodes that have gossip enabled, in the order in which they were started."""
+        return tuple(node for node in self._nodes.values() if node.info().gossip_active)
 
     def node(self, endpoint: str) -> AsyncGossiper:
-        """The running node with this endpoint.
+        """Look up a running node by its endpoint.
+
+        Args:
+            endpoint: The ``host:port`` of the node.
+
+        Returns:
+            The node's gossiper.
 
         Raises:
-            KeyError: there is none.
+            KeyError: No node is running at ``endpoint``.
+            ValueError: ``endpoint`` is not a valid ``host:port``.
         """
-        return self._running[canonical_endpoint(endpoint)]
+        return self._nodes[canonical_endpoint(endpoint)]
 
-    # -- life of nodes -----------------------------------------------------------------------------------------------
+    # -- node lifecycle ----------------------------------------------------------------------------------------------
 
     async def start_node(
         self, endpoint: str | None = None, *, clock: Clock | None = None, **config_changes: Any
     ) -> AsyncGossiper:
-        """Start one node; ``endpoint`` defaults to the first free one of 10.0.0.1:7000, 10.0.0.2:7000, and so on.
+        """Start a new node.
 
         Args:
-            endpoint: where it listens and what it advertises.
-            clock: default: a :class:`VirtualClock` of its own in virtual time, else the clock of this machine.
-            config_changes: settings of :class:`~gossiper.GossipConfig`, different from those of the cluster.
+            endpoint: The ``host:port`` to listen on and advertise in the in-memory network. The default is the first
+                unused endpoint of 10.0.0.1:7000, 10.0.0.2:7000 and so on.
+            clock: The node's clock. The default is a separate :class:`VirtualClock` on a virtual-time loop, and the
+                system clock otherwise.
+            **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
+
+        Returns:
+            The running gossiper.
 
         Raises:
-            ConfigError: the settings are unusable.
-            LocalStateError: the address is in use.
-            LifecycleError: the cluster has been closed.
+            ConfigError: The settings are invalid.
+            LocalStateError: The endpoint is in use.
+            JoinError: The cluster rejected the node, or the node could not reach any member.
+            LifecycleError: The cluster has been closed.
         """
         self._check_open()
-        endpoint = self._free_endpoint() if endpoint is None else canonical_endpoint(endpoint)
-        self._first = self._first or endpoint
+        endpoint = self._find_free_endpoint() if endpoint is None else canonical_endpoint(endpoint)
+        self._seed_endpoint = self._seed_endpoint or endpoint
         settings = {
             "listen": endpoint,
-            "seeds": (self._first,),
-            "data_dir": self._data_dir(endpoint),
+            "seeds": (self._seed_endpoint,),
+            "data_dir": self._get_data_dir(endpoint),
             "host_id": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{self._seed}/{endpoint}")),
             **self._config,
             **config_changes,
         }
         if clock is not None:
-            self._clock_of[endpoint] = clock
+            self._clock_functions[endpoint] = clock
         return await self._start(GossipConfig(**settings), endpoint)
 
     async def stop(self, gossiper: AsyncGossiper) -> None:
-        """Stop a node cleanly: it tells the others."""
-        self._forget(gossiper)
+        """Stop a node gracefully, so that it announces its shutdown to the other nodes.
+
+        Args:
+            gossiper: The node to stop.
+        """
+        self._untrack(gossiper)
         await gossiper.stop()
 
     async def kill(self, gossiper: AsyncGossiper) -> None:
-        """End a node as SIGKILL does: nobody is told, calls to it are reset. Its identity stays on disk.
+        """Terminate a node immediately, as SIGKILL would.
 
-        No time passes until it is gone. Its subscriptions end.
+        No peer is notified, calls to the node are reset, and its subscriptions end. Its identity remains on disk.
+
+        Args:
+            gossiper: The node to kill.
         """
-        self._forget(gossiper)
+        self._untrack(gossiper)
         await gossiper.abort()
 
     async def restart(self, gossiper: AsyncGossiper, **config_changes: Any) -> AsyncGossiper:
-        """Start a node again that was stopped or killed, at its endpoint (or a new ``listen``), with its identity.
+        """Restart a stopped or killed node with the same identity.
+
+        Args:
+            gossiper: The node that was stopped or killed.
+            **config_changes: :class:`~gossiper.GossipConfig` settings to change, such as a new ``listen`` endpoint.
 
         Returns:
-            The new gossiper; the old one stays what it was.
+            A new, running gossiper. The old object remains stopped.
 
         Raises:
-            LocalStateError: it still runs.
-            LifecycleError: the cluster has been closed.
+            ConfigError: The changed settings are invalid.
+            LocalStateError: The node is still running.
+            JoinError: The cluster rejected the node, or the node could not reach any member.
+            LifecycleError: The cluster has been closed.
         """
         self._check_open()
         config = replace(gossiper.config, random_seed=None, **config_changes)
         endpoint = endpoints_of(config.listen)[0]
-        self._clock_of.setdefault(endpoint, self._clock_of[gossiper.endpoint])
+        self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
         return await self._start(config, endpoint)
 
     async def close(self) -> None:
-        """Stop all nodes, also those that hang, and remove their identities: no other can start. Idempotent.
+        """Stop all nodes, including hung ones, and delete their identities.
+
+        No node can be started afterward. This method is idempotent.
 
         Raises:
-            ExceptionGroup: nodes that could not be stopped; all others were.
+            ExceptionGroup: Some nodes failed to stop. All other nodes were stopped.
         """
         self._closed = True
         errors: list[Exception] = []
-        while self._running:
-            endpoint, gossiper = self._running.popitem()
+        while self._nodes:
+            endpoint, gossiper = self._nodes.popitem()
             self.network.resume(endpoint)
             try:
                 await gossiper.stop()
-            except Exception as error:  # noqa: BLE001 - the others are to be stopped too
+            except Exception as error:  # noqa: BLE001 - the remaining nodes must still be stopped
                 errors.append(error)
         if self._directory is not None:
             self._directory.cleanup()
@@ -176,39 +217,39 @@ class MemoryCluster:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise LifecycleError("the cluster has been closed, and its files are gone; make a new one")
+            raise LifecycleError("the cluster has been closed and its files deleted; create a new MemoryCluster")
 
-    def _forget(self, gossiper: AsyncGossiper) -> None:
-        """Unless another one has taken its place since: that one still has to be stopped."""
-        if self._running.get(gossiper.endpoint) is gossiper:
-            del self._running[gossiper.endpoint]
+    def _untrack(self, gossiper: AsyncGossiper) -> None:
+        """Stop tracking ``gossiper``, but keep any newer node at the same endpoint, which still has to be stopped."""
+        if self._nodes.get(gossiper.endpoint) is gossiper:
+            del self._nodes[gossiper.endpoint]
 
     async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
         if config.random_seed is None:
             config = replace(config, random_seed=self._rng.getrandbits(63))
         metrics = GossipMetrics()
         transport = MemoryTransport(self.network, endpoint, metrics=metrics)
-        gossiper = AsyncGossiper(config, transport=transport, clock=self._clock(endpoint), metrics=metrics)
+        gossiper = AsyncGossiper(config, transport=transport, clock=self._get_clock(endpoint), metrics=metrics)
         await gossiper.start()
-        self._running[gossiper.endpoint] = gossiper
+        self._nodes[gossiper.endpoint] = gossiper
         return gossiper
 
-    def _clock(self, endpoint: str) -> Clock:
-        """The clock of the machine of ``endpoint``, which outlives its nodes."""
-        if endpoint not in self._clock_of:
-            self._clock_of[endpoint] = system_clock
+    def _get_clock(self, endpoint: str) -> Clock:
+        """Return the clock of the simulated host at ``endpoint``, which persists across node restarts."""
+        if endpoint not in self._clock_functions:
+            self._clock_functions[endpoint] = system_clock
             if isinstance(asyncio.get_running_loop(), VirtualEventLoop):
                 self.clocks[endpoint] = VirtualClock()
-                self._clock_of[endpoint] = self.clocks[endpoint].now
-        return self._clock_of[endpoint]
+                self._clock_functions[endpoint] = self.clocks[endpoint].now
+        return self._clock_functions[endpoint]
 
-    def _free_endpoint(self) -> str:
+    def _find_free_endpoint(self) -> str:
         number = 1
         while (endpoint := f"10.0.{number // 250}.{number % 250}:7000") in self._data_dirs:
             number += 1
         return endpoint
 
-    def _data_dir(self, endpoint: str) -> Path:
+    def _get_data_dir(self, endpoint: str) -> Path:
         if self._directory is None:
             self._directory = tempfile.TemporaryDirectory(prefix="gossiper-")
         number = len(self._data_dirs) + 1
@@ -217,60 +258,84 @@ class MemoryCluster:
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     async def wait_until(
-        self, condition: Callable[[], bool], timeout_seconds: float | None = None, *, what: str = "the condition"
+        self, condition: Callable[[], bool], timeout_seconds: float | None = None, *, description: str = "the condition"
     ) -> None:
-        """Wait until ``condition()`` is true; it is asked five times per gossip interval.
+        """Wait until a condition is true, polling it five times per gossip interval.
+
+        Args:
+            condition: A function that returns True when the wait is over.
+            timeout_seconds: The maximum time to wait, in seconds. The default is 60 gossip intervals.
+            description: A description of the condition for the error message.
 
         Raises:
-            TimeoutError: it was not within ``timeout_seconds`` (default: 60 gossip intervals); says who sees whom.
+            TimeoutError: The timeout expired. The message includes each node's view of the cluster.
         """
-        await self._wait(lambda: [] if condition() else [f"{what} is not true"], timeout_seconds)
+        await self._wait(lambda: [] if condition() else [f"{description} is not true"], timeout_seconds)
 
     async def converged(self, *gossipers: AsyncGossiper, timeout_seconds: float | None = None) -> None:
-        """Wait until the nodes (default: all that run) hold each other alive, nobody else, and know the same values.
+        """Wait until the nodes consider exactly each other alive and have each other's latest values.
+
+        Args:
+            *gossipers: The nodes to check. The default is all running nodes.
+            timeout_seconds: The maximum time to wait, in seconds. The default is 60 gossip intervals.
 
         Raises:
-            TimeoutError: they did not within ``timeout_seconds`` (default: 60 gossip intervals); says what differs.
+            TimeoutError: The timeout expired. The message lists the remaining differences.
         """
         await self._wait(lambda: self.differences(*gossipers), timeout_seconds)
 
     def differences(self, *gossipers: AsyncGossiper) -> list[str]:
-        """List how the views of the nodes (default: all that run) differ; empty when they have converged."""
+        """Compare the nodes' views of the cluster.
+
+        Args:
+            *gossipers: The nodes to compare. The default is all running nodes.
+
+        Returns:
+            A human-readable line for each difference. The list is empty if the nodes have converged.
+        """
         group = gossipers or self.nodes
         endpoints = {node.endpoint for node in group}
         lines: list[str] = []
         for observer in group:
             alive = {view.endpoint for view in observer.members() if view.alive}
-            lines += [f"{observer.endpoint} does not hold {missing} alive" for missing in sorted(endpoints - alive)]
-            lines += [f"{observer.endpoint} holds {ghost} alive" for ghost in sorted(alive - endpoints)]
+            lines += [f"{observer.endpoint} does not consider {missing} alive" for missing in sorted(endpoints - alive)]
+            lines += [f"{observer.endpoint} considers {extra} alive" for extra in sorted(alive - endpoints)]
             for owner in group:
-                truth, seen = owner.member(owner.endpoint), observer.member(owner.endpoint)
-                if truth is not None and seen is not None and _version(seen) != _version(truth):
+                expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
+                if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):
                     lines.append(
-                        f"{observer.endpoint} knows {owner.endpoint} up to {_version(seen)}, not {_version(truth)}"
+                        f"{observer.endpoint} has {owner.endpoint} at {_format_version(actual)}, "
+                        f"expected {_format_version(expected)}"
                     )
         return lines
 
-    async def _wait(self, missing: Callable[[], list[str]], timeout_seconds: float | None) -> None:
+    async def _wait(self, list_problems: Callable[[], list[str]], timeout_seconds: float | None) -> None:
         seconds = TIMEOUT_INTERVALS * self._interval_seconds if timeout_seconds is None else timeout_seconds
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
-        while lines := missing():
+        while lines := list_problems():
             if loop.time() >= deadline:
-                more = [f"and {len(lines) - _DIFFERENCES_MAX} more"] if len(lines) > _DIFFERENCES_MAX else []
+                overflow = [f"and {len(lines) - _DIFFERENCES_MAX} more"] if len(lines) > _DIFFERENCES_MAX else []
                 raise TimeoutError(
-                    "\n  ".join([f"not within {seconds:g} s:", *lines[:_DIFFERENCES_MAX], *more, *self._picture()])
+                    "\n  ".join(
+                        [
+                            f"timed out after {seconds:g} s:",
+                            *lines[:_DIFFERENCES_MAX],
+                            *overflow,
+                            *self._describe_views(),
+                        ]
+                    )
                 )
             await asyncio.sleep(min(self._interval_seconds / _POLLS_PER_INTERVAL, max(0.0, deadline - loop.time())))
 
-    def _picture(self) -> list[str]:
-        """Who sees whom, one line per running node."""
+    def _describe_views(self) -> list[str]:
+        """Return one line per running node that describes its view of the cluster."""
         lines: list[str] = []
         for observer in self.nodes[:_DIFFERENCES_MAX]:
-            seen = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
-            lines.append(f"{observer.endpoint} sees {seen}")
+            actual = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
+            lines.append(f"{observer.endpoint} sees {actual}")
         return lines
 
 
-def _version(view: EndpointView) -> str:
+def _format_version(view: EndpointView) -> str:
     return f"generation {view.generation} version {view.states_version}"

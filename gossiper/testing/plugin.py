@@ -1,9 +1,9 @@
-"""pytest fixtures: ``pytest_plugins = ["gossiper.testing.plugin"]`` in the topmost ``conftest.py`` makes them known.
+"""Fixtures for pytest. Enable them with ``pytest_plugins = ["gossiper.testing.plugin"]`` in the root ``conftest.py``.
 
-Not registered by itself when the library is installed: fixtures that nobody asked for, and an import in each run of
-pytest, are no business of a library.
+The plugin is deliberately not registered on installation, so that the library does not add fixtures and import time to
+every pytest run.
 
-Tests that use them are plain functions, and what is asynchronous is a coroutine inside::
+Tests that use the fixtures are ordinary functions that run an inner coroutine::
 
     def test_two_find_each_other(run_virtual, memory_cluster):
         async def scenario():
@@ -13,7 +13,7 @@ Tests that use them are plain functions, and what is asynchronous is a coroutine
 
         run_virtual(scenario())
 
-So they need no other plugin, and do not mind one that runs ``async def`` tests on a real loop.
+Such tests need no other plugin, and do not conflict with plugins that run ``async def`` tests on a real event loop.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, VirtualRun
 
 @pytest.fixture
 def virtual_runner() -> Iterator[VirtualRunner]:
-    """The loop of virtual time of this test, and what runs coroutines on it; closed at the end."""
+    """Provide the runner that owns this test's virtual-time loop, and close it after the test."""
     with VirtualRunner() as runner:
         yield runner
 
 
 @pytest.fixture
 def run_virtual(virtual_runner: VirtualRunner) -> RunVirtual:
-    """``run_virtual(coroutine, limit_seconds=...)``: run it in virtual time; return or raise what it does.
+    """Return a function ``run_virtual(coroutine, limit_seconds=...)`` that runs a coroutine in virtual time.
 
-    May be called several times in a test: time and background tasks go on where they were.
+    A test can call it several times. Virtual time and background tasks continue from the previous call.
     """
     return virtual_runner.run
 
 
 @pytest.fixture
 def virtual_clock(virtual_runner: VirtualRunner) -> VirtualClock:
-    """A clock of this test's virtual time; ``virtual_clock.now`` is what ``AsyncGossiper(clock=...)`` takes."""
+    """Return a clock on this test's virtual-time loop. Pass ``virtual_clock.now`` to ``AsyncGossiper(clock=...)``."""
     return VirtualClock(virtual_runner.loop)
 
 
 @pytest.fixture
 def memory_cluster(virtual_runner: VirtualRunner) -> Iterator[MemoryCluster]:
-    """A cluster without nodes in this test's virtual time; what was started is stopped at the end."""
+    """Provide an empty cluster on this test's virtual-time loop, and stop its nodes after the test."""
     cluster = MemoryCluster()
     yield cluster
     virtual_runner.run(cluster.close())

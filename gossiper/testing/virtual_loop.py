@@ -1,19 +1,20 @@
-"""An asyncio event loop with virtual time: real coroutines run unchanged, and nothing is ever waited for.
+"""An asyncio event loop with virtual time, which runs real coroutines unchanged but never sleeps.
 
-When nothing is ready, the clock jumps to the next timer. A minute of ten gossipers so takes about a second, and the
-same program with the same seeds does the same things in the same order, every time:
+When no callback is ready, the clock jumps to the next timer. Simulating ten gossipers for a minute therefore takes
+about a second. A program with fixed random seeds runs deterministically, for these reasons:
 
-* time is that of this loop alone; it begins at ``START_MONOTONIC_SECONDS`` and at a wall clock that is an argument;
-* sets of tasks (``asyncio.TaskGroup``, ``asyncio.wait``) iterate in one order, because tasks hash by their number;
-* work for a thread (``asyncio.to_thread``) runs in this very thread, one turn of the loop later, or
-  ``thread_seconds`` of virtual time later. As with a real thread, cancelling the waiter does not stop the work.
+* Time is local to the loop. It starts at ``START_MONOTONIC_SECONDS`` and at a configurable wall-clock time.
+* Sets of tasks (``asyncio.TaskGroup``, ``asyncio.wait``) have a fixed iteration order, because tasks hash by their
+  sequence number.
+* Executor jobs (``asyncio.to_thread``) run in the loop's own thread, on the next iteration or after ``thread_seconds``
+  of virtual time. As with a real thread, canceling the awaiting task does not stop the job.
 
-Sockets, pipes, processes, signals, name resolution and callbacks from other threads are refused with a clear error:
-they would have it wait for the real world. When nothing can ever happen again, or when a program runs for too long, an
-error names the waiting tasks.
+Sockets, pipes, subprocesses, signals, name resolution and callbacks from other threads raise an error, because they
+would require waiting in real time. If the program deadlocks or runs for too long, the error lists the waiting tasks.
 
-Loop internals used, all in this file and all pinned by ``tests/gossiper/testing/test_virtual_loop.py``: ``_selector`` with
-``select(timeout)``, ``_process_events``, ``_clock_resolution``, ``_ready``, and ``asyncio.events._set_running_loop``.
+This module is the only one that uses event loop internals, and ``tests/gossiper/testing/test_virtual_loop.py`` covers
+all of them: ``_selector`` with ``select(timeout)``, ``_process_events``, ``_clock_resolution``, ``_ready`` and
+``asyncio.events._set_running_loop``.
 """
 
 from __future__ import annotations
@@ -34,24 +35,24 @@ from gossiper.errors import GossipError
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-#: Not zero: programs take a clock that says 0 for one that was never set.
+#: The initial monotonic time. It is not zero, because programs often treat a timestamp of 0 as unset.
 START_MONOTONIC_SECONDS: Final = 1_000.0
-#: 15 January 2027, 08:00 UTC: any fixed moment will do.
+#: The default initial wall-clock time, an arbitrary fixed instant (January 15, 2027, 08:00 UTC).
 START_WALL_SECONDS: Final = 1_800_000_000.0
-#: An hour of virtual time; beyond it a scenario most likely waits for what never comes.
+#: The default limit on virtual time. A scenario that runs for more than an hour is most likely stuck.
 LIMIT_SECONDS: Final = 3_600.0
-#: Callbacks at one and the same instant: a thousand nodes that all speak with each other stay below.
+#: The maximum number of callbacks at one virtual instant. A thousand nodes that all message each other need fewer.
 CALLBACKS_PER_INSTANT_MAX: Final = 2_000_000
-#: Once a limit was met, what is cancelled may still take so long to end.
+#: The additional virtual time that canceled tasks get to finish after the time limit is reached.
 CLEANUP_SECONDS: Final = 3_600.0
-#: Tasks named in an error; more would bury it.
-TASKS_NAMED_MAX: Final = 20
-#: Timers closer than this fire together. Far above the rounding of additions at the greatest time (1e9 s: 1.2e-7 s).
+#: The maximum number of tasks listed in an error message, to keep it readable.
+TASKS_LISTED_MAX: Final = 20
+#: Timers closer together than this fire at the same time. It is well above the rounding error at 1e9 s (1.2e-7 s).
 _RESOLUTION_SECONDS: Final = 1e-6
 
 _ASYNCIO_DIRECTORY: Final = os.path.dirname(asyncio.__file__)  # noqa: PTH120 - compared with names of code objects
 
-_REFUSED: Final = (
+_UNSUPPORTED_METHODS: Final = (
     *("add_reader", "add_writer", "create_connection", "create_server", "create_unix_connection"),
     *("create_unix_server", "create_datagram_endpoint", "connect_accepted_socket", "start_tls", "sendfile"),
     *("sock_recv", "sock_recv_into", "sock_recvfrom", "sock_recvfrom_into", "sock_sendall", "sock_sendto"),
@@ -61,22 +62,22 @@ _REFUSED: Final = (
 
 
 class VirtualTimeError(GossipError):
-    """A program cannot go on in virtual time."""
+    """A program cannot continue in virtual time, for example because it attempted real I/O."""
 
 
 class VirtualDeadlockError(VirtualTimeError):
-    """Nothing is ready and no timer is set: nothing can ever happen again."""
+    """The program is deadlocked: no callback is ready and no timer is scheduled."""
 
 
 class VirtualLimitError(VirtualTimeError):
-    """The limit of virtual time was met, or time stands still."""
+    """The program exceeded its virtual time limit, or is in a busy loop that keeps time from advancing."""
 
 
 class _NumberedTask(asyncio.Task[T]):
-    """A task whose place in a set depends on its number and not on its address in memory."""
+    """A task that hashes by its sequence number instead of its address, so that set order is deterministic."""
 
     def __init__(self, number: int, *args: Any, **options: Any) -> None:
-        self._number = number  # first: the base class puts the task into a set
+        self._number = number  # set this first, because the base class adds the task to a set
         super().__init__(*args, **options)
 
     def __hash__(self) -> int:
@@ -84,26 +85,37 @@ class _NumberedTask(asyncio.Task[T]):
 
 
 class _Selector:
-    """In place of waiting for sockets, lets virtual time pass."""
+    """A selector that advances virtual time instead of waiting for sockets."""
 
     def __init__(self, loop: VirtualEventLoop) -> None:
         self._loop = loop
 
     def select(self, timeout: float | None) -> list[Any]:
-        self._loop.pass_time(timeout)
+        self._loop.advance_time(timeout)
         return []
 
 
 class VirtualEventLoop(asyncio.BaseEventLoop):
-    """The loop. Use :func:`run` or :class:`VirtualRunner`, which also clean up.
+    """An asyncio event loop whose clock jumps to the next timer instead of sleeping.
+
+    Most code should use :func:`run` or :class:`VirtualRunner`, which also cancel remaining tasks and close the loop.
 
     Args:
-        start_wall: the wall clock at the beginning, in seconds since the epoch.
-        limit_seconds: virtual time after which it gives up.
-        thread_seconds: how long work for a thread takes; it is done at the end of that time.
+        start_wall: The initial wall-clock time, in seconds since the Unix epoch.
+        limit_seconds: The virtual time, in seconds, after which the loop raises :class:`VirtualLimitError`.
+        thread_seconds: The virtual time that each executor job takes, in seconds. The job runs at the end of it.
+
+    Example:
+        >>> import asyncio
+        >>> from gossiper.testing import VirtualEventLoop
+        >>> loop = VirtualEventLoop()
+        >>> loop.run_until_complete(asyncio.sleep(600))
+        >>> loop.elapsed_seconds
+        600.0
+        >>> loop.close()
     """
 
-    _ready: deque[asyncio.Handle]  # made by the base class
+    _ready: deque[asyncio.Handle]  # created by the base class
 
     def __init__(
         self,
@@ -115,11 +127,11 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.start_wall = start_wall
         self.thread_seconds = thread_seconds
-        self._thread = threading.get_ident()
+        self._owner_thread_id = threading.get_ident()
         self._now = START_MONOTONIC_SECONDS
         self._limit = self._now + limit_seconds
-        self._at_instant = 0
-        self._tasks_made = 0
+        self._callbacks_at_instant = 0
+        self._task_count = 0
         self._jobs: dict[asyncio.Future[Any], Callable[[], None]] = {}
         self._clock_resolution = _RESOLUTION_SECONDS
         self._selector = _Selector(self)
@@ -127,97 +139,145 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
     # -- time --------------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Virtual seconds; begins at ``START_MONOTONIC_SECONDS``."""
+        """Read the loop's clock.
+
+        Returns:
+            The virtual monotonic time in seconds, which starts at ``START_MONOTONIC_SECONDS``.
+        """
         return self._now
 
     @property
     def elapsed_seconds(self) -> float:
-        """Virtual time since the beginning."""
+        """The virtual time that has passed since the loop was created."""
         return self._now - START_MONOTONIC_SECONDS
 
     def stall(self, seconds: float) -> None:
-        """Let time pass while this process stands still: a long collection of garbage, a suspended laptop.
+        """Simulate a pause of the whole process, such as a long garbage collection or a suspended laptop.
 
-        Nothing runs meanwhile; timers that became due run afterwards.
-        """
-        if seconds < 0:
-            raise ValueError(f"time does not go back ({seconds} s)")
-        self._now += seconds
-        self._at_instant = 0
+        No callbacks run during the pause. Timers that become due run afterward.
 
-    def set_limit(self, limit_seconds: float) -> None:
-        """Give up after this much virtual time from now."""
-        self._limit = self._now + limit_seconds
-
-    def pass_time(self, timeout: float | None) -> None:
-        """Called once per turn, in place of waiting ``timeout`` seconds (None: for ever) for sockets.
+        Args:
+            seconds: The length of the pause in virtual seconds.
 
         Raises:
-            VirtualDeadlockError: it would wait for ever.
-            VirtualLimitError: a limit was met.
+            ValueError: ``seconds`` is negative.
         """
-        self._at_instant += max(1, len(self._ready))
+        if seconds < 0:
+            raise ValueError(f"seconds must not be negative, got {seconds}")
+        self._now += seconds
+        self._callbacks_at_instant = 0
+
+    def set_limit(self, limit_seconds: float) -> None:
+        """Set a new limit on virtual time.
+
+        Args:
+            limit_seconds: The virtual seconds from now after which the loop raises :class:`VirtualLimitError`.
+        """
+        self._limit = self._now + limit_seconds
+
+    def advance_time(self, timeout: float | None) -> None:
+        """Advance virtual time. The loop calls this once per iteration instead of waiting for sockets.
+
+        Args:
+            timeout: The seconds until the next timer, 0 if a callback is ready, or None if nothing is scheduled.
+
+        Raises:
+            VirtualDeadlockError: Nothing is scheduled, so the loop would wait forever.
+            VirtualLimitError: The time limit was exceeded, or too many callbacks ran without time advancing.
+        """
+        self._callbacks_at_instant += max(1, len(self._ready))
         if timeout is None:
             raise VirtualDeadlockError(
-                f"nothing can ever happen again after {self.elapsed_seconds:g} virtual seconds: "
-                f"no callback is ready and no timer is set{self._waiting()}"
+                f"deadlock after {self.elapsed_seconds:g} virtual seconds: "
+                f"no callback is ready and no timer is set{self._describe_waiting_tasks()}"
             )
         if timeout > 0:
             if self._now + timeout > self._limit:
-                beyond = self._limit - START_MONOTONIC_SECONDS
+                limit_seconds = self._limit - START_MONOTONIC_SECONDS
                 self.set_limit(CLEANUP_SECONDS)
                 raise VirtualLimitError(
-                    f"not done within {beyond:g} virtual seconds; raise limit_seconds, or look at what is waited for"
-                    f"{self._waiting()}"
+                    f"not finished within {limit_seconds:g} virtual seconds; "
+                    f"raise limit_seconds or check the waiting tasks"
+                    f"{self._describe_waiting_tasks()}"
                 )
             self._now += timeout
-            self._at_instant = 0
-        if self._at_instant > CALLBACKS_PER_INSTANT_MAX:
-            self._at_instant = 0
+            self._callbacks_at_instant = 0
+        if self._callbacks_at_instant > CALLBACKS_PER_INSTANT_MAX:
+            self._callbacks_at_instant = 0
             raise VirtualLimitError(
-                f"something runs in circles: time stands still after {self.elapsed_seconds:g} virtual seconds"
-                f"{self._waiting()}"
+                f"busy loop: time stopped advancing after {self.elapsed_seconds:g} virtual seconds"
+                f"{self._describe_waiting_tasks()}"
             )
 
-    def _waiting(self) -> str:
+    def _describe_waiting_tasks(self) -> str:
         tasks = sorted(asyncio.all_tasks(self), key=hash)
-        lines = [f"\n  {task.get_name()}: {_place(task)}" for task in tasks[:TASKS_NAMED_MAX]]
-        if len(tasks) > TASKS_NAMED_MAX:
-            lines.append(f"\n  and {len(tasks) - TASKS_NAMED_MAX} more")
-        return f"; {len(tasks)} tasks:{''.join(lines)}" if tasks else "; no task is left"
+        lines = [f"\n  {task.get_name()}: {_get_task_location(task)}" for task in tasks[:TASKS_LISTED_MAX]]
+        if len(tasks) > TASKS_LISTED_MAX:
+            lines.append(f"\n  and {len(tasks) - TASKS_LISTED_MAX} more")
+        return f"; {len(tasks)} tasks:{''.join(lines)}" if tasks else "; no tasks remain"
 
     # -- tasks and threads -------------------------------------------------------------------------------------------
 
-    # The base class returns Task[T] too; typeshed's own signature has changed from version to version.
+    # The base class returns Task[T], but its signature in typeshed varies between versions.
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """As every loop does; the task hashes by its number."""
+        """Schedule a coroutine as a task that hashes by its sequence number.
+
+        Args:
+            coro: The coroutine to run.
+            **options: Keyword arguments for :class:`asyncio.Task`, such as ``name`` and ``context``.
+
+        Returns:
+            The new task.
+
+        Raises:
+            RuntimeError: The loop is closed.
+        """
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
-        self._tasks_made += 1
-        return _NumberedTask(self._tasks_made, coro, loop=self, **options)
+        self._task_count += 1
+        return _NumberedTask(self._task_count, coro, loop=self, **options)
 
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        """As ``call_soon``, from this very thread only.
+        """Schedule a callback like ``call_soon``. Unlike on a real loop, only the loop's own thread may call this.
+
+        Args:
+            callback: The function to call.
+            *args: The positional arguments for ``callback``.
+            context: The context in which to run the callback. The default is the current context.
+
+        Returns:
+            A handle that can cancel the callback.
 
         Raises:
-            VirtualTimeError: called from another thread: when it runs would be a matter of chance.
+            VirtualTimeError: The caller is in another thread, which would make the timing nondeterministic.
         """
-        if threading.get_ident() != self._thread:
+        if threading.get_ident() != self._owner_thread_id:
             raise VirtualTimeError(
-                f"thread {threading.current_thread().name!r} called back into a loop of virtual time; "
-                "give such work to asyncio.to_thread, which runs it here"
+                f"thread {threading.current_thread().name!r} scheduled a callback on a virtual-time loop; "
+                "use asyncio.to_thread instead, which runs the work in the loop's own thread"
             )
         return self.call_soon(callback, *args, context=context)
 
     def run_in_executor(self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Run ``func(*args)`` in this thread ``thread_seconds`` from now, whatever executor was meant."""
+        """Run a function in the loop's own thread after ``thread_seconds`` of virtual time, ignoring the executor.
+
+        Args:
+            func: The function to call.
+            *args: The positional arguments for ``func``.
+
+        Returns:
+            A future for the function's result.
+
+        Raises:
+            RuntimeError: The loop is closed.
+        """
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
         future: asyncio.Future[T] = self.create_future()
         job = self._jobs[future] = partial(self._run_job, future, func, args)
-        context = contextvars.Context()  # a thread of a pool does not see the context of the caller
+        context = contextvars.Context()  # a pool thread does not inherit the caller's context
         if self.thread_seconds > 0:
             self.call_later(self.thread_seconds, job, context=context)
         else:
@@ -227,74 +287,86 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
     def _run_job(self, future: asyncio.Future[Any], func: Callable[..., Any], args: tuple[Any, ...]) -> None:
         if self._jobs.pop(future, None) is None:
             return
-        outcome: Callable[[], None]
-        running = asyncio.events._get_running_loop()  # noqa: SLF001 - pinned, see the module's docstring
-        asyncio.events._set_running_loop(None)  # noqa: SLF001 - in a thread no loop is running
+        set_outcome: Callable[[], None]
+        running_loop = asyncio.events._get_running_loop()  # noqa: SLF001 - pinned, see the module's docstring
+        asyncio.events._set_running_loop(None)  # noqa: SLF001 - a worker thread has no running loop
         try:
-            outcome = partial(future.set_result, func(*args))
+            set_outcome = partial(future.set_result, func(*args))
         except (KeyboardInterrupt, SystemExit):
             raise
         except StopIteration as error:
-            outcome = partial(future.set_exception, RuntimeError(f"work for a thread raised {error!r}"))
-        except BaseException as error:  # noqa: BLE001 - it belongs to the waiter
-            outcome = partial(future.set_exception, error)
+            set_outcome = partial(future.set_exception, RuntimeError(f"an executor job raised {error!r}"))
+        except BaseException as error:  # noqa: BLE001 - passed to the caller through the future
+            set_outcome = partial(future.set_exception, error)
         finally:
-            asyncio.events._set_running_loop(running)  # noqa: SLF001 - as above
+            asyncio.events._set_running_loop(running_loop)  # noqa: SLF001 - as above
         if not future.done():
-            outcome()
+            set_outcome()
 
     async def shutdown_default_executor(self, *_: Any, **__: Any) -> None:
-        """Do what threads would still be doing."""
+        """Run all pending executor jobs immediately."""
         for job in list(self._jobs.values()):
             job()
 
     def _process_events(self, event_list: list[Any]) -> None:
-        """There never are any."""
+        """Do nothing, because a virtual-time loop has no I/O events."""
 
 
-def _refusal(name: str) -> Callable[..., NoReturn]:
-    def refuse(*_: Any, **__: Any) -> NoReturn:
+def _make_unsupported_method(name: str) -> Callable[..., NoReturn]:
+    def unsupported(*_: Any, **__: Any) -> NoReturn:
         raise VirtualTimeError(
-            f"{name} needs the real world, which a loop of virtual time does not wait for; "
-            "use an in-memory twin (for gossip: gossiper.transport.memory), or a real loop for this test"
+            f"{name} requires real I/O, which a virtual-time loop does not support; "
+            "use an in-memory replacement (for gossip, gossiper.transport.memory) or run this test on a real loop"
         )
 
-    refuse.__name__ = name
-    return refuse
+    unsupported.__name__ = name
+    return unsupported
 
 
-for _name in _REFUSED:
-    setattr(VirtualEventLoop, _name, _refusal(_name))
+for _name in _UNSUPPORTED_METHODS:
+    setattr(VirtualEventLoop, _name, _make_unsupported_method(_name))
 
 
-def _place(task: asyncio.Task[Any]) -> str:
-    """Where a task waits: the innermost line that is not asyncio's own."""
-    awaited: Any = task.get_coro()
-    place = getattr(awaited, "__qualname__", repr(awaited))
-    while awaited is not None:
-        frame: FrameType | None = _attribute(awaited, "cr_frame", "gi_frame", "ag_frame")
+def _get_task_location(task: asyncio.Task[Any]) -> str:
+    """Return the location at which ``task`` is waiting, which is its innermost frame outside of asyncio."""
+    awaitable: Any = task.get_coro()
+    location = getattr(awaitable, "__qualname__", repr(awaitable))
+    while awaitable is not None:
+        frame: FrameType | None = _get_first_attribute(awaitable, "cr_frame", "gi_frame", "ag_frame")
         if frame is not None and not frame.f_code.co_filename.startswith(_ASYNCIO_DIRECTORY):
-            place = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
-        awaited = _attribute(awaited, "cr_await", "gi_yieldfrom", "ag_await")
-    return place
+            location = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
+        awaitable = _get_first_attribute(awaitable, "cr_await", "gi_yieldfrom", "ag_await")
+    return location
 
 
-def _attribute(awaited: Any, *names: str) -> Any:
-    return next(filter(None, (getattr(awaited, name, None) for name in names)), None)
+def _get_first_attribute(awaitable: Any, *names: str) -> Any:
+    return next(filter(None, (getattr(awaitable, name, None) for name in names)), None)
 
 
 class VirtualClock:
-    """The clock of one node on a virtual loop; pass ``clock.now`` as ``clock=`` to a AsyncGossiper.
+    """The clock of one node on a virtual-time loop. Pass ``clock.now`` as the ``clock`` of an ``AsyncGossiper``.
 
-    The monotonic part is the loop's own time. The wall part may be wrong, as that of a machine may be.
+    The monotonic time is the loop's time. The wall-clock time can have an offset and a drift, like a real host's clock.
 
     Args:
-        loop: default: the running one.
-        offset_seconds: how far the wall clock is ahead of the true time.
-        drift: seconds that it gains per second: 0.0001 is a bad quartz, negative ones lose.
+        loop: The virtual-time loop. The default is the running loop.
+        offset_seconds: How far the wall clock is ahead of the true time, in seconds.
+        drift: The seconds that the wall clock gains per second, or loses if negative. A poor quartz has 0.0001.
 
     Raises:
-        VirtualTimeError: no ``loop`` was given, and the running one has no virtual time.
+        VirtualTimeError: ``loop`` is None and no virtual-time loop is running.
+
+    Example:
+        >>> import asyncio
+        >>> from gossiper.testing import VirtualClock, run
+        >>> async def scenario():
+        ...     clock = VirtualClock()
+        ...     start = clock.now()
+        ...     await asyncio.sleep(10)
+        ...     clock.jump_wall(-60)
+        ...     return clock.now().monotonic - start.monotonic, clock.now().wall - start.wall
+        >>> run(scenario())
+        (10.0, -50.0)
     """
 
     def __init__(
@@ -302,46 +374,73 @@ class VirtualClock:
     ) -> None:
         self._loop = running_virtual_loop() if loop is None else loop
         self.offset_seconds = offset_seconds
-        """May be changed at any time: that is how a wall clock jumps."""
+        """The offset of the wall clock. Change it at any time to make the wall clock jump."""
         self.drift = drift
 
     def now(self) -> Now:
-        """Both clocks."""
+        """Read the clock.
+
+        Returns:
+            The monotonic time and the wall-clock time, both in seconds.
+        """
         elapsed = self._loop.elapsed_seconds
         wall = self._loop.start_wall + elapsed * (1.0 + self.drift) + self.offset_seconds
         return Now(self._loop.time(), wall)
 
     @property
     def elapsed_seconds(self) -> float:
-        """True virtual time since the beginning."""
+        """The virtual time that has passed since the loop was created, without offset or drift."""
         return self._loop.elapsed_seconds
 
     def jump_wall(self, seconds: float) -> None:
-        """Step the wall clock, as an administrator or NTP does; the monotonic part does not notice."""
+        """Step the wall clock, as an administrator or NTP would. The monotonic time is not affected.
+
+        Args:
+            seconds: The size of the step in seconds. A negative value sets the clock back.
+        """
         self.offset_seconds += seconds
 
     def stall(self, seconds: float) -> None:
-        """Let time pass while the whole process stands still: see :meth:`VirtualEventLoop.stall`."""
+        """Simulate a pause of the whole process. This is a shortcut for :meth:`VirtualEventLoop.stall`.
+
+        Args:
+            seconds: The length of the pause in virtual seconds.
+
+        Raises:
+            ValueError: ``seconds`` is negative.
+        """
         self._loop.stall(seconds)
 
 
 def running_virtual_loop() -> VirtualEventLoop:
-    """The loop that is running.
+    """Return the running virtual-time loop.
 
     Raises:
-        VirtualTimeError: it is none of virtual time.
+        VirtualTimeError: No loop is running, or the running loop does not use virtual time.
     """
     loop = asyncio.events._get_running_loop()  # noqa: SLF001 - as get_running_loop, without its own error
     if not isinstance(loop, VirtualEventLoop):
-        raise VirtualTimeError("no loop of virtual time is running; start the coroutine with run() of this module")
+        raise VirtualTimeError("no virtual-time loop is running; start the coroutine with gossiper.testing.run()")
     return loop
 
 
 class VirtualRunner:
-    """Runs coroutines one after the other on one virtual loop; time goes on from one to the next.
+    """Runs several coroutines in sequence on one virtual-time loop, like :class:`asyncio.Runner`.
 
-    A context manager: at its end remaining tasks are cancelled and awaited, as ``asyncio.run`` does. Takes the options
-    of :class:`VirtualEventLoop`.
+    Virtual time and background tasks carry over from one call to the next. When the runner is closed, or its ``with``
+    block ends, the remaining tasks are canceled and awaited.
+
+    Args:
+        **options: Keyword arguments for :class:`VirtualEventLoop`.
+
+    Example:
+        >>> import asyncio
+        >>> from gossiper.testing import VirtualRunner
+        >>> with VirtualRunner() as runner:
+        ...     runner.run(asyncio.sleep(60))
+        ...     runner.run(asyncio.sleep(30))
+        ...     print(runner.loop.elapsed_seconds)
+        90.0
     """
 
     def __init__(self, **options: Any) -> None:
@@ -349,33 +448,40 @@ class VirtualRunner:
         self._runner = asyncio.Runner(loop_factory=lambda: self.loop)
 
     def __enter__(self) -> Self:
-        """Itself."""
+        """Return this runner."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close."""
+        """Close the runner."""
         self.close()
 
     def run(self, coroutine: Coroutine[Any, Any, T], *, limit_seconds: float | None = None) -> T:
-        """Run one coroutine to its end; return or raise what it does.
+        """Run a coroutine to completion. Its exceptions propagate to the caller.
+
+        Args:
+            coroutine: The coroutine to run.
+            limit_seconds: A new limit on virtual time, in seconds from now. By default, the current limit applies.
+
+        Returns:
+            The coroutine's result.
 
         Raises:
-            TypeError: it is no coroutine.
-            VirtualTimeError: called where a loop is running already.
-            VirtualDeadlockError: nothing can ever happen again; the tasks that wait are named.
-            VirtualLimitError: a limit was met.
+            TypeError: ``coroutine`` is not a coroutine object.
+            VirtualTimeError: An event loop is already running in this thread.
+            VirtualDeadlockError: The program is deadlocked. The message lists the waiting tasks.
+            VirtualLimitError: The time limit was exceeded, or a busy loop keeps time from advancing.
         """
         if not asyncio.iscoroutine(coroutine):
-            raise TypeError(f"a coroutine is needed, not {coroutine!r}; call the async function: run(scenario())")
+            raise TypeError(f"expected a coroutine, got {coroutine!r}; call the async function, as in run(scenario())")
         if asyncio.events._get_running_loop() is not None:  # noqa: SLF001 - as in running_virtual_loop
             coroutine.close()
-            raise VirtualTimeError("a loop is running here already; call this from a plain function, not an async one")
+            raise VirtualTimeError("an event loop is already running in this thread; call run() from synchronous code")
         if limit_seconds is not None:
             self.loop.set_limit(limit_seconds)
         return self._runner.run(coroutine)
 
     def close(self) -> None:
-        """Cancel what is left, wait for it, close the loop. Idempotent."""
+        """Cancel and await the remaining tasks, then close the loop. This method is idempotent."""
         self._runner.close()
         self.loop.close()
 
@@ -387,11 +493,22 @@ def run(
     limit_seconds: float = LIMIT_SECONDS,
     thread_seconds: float = 0.0,
 ) -> T:
-    """Run ``coroutine`` on a virtual loop of its own, as ``asyncio.run`` does on a real one.
+    """Run a coroutine on a new virtual-time loop, as :func:`asyncio.run` does on a real one.
+
+    Args:
+        coroutine: The coroutine to run.
+        start_wall: The initial wall-clock time, in seconds since the Unix epoch.
+        limit_seconds: The maximum virtual time that the coroutine may take, in seconds.
+        thread_seconds: The virtual time that each executor job takes, in seconds.
+
+    Returns:
+        The coroutine's result.
 
     Raises:
-        VirtualDeadlockError: nothing can ever happen again; the tasks that wait are named.
-        VirtualLimitError: more than ``limit_seconds`` of virtual time, or time stands still.
+        TypeError: ``coroutine`` is not a coroutine object.
+        VirtualTimeError: An event loop is already running in this thread, or the coroutine attempted real I/O.
+        VirtualDeadlockError: The program is deadlocked. The message lists the waiting tasks.
+        VirtualLimitError: The time limit was exceeded, or a busy loop keeps time from advancing.
     """
     with VirtualRunner(start_wall=start_wall, limit_seconds=limit_seconds, thread_seconds=thread_seconds) as runner:
         return runner.run(coroutine)

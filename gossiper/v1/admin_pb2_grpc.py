@@ -115,7 +115,7 @@ class GossipAdminServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def GetClusterView(self, request, context):
-        """Everything the node believes of the cluster: status, gossipinfo, describecluster are made from it.
+        """Returns the node's view of the cluster. nodetool status, gossipinfo and describecluster are built on it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,81 +140,82 @@ class GossipAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Why the node holds what it holds of an endpoint, and what would change it. The endpoint and live peers are asked,
-        which may take two seconds. INVALID_ARGUMENT: no endpoint is meant, or several.
+        """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
+        queries live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Operations. One that the present state of the node does not allow is FAILED_PRECONDITION, a wrong argument is
-        INVALID_ARGUMENT; both say why, and nothing was changed. What has begun goes on when the caller goes away.
+        """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
+        INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
+        An operation that has started continues even if the client disconnects.
 
-        Leave the cluster for good. The process goes on without gossip.
+        Leaves the cluster permanently. The process keeps running without gossip.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Stop serving and announce the shutdown. The process goes on without gossip, until it is started anew.
+        """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DisableGossip(self, request, context):
-        """Announce the shutdown and stop gossiping, until EnableGossip.
+        """Announces a shutdown and stops gossiping until EnableGossip is called.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EnableGossip(self, request, context):
-        """Take part again, in a new generation.
+        """Resumes gossiping with a new generation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Remove(self, request, context):
-        """Remove a dead node for good.
+        """Permanently removes a dead node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Assassinate(self, request, context):
-        """Remove whatever is at an endpoint for good, without asking it.
+        """Permanently removes an endpoint without contacting it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReloadSeeds(self, request, context):
-        """Read all sources of seeds now.
+        """Reloads all seed files and DNS names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WaitSettled(self, request, context):
-        """Wait until known and live endpoints stay the same.
+        """Waits until the known endpoints and their liveness stop changing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Broadcast(self, request, context):
-        """Tell the application on every node something.
+        """Sends a user event to the application on every node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AskAll(self, request, context):
-        """Ask the application on every node, or on some, and wait for the answers.
+        """Sends a query to the application on all or selected nodes, and waits for the answers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

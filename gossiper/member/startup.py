@@ -1,0 +1,394 @@
+"""Node startup: everything from reading the data directory to creating the gossip engine.
+
+Startup loads the node's identity, opens the listener, asks the cluster what it knows about this node (the shadow round,
+see ``gossiper.core.identity.shadow``), persists a new generation, and finally creates the engine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+from gossiper.config import GossipConfig
+from gossiper.core.application_states import ApplicationState, Status, replaced_in
+from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
+from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
+from gossiper.core.failure_detector import NormalModel
+from gossiper.core.identity.shadow import REPEAT_INTERVALS, ShadowConfig, ShadowRound, Verdict, answer_while_in_shadow
+from gossiper.core.liveness.monitors import MonitorPolicy
+from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request, Signatures
+from gossiper.core.versions import Now, next_generation
+from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
+from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
+from gossiper.member.persistence import Identity, MemberFiles, decode_saved_peers, restore_departed_members
+from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, ReloadResult, Seeds
+from gossiper.transport.base import Handler, Transport
+from peerkit.logs import get_logger
+
+if TYPE_CHECKING:
+    from peerkit.tls.credentials import Tls
+
+logger = get_logger(__name__)
+
+#: The maximum number of attempts to contact a seed that routes back to this node. Each attempt immediately uses a new
+#: connection, because the seed may be a service name or a load balancer with other nodes behind it.
+SELF_CONTACT_ATTEMPTS_MAX: Final = 8
+#: A generation that is more than this many seconds ahead of the wall clock indicates that the clock went backward.
+CLOCK_BEHIND_SECONDS_WARN: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class StartupResult:
+    """The engine and identity of a node that has completed startup."""
+
+    engine: GossipEngine
+    host_id: str
+    previous_generation: int
+    """The highest generation of the node's earlier runs, or 0 for a new node."""
+    previous_values: Mapping[str, str]
+    """The values that the node published during its previous run, as remembered by its peers."""
+
+
+class Startup:
+    """Runs the startup sequence of one node."""
+
+    def __init__(
+        self,
+        config: GossipConfig,
+        *,
+        files: MemberFiles,
+        transport: Transport,
+        seeds: Seeds,
+        clock: Callable[[], Now],
+        rng: Random,
+    ) -> None:
+        self._config = config
+        self._files = files
+        self._transport = transport
+        self._seeds = seeds
+        self._clock = clock
+        self._rng = rng
+        self._shadow: ShadowRound | None = None
+        self._progress = asyncio.Event()
+        """Set when a peer replies or sends a request, or when the seeds have been reloaded."""
+        self._looped_syn_times: set[int] = set()
+        """The timestamps of received SYNs that this node itself sent, to an address that routes back to it."""
+
+    async def run(self, handler: Handler) -> StartupResult:
+        """Start listening with ``handler`` and join the cluster.
+
+        Returns:
+            The new engine and the node's identity.
+
+        Raises:
+            LocalStateError: The data directory, the port or the certificate cannot be used.
+            JoinError: The cluster rejected this node, or no member replied in time.
+        """
+        identity = await asyncio.to_thread(self._files.load)
+        if self._config.host_id is not None:
+            identity = replace(identity, host_id=str(uuid.UUID(self._config.host_id)))
+        tls = self._config.credentials()
+        signatures = None if tls is None else _load_signatures(tls)
+        if tls is not None:
+            identity = _apply_certificate(identity, tls, self._config)
+        saved_states = await asyncio.to_thread(self._files.load_peers)
+        endpoint = self._get_advertised_endpoint(await self._transport.start(handler))
+        if tls is not None and parse_endpoint(endpoint)[0] not in tls.identity.hosts:
+            raise LocalStateError(
+                f"this node advertises {endpoint}, but the certificate in {tls.directory} is for "
+                f"{', '.join(tls.identity.hosts) or 'no host'}; issue one for this host with `gossiper tls node`"
+            )
+        saved_peers = tuple(peer for peer in decode_saved_peers(saved_states) if peer.endpoint != endpoint)
+        known_peers = {peer.endpoint: peer.host_id for peer in saved_peers}
+        shadow = self._create_shadow_round(identity, endpoint, known_peers, signatures)
+        self._shadow = shadow
+        verdict = await self._run_shadow_round(shadow)
+        now = self._clock()
+        generation = _choose_generation(identity, verdict, now, self._files)
+        await asyncio.to_thread(self._files.store_generation, generation, identity.host_id)
+        engine = GossipEngine(
+            replace(
+                build_engine_config(self._config, endpoint),
+                seeds=self._seeds.seeds,
+                known_peers={**shadow.config.known_peers, **verdict.peers},
+                saved_peers=saved_peers,
+                signatures=signatures,
+            ),
+            generation=generation,
+            values=_build_initial_values(self._config, identity.host_id, endpoint, verdict),
+            rng=self._rng,
+            now=now,
+        )
+        restore_departed_members(engine, saved_states)
+        previous_generation = _find_previous_generation(identity, verdict, generation)
+        return StartupResult(engine, identity.host_id, previous_generation, verdict.values_seen)
+
+    def answer(self, request: Request) -> Reply:
+        """Return the reply to a request that arrives during startup.
+
+        Raises:
+            PeerProtocolError: The request is not a shadow-round SYN from another starting node.
+        """
+        answer = None
+        if self._shadow is not None:
+            self._shadow.called_by(request.sender)
+            self._progress.set()
+            if isinstance(request, GossipDigestSyn):
+                if request.sender.endpoint == self._shadow.config.endpoint:
+                    self._looped_syn_times.add(request.as_of_ms)
+                answer = answer_while_in_shadow(self._shadow.config, request, self._clock())
+        if answer is None:
+            raise PeerProtocolError("not_running", "this node is starting")
+        return answer
+
+    def _get_advertised_endpoint(self, bound_endpoint: str) -> str:
+        if self._config.advertise is None:
+            return bound_endpoint
+        host, port = parse_endpoint(self._config.advertise)
+        return format_endpoint(host, port or parse_endpoint(bound_endpoint)[1])
+
+    def _create_shadow_round(
+        self, identity: Identity, endpoint: str, peers: Mapping[str, str], signatures: Signatures | None
+    ) -> ShadowRound:
+        config = ShadowConfig(
+            cluster_name=self._config.cluster_name,
+            endpoint=endpoint,
+            host_id=identity.host_id,
+            interval_seconds=self._config.interval_seconds,
+            seeds=(),
+            known_peers=peers,
+            replace=self._config.replace,
+            replace_needs_majority=self._config.replace_needs_majority,
+            restarted=identity.generation is not None,
+            rejoin=self._config.rejoin,
+            timeout_seconds=self._config.join_timeout_seconds,
+            signatures=signatures,
+        )
+        return ShadowRound(config, self._clock())
+
+    # -- shadow round ------------------------------------------------------------------------------------------------
+
+    async def _run_shadow_round(self, shadow: ShadowRound) -> Verdict:
+        """Query the seeds and known peers until the shadow round reaches a verdict."""
+        _update_seeds(shadow, await self._seeds.reload())
+        shadow.begin_again(self._clock())
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                pending_tasks = [tasks.create_task(self._reload_failed_seeds(shadow))]
+                while (verdict := shadow.verdict(self._clock())) is None:
+                    for index, (peer, syn) in enumerate(shadow.poll(self._clock())):
+                        # Give each SYN a unique timestamp, so that this node can recognize one that loops back to it.
+                        unique_syn = replace(syn, as_of_ms=syn.as_of_ms + index)
+                        pending_tasks.append(tasks.create_task(self._query_peer(shadow, peer, unique_syn)))
+                    self._progress.clear()
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(self._config.interval_seconds):
+                            await self._progress.wait()
+                # This node is about to become a member, so reject further shadow requests. Peers will retry.
+                self._shadow = None
+                # Do not let an unresponsive peer delay startup.
+                for task in pending_tasks:
+                    task.cancel()
+        except* JoinError as errors:
+            raise errors.exceptions[0] from None
+        if verdict.alone:
+            unresponsive_peers = ", ".join(shadow.silent)
+            level = logging.WARNING if unresponsive_peers else logging.INFO
+            suffix = f" without {unresponsive_peers}, which did not reply" if unresponsive_peers else ""
+            logger.log(level, "alone endpoint=%s: starting a new cluster%s", shadow.config.endpoint, suffix)
+        if verdict.clock_warning:
+            logger.warning("%s", verdict.clock_warning)
+        return verdict
+
+    async def _reload_failed_seeds(self, shadow: ShadowRound) -> None:
+        while shadow.config.seed_faults:
+            await asyncio.sleep(RELOAD_INTERVAL_SECONDS_MIN)
+            _update_seeds(shadow, await self._seeds.reload())
+            if shadow.config.seeds and not shadow.config.seed_faults:
+                shadow.begin_again(self._clock())
+            self._progress.set()
+
+    async def _query_peer(self, shadow: ShadowRound, peer: str, syn: GossipDigestSyn) -> None:
+        local_endpoint = shadow.config.endpoint
+        # Wait until the next retry is due, because a seed replies slowly when a hundred nodes start together.
+        timeout_seconds = max(self._config.exchange_timeout_seconds, REPEAT_INTERVALS * self._config.interval_seconds)
+        try:
+            for _ in range(SELF_CONTACT_ATTEMPTS_MAX):
+                reply = await self._transport.send(peer, syn, timeout_seconds)
+                if syn.as_of_ms not in self._looped_syn_times:
+                    break
+                self._looped_syn_times.remove(syn.as_of_ms)
+                _mark_local_seed(shadow, peer)
+            else:
+                _exclude_alias(shadow, peer)
+                return
+        except TransportError as error:
+            shadow.failed(peer, error)
+        except Exception as error:
+            # This is a bug in the transport. Other peers may still be reachable.
+            logger.exception("internal_error shadow_round peer=%s", peer)
+            shadow.failed(peer, TransportError(repr(error), reason="internal_error"))
+        else:
+            if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
+                shadow.answered(peer, reply, self._clock())
+            else:
+                message = f"another starting node also advertises {local_endpoint}"
+                shadow.failed(peer, TransportError(message, reason="own_endpoint", retriable=False))
+        finally:
+            self._progress.set()
+
+
+def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:
+    config = shadow.config
+    shadow.config = replace(
+        config,
+        seeds=tuple(seed for seed in result.seeds if seed != config.endpoint),
+        seed_faults=result.errors,
+        is_seed=config.is_seed or config.endpoint in result.seeds or not (result.seeds or result.errors),
+    )
+
+
+def _mark_local_seed(shadow: ShadowRound, alias: str) -> None:
+    """Mark this node as a seed if ``alias``, which routes back to it, is one. A seed may start a new cluster."""
+    shadow.config = replace(shadow.config, is_seed=shadow.config.is_seed or alias in shadow.config.seeds)
+
+
+def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
+    """Exclude ``alias``, which routes only to this node, from the rest of the shadow round."""
+    config = shadow.config
+    shadow.config = replace(
+        config,
+        seeds=tuple(seed for seed in config.seeds if seed != alias),
+        known_peers={peer: host_id for peer, host_id in config.known_peers.items() if peer != alias},
+    )
+
+
+def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Identity:
+    """Return ``identity`` with the host id from the node's certificate.
+
+    Raises:
+        LocalStateError: The certificate was issued for another cluster, role or host id.
+    """
+    owner = tls.identity
+    if (owner.cluster, owner.role) != (config.cluster_name, "node"):
+        raise LocalStateError(
+            f"expected a node certificate for cluster {config.cluster_name!r} in {tls.directory}, got one for {owner}; "
+            "issue one with `gossiper tls node`"
+        )
+    is_new = config.host_id is None and identity.generation is None
+    if not is_new and identity.host_id != owner.name:
+        raise LocalStateError(
+            f"this node has host id {identity.host_id}, but the certificate in {tls.directory} is for {owner.name}; "
+            f"issue one with `gossiper tls node --host-id {identity.host_id}`"
+        )
+    return replace(identity, host_id=owner.name)
+
+
+def _load_signatures(tls: Tls) -> Signatures:
+    """Return the object that signs and verifies endpoint states with the node's certificate.
+
+    Raises:
+        LocalStateError: Peers would reject this node's signatures, or a required package is not installed.
+    """
+    try:
+        from gossiper.wire.signatures import StateSignatures  # noqa: PLC0415 - requires an optional dependency
+        from peerkit.tls.signatures import SignatureError  # noqa: PLC0415
+    except ModuleNotFoundError as error:
+        raise LocalStateError(str(error)) from None
+    try:
+        return StateSignatures(tls)
+    except SignatureError as error:
+        raise LocalStateError(f"peers would reject signatures from the key in {tls.directory}: {error}") from None
+
+
+# -- generations -------------------------------------------------------------------------------------------------------
+
+
+def _choose_generation(identity: Identity, verdict: Verdict, now: Now, files: MemberFiles) -> int:
+    """Return a generation that is greater than all of this node's earlier generations.
+
+    Raises:
+        LocalStateError: The generation is so far in the future that peers would reject it.
+    """
+    generation = next_generation(identity.generation, now.wall, verdict.own_generation_seen)
+    if verdict.clock_ahead_seconds is not None:
+        ahead_seconds = generation - (now.wall - verdict.clock_ahead_seconds)
+        if ahead_seconds > GENERATION_AHEAD_SECONDS_MAX:
+            raise LocalStateError(
+                f"generation {identity.generation} in {files.directory or 'memory'} was created while the clock was "
+                f"wrong: the next generation is {ahead_seconds / 86_400:.1f} days ahead of the other nodes' clocks, "
+                "and they accept at most one day; run `gossiper generation reset` on that directory, or wait"
+            )
+    behind_seconds = generation - int(now.wall)
+    if behind_seconds > 0:
+        # A restart within the same second does not indicate a wrong clock.
+        level = logging.WARNING if behind_seconds > CLOCK_BEHIND_SECONDS_WARN else logging.INFO
+        logger.log(
+            level, "clock_behind generation=%d seconds=%d: the generation is in the future", generation, behind_seconds
+        )
+    return generation
+
+
+def _find_previous_generation(identity: Identity, verdict: Verdict, generation: int) -> int:
+    """Return the highest earlier generation of this node, or of the node that it replaces."""
+    if verdict.takes_over:
+        return generation  # any data that this node has is not the replaced node's data
+    if identity.generation is not None:
+        return max(identity.generation, verdict.host_generation_seen)
+    replaced_generations = (peer.generation for peer in replaced_in(verdict.replaces))
+    return max(verdict.own_generation_seen, verdict.host_generation_seen, *replaced_generations)
+
+
+# -- engine configuration ----------------------------------------------------------------------------------------------
+
+
+def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
+    """Build the engine's configuration from ``config``. The caller adds the seeds and known peers."""
+    local_pause_seconds = 5.0
+    if config.failure_detection == "heartbeats":
+        local_pause_seconds = min(5.0, 10 * config.interval_seconds)
+    return EngineConfig(
+        cluster_name=config.cluster_name,
+        endpoint=endpoint,
+        interval_ms=config.interval_ms,
+        phi_threshold=config.phi_threshold,
+        local_pause_seconds=config.local_pause_seconds or local_pause_seconds,
+        monitor_policy=MonitorPolicy(
+            count=config.monitors if config.failure_detection == "monitors" else 0,
+            majority=config.conviction == "majority",
+            threshold=config.phi_threshold,
+            model=NormalModel(acceptable_pause_seconds=config.acceptable_pause_seconds),
+            fresh_seconds=max(config.acceptable_pause_seconds, config.interval_seconds),
+        ),
+        forget_seconds=config.forget_seconds or math.inf,
+        push_fanout=config.push_fanout,
+        quiet_keys=config.quiet_keys,
+        partners=config.partners,
+        allowed_networks=config.allowed_networks or (LOOPBACK if endpoint in Networks(LOOPBACK) else ()),
+    )
+
+
+def _build_initial_values(config: GossipConfig, host_id: str, endpoint: str, verdict: Verdict) -> dict[str, str | None]:
+    """Return the application states that the node publishes before it contacts any peer as a member."""
+    status = config.initial_status
+    values: dict[str, str | None] = {
+        **dict(config.states),
+        ApplicationState.DC: config.datacenter,
+        ApplicationState.RACK: config.rack,
+        ApplicationState.RELEASE_VERSION: config.release,
+        ApplicationState.NET_VERSION: str(PROTOCOL_VERSION),
+        ApplicationState.CAPABILITIES: CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES,
+        ApplicationState.HOST_ID: host_id,
+        ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
+        ApplicationState.STATUS: f"{status},true" if status == Status.HIBERNATE else status,
+    }
+    if verdict.replaces is not None:
+        values[ApplicationState.REPLACES] = verdict.replaces
+    return values
