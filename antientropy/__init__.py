@@ -1,17 +1,17 @@
-"""Makes replicas of a key range equal again: compares hash trees, finds exactly the rows that differ, moves those.
+"""Replica repair: compare hash trees, find exactly the rows that differ, and stream only those rows.
 
-Give a :class:`RepairService` your stores and who the replicas are, register it on the server of your peers, and ask it
-to :meth:`~RepairService.repair`. Stores: :class:`MemoryRowStore` here, ``antientropy.stores.lmdb.LmdbRowStore`` (which
-imports lmdb), or your own that keeps :class:`RowStore`.
+Create a :class:`RepairService` from your stores and a :class:`Membership`, register it on the gRPC server that peers
+connect to (see :func:`new_server`), and call :meth:`~RepairService.repair`. A store is a :class:`MemoryRowStore`, an
+:class:`LmdbRowStore` (which requires lmdb), or your own implementation of :class:`RowStore`.
 
-The names below are loaded on first use: a command that only asks a node should not wait for numpy.
+The exported names are imported lazily, so that a command that only queries a node does not have to load numpy.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 
-TYPE_CHECKING = False  # as in typing, which takes longer to import than this package
+TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this package.
 if TYPE_CHECKING:
     from antientropy.admin import RepairAdmin
     from antientropy.config import RepairConfig
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         StoreReadOnlyError,
         UnknownKeyspaceError,
     )
+    from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX
     from antientropy.membership import FixedMembership, Membership, ReplicatedRange
     from antientropy.metrics import RepairMetrics
     from antientropy.models import (
@@ -54,15 +55,27 @@ if TYPE_CHECKING:
     from antientropy.rpc.throttle import Throttle
     from antientropy.scheduler import RepairScheduler
     from antientropy.service import RepairService
-    from antientropy.stores.base import RowReader, RowStore
+    from antientropy.stores.base import (
+        ChangeListener,
+        EnforcedWatermarks,
+        RowReader,
+        RowStore,
+        ScrubResult,
+        check_metadata,
+        check_row,
+    )
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
     from peerkit.rpc.channels import new_server
 
 __all__ = [
+    "DIGESTS_PER_CHUNK_MAX",
+    "ROWS_PER_READ_MAX",
     "AntiEntropyError",
+    "ChangeListener",
     "Changes",
     "ConfigError",
+    "EnforcedWatermarks",
     "FixedMembership",
     "FlowPreview",
     "HashTree",
@@ -96,6 +109,7 @@ __all__ = [
     "RowRefusedError",
     "RowStore",
     "SchedulerSettings",
+    "ScrubResult",
     "ServiceStoppedError",
     "StoreClosedError",
     "StoreCorruptError",
@@ -107,12 +121,14 @@ __all__ = [
     "Throttle",
     "TokenRange",
     "UnknownKeyspaceError",
+    "check_metadata",
+    "check_row",
     "new_server",
     "row_digest",
     "token_of",
 ]
 
-#: By module; all others are errors.
+#: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES = {
     ".admin": "RepairAdmin",
     ".models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
@@ -129,7 +145,8 @@ _NAMES = {
     ".replica.indexed": "Replica ReplicaSnapshot",
     ".scheduler": "RepairScheduler",
     ".service": "RepairService",
-    ".stores.base": "RowReader RowStore",
+    ".stores.base": "EnforcedWatermarks ChangeListener ScrubResult RowReader RowStore check_metadata check_row",
+    ".limits": "DIGESTS_PER_CHUNK_MAX ROWS_PER_READ_MAX",
     ".stores.lmdb": "LmdbRowStore",
     ".stores.memory": "MemoryRowStore",
     ".rpc.throttle": "Throttle",
@@ -139,7 +156,7 @@ _MODULES = {name: module for module, names in _NAMES.items() for name in names.s
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name on first use (PEP 562)."""
+    """Import a public name on first use (PEP 562)."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = import_module(_MODULES.get(name, ".errors"), __name__)

@@ -57,41 +57,45 @@ class Maintenance:
     def __init__(
         self,
         replicas: Mapping[str, Replica],
-        peers: PeerService,
+        peer_service: PeerService,
         membership: Membership,
         config: RepairConfig,
         *,
         clock: Callable[[], float],
         executor: Executor,
         metrics: RepairMetrics,
-        purgeable: Callable[[str], Sequence[RepairedRange] | None],
+        get_purgeable_ranges: Callable[[str], Sequence[RepairedRange] | None],
     ) -> None:
         self._replicas = replicas
-        self._peers = peers
+        self._peer_service = peer_service
         self._membership = membership
         self._config = config
         self._clock = clock
         self._executor = executor
         self._metrics = metrics
-        self._purgeable = purgeable
-        self._told_until = 0
+        self._get_purgeable_ranges = get_purgeable_ranges
+        self._logged_version = 0
         """The highest watermark that has been logged as being ahead of the clock."""
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Reconcile the watermarks of each store with the local clock, and start the background tasks."""
         for keyspace in self._replicas:
-            await self._guarded("failed to initialize the watermarks", keyspace, self._date_marks)
-            self._begin("open", self._guarded("failed to build the index", keyspace, self._make_index))
+            await self._run_and_log_errors("failed to initialize the watermarks", keyspace, self._reconcile_watermarks)
+            self._start_task("open", self._run_and_log_errors("failed to build the index", keyspace, self._build_index))
             if self._config.scrub_period_seconds:
-                every = self._config.scrub_period_seconds / BUCKETS
-                self._begin("scrub", self._repeat(every, "scrub failed", keyspace, self._scrub))
-            every = self._config.purge_interval_seconds
-            self._begin("purge", self._repeat(every, "failed to purge tombstones", keyspace, self.purge))
-        self._begin("sweep", self._sweep())
+                interval_seconds = self._config.scrub_period_seconds / BUCKETS
+                self._start_task(
+                    "scrub", self._run_periodically(interval_seconds, "scrub failed", keyspace, self._scrub)
+                )
+            interval_seconds = self._config.purge_interval_seconds
+            self._start_task(
+                "purge", self._run_periodically(interval_seconds, "failed to purge tombstones", keyspace, self.purge)
+            )
+        self._start_task("sweep", self._expire_sessions())
 
-    def _begin(self, name: str, work: Coroutine[None, None, None]) -> None:
-        self._tasks.append(asyncio.create_task(work, name=f"antientropy {name}"))
+    def _start_task(self, name: str, coroutine: Coroutine[None, None, None]) -> None:
+        self._tasks.append(asyncio.create_task(coroutine, name=f"antientropy {name}"))
 
     async def stop(self) -> None:
         """Cancel the background tasks and wait for them to exit. This is idempotent."""
@@ -100,48 +104,52 @@ class Maintenance:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _repeat(self, every: float, fault: str, keyspace: str, step: Callable[[str], Awaitable[object]]) -> None:
+    async def _run_periodically(
+        self, interval_seconds: float, error_message: str, keyspace: str, step: Callable[[str], Awaitable[object]]
+    ) -> None:
         while True:
-            await asyncio.sleep(every)
-            await self._guarded(fault, keyspace, step)
+            await asyncio.sleep(interval_seconds)
+            await self._run_and_log_errors(error_message, keyspace, step)
 
-    async def _guarded(self, fault: str, keyspace: str, step: Callable[[str], Awaitable[object]]) -> None:
+    async def _run_and_log_errors(
+        self, error_message: str, keyspace: str, step: Callable[[str], Awaitable[object]]
+    ) -> None:
         """Run ``step`` and log any error instead of raising it, so that the step can be retried later."""
         try:
             await step(keyspace)
         except StoreError as error:
-            logger.warning("keyspace %s: %s: %s", keyspace, fault, error)
+            logger.warning("keyspace %s: %s: %s", keyspace, error_message, error)
         except Exception:  # An error in an application callback, for example, must not stop the other tasks.
-            logger.exception("keyspace %s: %s", keyspace, fault)
+            logger.exception("keyspace %s: %s", keyspace, error_message)
 
-    async def _sweep(self) -> None:
+    async def _expire_sessions(self) -> None:
         while True:
             await asyncio.sleep(self._config.lease_seconds / _SWEEPS_PER_LEASE)
-            await self._peers.sweep()
+            await self._peer_service.close_expired_sessions()
 
-    async def _make_index(self, keyspace: str) -> None:
+    async def _build_index(self, keyspace: str) -> None:
         await in_thread(self._executor, self._replicas[keyspace].open)
 
     # --- watermarks and tombstones ---
 
-    async def _date_marks(self, keyspace: str) -> None:
+    async def _reconcile_watermarks(self, keyspace: str) -> None:
         """Initialize the watermarks of an empty store, and roll back a write fence set while the clock was ahead."""
-        marks, config, now = self._peers.marks[keyspace], self._config, self._clock()
+        watermark_store, config, now = self._peer_service.watermarks[keyspace], self._config, self._clock()
         if config.version_at is None:
             return
         version_max = config.version_at(now + CLOCK_AHEAD_SECONDS_MAX)
-        if await in_thread(self._executor, marks.lower_future_fences, version_max):
+        if await in_thread(self._executor, watermark_store.lower_future_fences, version_max):
             logger.warning("keyspace %s: rolled back a write fence that was set while the clock was ahead", keyspace)
-        await in_thread(self._executor, initialize_watermarks, marks, config, now)
-        read = await in_thread(self._executor, marks.read)
-        until = max(int(read.repaired.max()), int(read.floors.max()))
-        if config.version_time is not None and until > max(self._told_until, version_max):
-            self._told_until = until
+        await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
+        watermarks = await in_thread(self._executor, watermark_store.read)
+        highest_version = max(int(watermarks.repaired.max()), int(watermarks.floors.max()))
+        if config.version_time is not None and highest_version > max(self._logged_version, version_max):
+            self._logged_version = highest_version
             logger.error(
                 "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until then. "
                 "If the clock is behind, correct it. If it was ahead, move the local rows aside, restart and repair",
                 keyspace,
-                config.version_time(until) - now,
+                config.version_time(highest_version) - now,
             )
 
     async def purge(self, keyspace: str) -> int:
@@ -153,50 +161,61 @@ class Maintenance:
         Raises:
             StoreError: The store failed. Tombstones removed before the failure stay removed.
         """
-        await self._date_marks(keyspace)
-        removed, last = 0, PURGE_ROWS_PER_SLICE_MAX
-        while last >= PURGE_ROWS_PER_SLICE_MAX and (repaired := self._purgeable(keyspace)) is not None:
-            last = await in_thread(self._executor, self._purge_some, keyspace, self._permitted(keyspace, repaired))
-            removed += last
-        return removed
+        await self._reconcile_watermarks(keyspace)
+        removed_count, batch_count = 0, PURGE_ROWS_PER_SLICE_MAX
+        while (
+            batch_count >= PURGE_ROWS_PER_SLICE_MAX
+            and (repaired_ranges := self._get_purgeable_ranges(keyspace)) is not None
+        ):
+            batch_count = await in_thread(
+                self._executor, self._purge_batch, keyspace, self._compute_purge_limits(keyspace, repaired_ranges)
+            )
+            removed_count += batch_count
+        return removed_count
 
-    def _purge_some(self, keyspace: str, permitted: tombstones.Versions) -> int:
+    def _purge_batch(self, keyspace: str, purge_limits: tombstones.Versions) -> int:
         store = self._replicas[keyspace].store
-        floors = self._peers.marks[keyspace].read().purged(permitted, self._config.purge).floors
-        removed = store.purge(floors, PURGE_ROWS_PER_SLICE_MAX) if floors.any() and store.tombstone_count else 0
-        if removed:
-            logger.info("purged %d tombstones of keyspace %s", removed, keyspace)
-        return removed
+        purge_watermarks = (
+            self._peer_service.watermarks[keyspace].read().purged(purge_limits, self._config.purge).floors
+        )
+        removed_count = (
+            store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX)
+            if purge_watermarks.any() and store.tombstone_count
+            else 0
+        )
+        if removed_count:
+            logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
+        return removed_count
 
-    def _permitted(self, keyspace: str, repaired: Sequence[RepairedRange]) -> tombstones.Versions:
+    def _compute_purge_limits(self, keyspace: str, repaired_ranges: Sequence[RepairedRange]) -> tombstones.Versions:
         """Return, for each bucket, the version below which tombstones may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
             return tombstones.purge_by_time(self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds)
-        held = self._membership.ranges(keyspace)
-        completed = [
-            (inside, part.acknowledged_version)
-            for part in repaired
-            for current in held
-            if part.replicas == tuple(sorted(current.replicas))
-            and (inside := part.token_range.intersection(current.token_range)) is not None
+        local_ranges = self._membership.ranges(keyspace)
+        purgeable_ranges = [
+            (overlap, entry.acknowledged_version)
+            for entry in repaired_ranges
+            for local_range in local_ranges
+            if entry.replicas == tuple(sorted(local_range.replicas))
+            and (overlap := entry.token_range.intersection(local_range.token_range)) is not None
         ]
-        completed += self._peers.purges_permitted(keyspace)
-        return tombstones.bucket_versions(completed, [current.token_range for current in held])
+        purgeable_ranges += self._peer_service.get_purge_permissions(keyspace)
+        return tombstones.bucket_versions(purgeable_ranges, [local_range.token_range for local_range in local_ranges])
 
     # --- scrub ---
 
     async def _scrub(self, keyspace: str) -> None:
         replica = self._replicas[keyspace]
         try:
-            report = await in_thread(self._executor, scrub_next, replica)
+            result = await in_thread(self._executor, scrub_next_bucket, replica)
         except StoreError:
             self._metrics.increment("antientropy_scrub_failures_total", keyspace=keyspace)
             raise
-        self._metrics.increment("antientropy_scrub_rows_read_total", report.rows_read, keyspace=keyspace)
-        self._metrics.increment("antientropy_scrub_rows_damaged_total", report.rows_damaged, keyspace=keyspace)
-        self._metrics.increment("antientropy_scrub_drifts_total", int(report.drifted), keyspace=keyspace)
-        if report.bucket == BUCKETS - 1:
+        self._metrics.increment("antientropy_scrub_rows_read_total", result.rows_read, keyspace=keyspace)
+        self._metrics.increment("antientropy_scrub_rows_damaged_total", result.rows_damaged, keyspace=keyspace)
+        self._metrics.increment("antientropy_scrub_drifts_total", int(result.has_drifted), keyspace=keyspace)
+        if result.bucket == BUCKETS - 1:
             await self._rotate_epoch(keyspace)
 
     async def _rotate_epoch(self, keyspace: str) -> None:
@@ -204,31 +223,33 @@ class Maintenance:
 
         Only the live replica with the lowest endpoint does this. The others adopt its epoch in the next comparison.
         """
-        replicas = {endpoint for current in self._membership.ranges(keyspace) for endpoint in current.replicas}
-        here = self._membership.local_endpoint
-        alive = [endpoint for endpoint in replicas if endpoint == here or self._membership.is_alive(endpoint)]
-        if len(replicas) > 1 and min(alive, default="") == here:
+        replicas = {endpoint for local_range in self._membership.ranges(keyspace) for endpoint in local_range.replicas}
+        local_endpoint = self._membership.local_endpoint
+        live_replicas = [
+            endpoint for endpoint in replicas if endpoint == local_endpoint or self._membership.is_alive(endpoint)
+        ]
+        if len(replicas) > 1 and min(live_replicas, default="") == local_endpoint:
             logger.info("finished scrubbing keyspace %s; rebuilding its index with a new hash seed", keyspace)
             replica = self._replicas[keyspace]
             await asyncio.wrap_future(replica.rebuild(replica.epoch + 1))
 
 
 #: The name of the metadata entry that holds the next bucket to scrub.
-_MARK: Final = "scrub"
+_POSITION_KEY: Final = "scrub"
 
 
 @dataclass(frozen=True, slots=True)
-class BucketReport:
+class ScrubResult:
     """The result of scrubbing one bucket."""
 
     bucket: int
     rows_read: int
     rows_damaged: int
-    drifted: bool
+    has_drifted: bool
     """Whether the index did not match the rows. If so, a rebuild has been started."""
 
 
-def scrub_next(replica: Replica) -> BucketReport:
+def scrub_next_bucket(replica: Replica) -> ScrubResult:
     """Scrub the next bucket and advance the saved position. This function blocks.
 
     Returns:
@@ -237,16 +258,16 @@ def scrub_next(replica: Replica) -> BucketReport:
     Raises:
         StoreError: The bucket could not be read. The next call continues with the following bucket.
     """
-    mark = replica.store.read_mark(_MARK)
-    bucket = 0 if mark is None else int.from_bytes(mark, "big") % BUCKETS
+    position = replica.store.read_mark(_POSITION_KEY)
+    bucket = 0 if position is None else int.from_bytes(position, "big") % BUCKETS
     try:
         return scrub_bucket(replica, bucket)
     finally:
-        replica.store.write_mark(_MARK, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
+        replica.store.write_mark(_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
 
 
-def scrub_bucket(replica: Replica, bucket: int) -> BucketReport:
-    """Reread the rows of a bucket, quarantine corrupt ones, and verify the index against them. This function blocks.
+def scrub_bucket(replica: Replica, bucket: int) -> ScrubResult:
+    """ScrubResult the rows of a bucket, quarantine corrupt ones, and verify the index against them. This function blocks.
 
     Returns:
         The result for the bucket.
@@ -254,28 +275,28 @@ def scrub_bucket(replica: Replica, bucket: int) -> BucketReport:
     Raises:
         StoreError: The bucket could not be read.
     """
-    rows, damaged = 0, list[bytes]()
+    rows_read, corrupt_keys = 0, list[bytes]()
     reader = replica.store.read()
     try:
-        again = rereading(reader)
-        for turn in () if again is None else again.reread(node_range(BUCKET_LEVEL, bucket)):
-            rows += turn.rows
-            damaged += turn.damaged
+        verifier = rereading(reader)
+        for batch in () if verifier is None else verifier.reread(node_range(BUCKET_LEVEL, bucket)):
+            rows_read += batch.rows
+            corrupt_keys += batch.damaged
     finally:
         reader.close()
     store = quarantining(replica.store)
-    if damaged and store is not None:
-        moved = store.quarantine(damaged)
-        logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", moved)
-    elif damaged:
+    if corrupt_keys and store is not None:
+        quarantined_count = store.quarantine(corrupt_keys)
+        logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", quarantined_count)
+    elif corrupt_keys:
         logger.warning(
             "scrub: found %d corrupt rows, such as %r, but the store cannot quarantine them; "
             "repairs that read them will fail",
-            len(damaged),
-            damaged[0],
+            len(corrupt_keys),
+            corrupt_keys[0],
         )
-    drifted = not replica.verify_bucket(bucket)
-    if drifted:
+    has_drifted = not replica.verify_bucket(bucket)
+    if has_drifted:
         logger.warning("scrub: the index does not match the rows; rebuilding it")
         replica.rebuild()
-    return BucketReport(bucket, rows, len(damaged), drifted)
+    return ScrubResult(bucket, rows_read, len(corrupt_keys), has_drifted)

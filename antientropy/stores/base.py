@@ -7,7 +7,7 @@ sketches), which no store needs to know about, is :class:`antientropy.replica.in
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, cast
 
@@ -16,7 +16,15 @@ from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
-from antientropy.core.tombstones import FENCE_MARK, FLOORS_MARK, decode_versions, merged
+from antientropy.core.tombstones import (
+    FENCE_MARK,
+    FLOORS_MARK,
+    decode_versions,
+    encode_versions,
+    is_below,
+    limit_at,
+    merged,
+)
 from antientropy.errors import RowRefusedError, StoreError
 from antientropy.limits import (
     KEY_BYTES_MAX,
@@ -26,7 +34,7 @@ from antientropy.limits import (
     VERSION_MAX,
 )
 
-Listener = Callable[[Changes], None]
+ChangeListener = Callable[[Changes], None]
 
 
 def _nothing() -> None:
@@ -135,7 +143,7 @@ class RowStore(Protocol):
         """
         ...
 
-    def subscribe(self, listener: Listener | None) -> None:
+    def subscribe(self, listener: ChangeListener | None) -> None:
         """Have every later change reported; None ends it. There is one listener at a time.
 
         The listener is called after the commit and before the next one, in the order of the commits, also for purges
@@ -165,7 +173,7 @@ class RowStore(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Reread:
+class ScrubResult:
     """Some rows that were read again."""
 
     rows: int
@@ -177,7 +185,7 @@ class Reread:
 class RereadingReader(RowReader, Protocol):
     """A reader that can tell which rows are damaged, without raising."""
 
-    def reread(self, token_range: TokenRange) -> Iterator[Reread]:
+    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
         """All rows of a range, in turns short enough to be done without a break."""
         ...
 
@@ -216,26 +224,98 @@ def check_row(row: Row) -> None:
         raise RowRefusedError(f"version {row.version} refused: a version is 0 to {VERSION_MAX}")
 
 
-#: The marks that a store keeps to in :meth:`RowStore.apply`.
-ENFORCED_MARKS: Final = (FENCE_MARK, FLOORS_MARK)
+class EnforcedWatermarks:
+    """The write fence and the purge watermarks that a store enforces, decoded from its metadata.
 
+    Instances are immutable. A store creates one when it opens, and replaces it with the result of
+    :meth:`with_metadata` whenever it writes metadata.
 
-def limits_of_marks(marks: Mapping[str, bytes | None]) -> tuple[NDArray[np.uint64], list[int]]:
-    """What the marks of a store mean for it: its floors, shape (256,), and by bucket, what lies in the past.
+    Args:
+        read_metadata: A function that returns the stored value for a metadata name, or None if there is none. The
+            default describes a new store.
 
-    A row of a lesser version than the latter is applied from a repair only.
+    Attributes:
+        purge_watermarks: The purge watermark of each bucket. Shape (256,), dtype uint64. Do not modify it.
 
     Raises:
-        StoreError: a mark is damaged.
+        StoreError: A stored watermark cannot be decoded.
+
+    Example:
+        >>> import numpy as np
+        >>> from antientropy import EnforcedWatermarks, token_of
+        >>> watermarks = EnforcedWatermarks()
+        >>> name, value = watermarks.encode_purge(np.full(256, 100, np.uint64))
+        >>> watermarks = watermarks.with_metadata(name, value)
+        >>> watermarks.get_write_fence(token_of(b"user:7"))
+        100
+        >>> watermarks.is_expired(token_of(b"user:7"), version=99)
+        True
     """
-    try:
-        floors = decode_versions(marks.get(FLOORS_MARK))
-        return floors, merged(floors, decode_versions(marks.get(FENCE_MARK))).tolist()
-    except ValueError as error:
-        raise StoreError(f"mark refused: {error}") from error
+
+    def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
+        self._metadata = {name: read_metadata(name) for name in (FENCE_MARK, FLOORS_MARK)}
+        try:
+            fence = decode_versions(self._metadata[FENCE_MARK])
+            self.purge_watermarks: Final = decode_versions(self._metadata[FLOORS_MARK])
+        except ValueError as error:
+            raise StoreError(f"cannot decode the watermark metadata: {error}") from error
+        # Lists are faster than arrays for the single lookup that each row needs.
+        self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
+        self._fence_by_bucket: list[int] = merged(self.purge_watermarks, fence).tolist()
+
+    def with_metadata(self, name: str, value: bytes) -> EnforcedWatermarks:
+        """Return the watermarks that apply once a metadata entry has been written.
+
+        Call this before the write, so that an invalid watermark is never stored.
+
+        Args:
+            name: The name of the entry.
+            value: Its new value.
+
+        Returns:
+            The new watermarks, or this instance if the entry is not a watermark that stores enforce.
+
+        Raises:
+            StoreError: The entry is a watermark, and `value` cannot be decoded.
+        """
+        return EnforcedWatermarks({**self._metadata, name: value}.get) if name in self._metadata else self
+
+    def encode_purge(self, purge_watermarks: NDArray[np.uint64]) -> tuple[str, bytes]:
+        """Return the metadata entry that :meth:`RowStore.purge` must write before it removes a tombstone.
+
+        Args:
+            purge_watermarks: The requested purge watermark of each bucket. Shape (256,), dtype uint64.
+
+        Returns:
+            The name and the value of the entry. Each bucket gets the higher of its current and requested watermarks.
+        """
+        return FLOORS_MARK, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
+
+    def get_write_fence(self, token: int) -> int:
+        """Return the lowest version that the store may accept at a token, except from a repair.
+
+        Args:
+            token: The token of a row.
+
+        Returns:
+            The higher of the write fence and the purge watermark of the token's bucket.
+        """
+        return limit_at(token, self._fence_by_bucket)
+
+    def is_expired(self, token: int, version: int) -> bool:
+        """Check whether a tombstone may be purged.
+
+        Args:
+            token: The token of the tombstone.
+            version: The version of the tombstone.
+
+        Returns:
+            True if `version` is below the purge watermark of the token's bucket.
+        """
+        return is_below(token, version, self._purge_by_bucket)
 
 
-def check_mark(name: str, value: bytes) -> None:
+def check_metadata(name: str, value: bytes) -> None:
     """Whether a mark keeps the limits of every store.
 
     Raises:

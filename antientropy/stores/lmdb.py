@@ -17,13 +17,12 @@ import lmdb
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import hashing, tombstones
+from antientropy.core import hashing
 from antientropy.core.rows import Changes, Row
 from antientropy.core.tokens import TokenRange
-from antientropy.core.tombstones import is_below
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX
-from antientropy.stores.base import ENFORCED_MARKS, Listener, check_mark, check_row, limits_of_marks
+from antientropy.stores.base import ChangeListener, EnforcedWatermarks, check_metadata, check_row
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     HEADER,
@@ -92,13 +91,13 @@ class WriteBatch:
         """What came and what went."""
         return Changes.of(self._tokens, self._versions, self._digests, self._signs)
 
-    def put(self, row: HashedRow, past: Sequence[int] | None) -> None:
+    def put(self, row: HashedRow, watermarks: EnforcedWatermarks | None) -> None:
         """Put a row if it wins; ``past``: refuse it if it lies below its bucket's version."""
         stored = self.transaction.get(row.place)
         header = None if stored is None or len(stored) < HEADER.size else HEADER.unpack_from(stored)
         if header is not None and (row.version, row.digest) <= (header[0], header[2]):
             return
-        if past is not None and is_below(row.token, row.version, past):
+        if watermarks is not None and row.version < watermarks.get_write_fence(row.token):
             self.refused += 1
             return
         if header is not None:
@@ -195,7 +194,7 @@ class LmdbRowStore:
         self._lock = threading.RLock()
         self._turns = WriteTurns(self._lock)
         self._readers: set[LmdbReader] = set()
-        self._listener: Listener | None = None
+        self._listener: ChangeListener | None = None
         self._closed = False
         self._idle = threading.Condition()
         self._reads = 0
@@ -237,9 +236,7 @@ class LmdbRowStore:
             if version_max is None:
                 raise StoreCorruptError(f"{self.path}: a part of the store is missing; {REFILL}")
             self._version_max: int = TOKEN.unpack(version_max)[0]
-            marks = {name: transaction.get(name.encode(), db=databases.marks) for name in ENFORCED_MARKS}
-        self._enforced: dict[str, bytes | None] = marks
-        self._floors, self._past = limits_of_marks(marks)
+            self._watermarks = EnforcedWatermarks(lambda name: transaction.get(name.encode(), db=databases.marks))
 
     def __enter__(self) -> LmdbRowStore:
         return self
@@ -278,13 +275,13 @@ class LmdbRowStore:
         if from_repair:
             return self._turns.write(arrived, lambda some: self._write(some, None))
         with self._turns.take():
-            return self._write(arrived, self._past)
+            return self._write(arrived, self._watermarks)
 
-    def _write(self, arrived: Iterable[HashedRow], past: Sequence[int] | None) -> int:
+    def _write(self, arrived: Iterable[HashedRow], watermarks: EnforcedWatermarks | None) -> int:
         self._check_open()
         with self._writing() as batch:
             for row in arrived:
-                batch.put(row, past)
+                batch.put(row, watermarks)
         return batch.applied
 
     @contextmanager
@@ -315,22 +312,21 @@ class LmdbRowStore:
         """
         with self._turns.take():
             self._check_open()
-            raised = np.maximum(floors, self._floors)
-            if bool((raised != self._floors).any()):
-                self._write_mark(tombstones.FLOORS_MARK, tombstones.encode_versions(raised))
+            if bool((floors > self._watermarks.purge_watermarks).any()):
+                self._write_mark(*self._watermarks.encode_purge(floors))
+            watermarks = self._watermarks
         removed = 0
         start: bytes | None = b"\0"
         while start is not None and removed < rows_max:
             with self._turns.take():
                 self._check_open()
-                gone, start = self._purge_slice(raised, start, min(ROWS_PER_TURN, rows_max - removed))
+                gone, start = self._purge_slice(watermarks, start, min(ROWS_PER_TURN, rows_max - removed))
             removed += gone
         return removed
 
-    def _purge_slice(self, floors: NDArray[np.uint64], start: bytes, rows_max: int) -> tuple[int, bytes | None]:
+    def _purge_slice(self, watermarks: EnforcedWatermarks, start: bytes, rows_max: int) -> tuple[int, bytes | None]:
         """Remove some expired tombstones from ``start`` on; how many, and where to go on (None: at the end)."""
-        end = TOKEN.pack(int(floors.max()))
-        by_bucket = floors.tolist()
+        end = TOKEN.pack(int(watermarks.purge_watermarks.max()))
         found: list[bytes] = []
         looked = 0
         with (
@@ -341,7 +337,7 @@ class LmdbRowStore:
             more = cursor.set_range(start)
             while more and looked < 16 * rows_max and len(found) < rows_max and (listed := bytes(cursor.key())) < end:
                 version, token = TOKEN.unpack_from(listed)[0], TOKEN.unpack_from(listed, 8)[0]
-                if tombstones.is_below(token, version, by_bucket):
+                if watermarks.is_expired(token, version):
                     found.append(listed)
                 looked += 1
                 more = cursor.next()
@@ -377,19 +373,18 @@ class LmdbRowStore:
 
     def write_mark(self, name: str, value: bytes) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
-        check_mark(name, value)
+        check_metadata(name, value)
         with self._turns.take():
             self._check_open()
             self._write_mark(name, value)
 
     def _write_mark(self, name: str, value: bytes) -> None:
-        enforced = {**self._enforced, name: value} if name in ENFORCED_MARKS else self._enforced
-        limits = limits_of_marks(enforced)
+        watermarks = self._watermarks.with_metadata(name, value)
         with self._writing() as batch:
             batch.transaction.put(name.encode(), value, db=self._databases.marks)
-        self._enforced, (self._floors, self._past) = enforced, limits
+        self._watermarks = watermarks
 
-    def subscribe(self, listener: Listener | None) -> None:
+    def subscribe(self, listener: ChangeListener | None) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
@@ -426,7 +421,7 @@ class LmdbRowStore:
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
         """For each key the version that a new row must exceed: that of the stored row, or of what repair has closed."""
-        past, versions = self._past, []
+        watermarks, versions = self._watermarks, []
         with (
             self._in_use(),
             translated(self.path, "read"),
@@ -436,7 +431,7 @@ class LmdbRowStore:
                 token = hashing.token_of(key)
                 stored = transaction.get(TOKEN.pack(token) + key)
                 version = 0 if stored is None or len(stored) < HEADER.size else HEADER.unpack_from(stored)[0]
-                versions.append(max(version, tombstones.limit_at(token, past)))
+                versions.append(max(version, watermarks.get_write_fence(token)))
         return versions
 
     def scan(

@@ -43,7 +43,7 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.stores.base import Reread
+from antientropy.stores.base import ScrubResult
 from peerkit.files import lock_file
 
 FORMAT: Final = b"antientropy rows 2"
@@ -350,7 +350,7 @@ class LmdbReader:
             for place, stored in found:
                 yield checked_row(self._path, place, stored)
 
-    def reread(self, token_range: TokenRange) -> Iterator[Reread]:
+    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
         """Read all rows of a range again; tells the places of those that are damaged."""
         start: bytes | None = TOKEN.pack(token_range.first)
         while start is not None:
@@ -369,7 +369,7 @@ class LmdbReader:
                     more = cursor.next()
             row_bytes = sum(len(place) + len(stored) for place, stored in found)
             damaged = tuple(place for place, stored in found if not is_sound(place, stored))
-            yield Reread(len(found), row_bytes, damaged)
+            yield ScrubResult(len(found), row_bytes, damaged)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
         """Tombstones with a lesser version, oldest first."""

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import hashing, tombstones
+from antientropy.core import hashing
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreCorruptError
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX
-from antientropy.stores.base import ENFORCED_MARKS, Listener, Reread, check_mark, check_row, limits_of_marks
+from antientropy.stores.base import ChangeListener, EnforcedWatermarks, ScrubResult, check_metadata, check_row
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +75,8 @@ class MemoryRowStore:
         self._rows: dict[bytes, _Stored] = {}
         self._view: _View | None = None
         self._marks: dict[str, bytes] = {}
-        self._floors = tombstones.no_versions()
-        self._past = self._floors.tolist()
-        self._listener: Listener | None = None
+        self._watermarks = EnforcedWatermarks()
+        self._listener: ChangeListener | None = None
         self._tombstones = 0
         self._bytes = 0
         self._version_max = 0
@@ -105,7 +104,7 @@ class MemoryRowStore:
         old = self._rows.get(stored.row.key)
         if old is not None and (stored.row.version, stored.digest) <= (old.row.version, old.digest):
             return False
-        if checked and tombstones.is_below(stored.token, stored.row.version, self._past):
+        if checked and stored.row.version < self._watermarks.get_write_fence(stored.token):
             self._refused += 1
             return False
         if old is not None:
@@ -140,11 +139,9 @@ class MemoryRowStore:
     def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
-            raised = np.maximum(floors, self._floors)
-            self._set_mark(tombstones.FLOORS_MARK, tombstones.encode_versions(raised))
-            by_bucket = raised.tolist()
-            old = _View(self._rows).tombstones(max(by_bucket))
-            gone = [one for one in old if tombstones.row_expired(one.row, by_bucket)][: max(0, rows_max)]
+            self._set_mark(*self._watermarks.encode_purge(floors))
+            old = _View(self._rows).tombstones(int(self._watermarks.purge_watermarks.max()))
+            gone = [one for one in old if self._watermarks.is_expired(one.token, one.row.version)][: max(0, rows_max)]
             log: list[tuple[_Stored, int]] = []
             for stored in gone:
                 self._remove(stored, log)
@@ -168,16 +165,15 @@ class MemoryRowStore:
 
     def write_mark(self, name: str, value: bytes) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
-        check_mark(name, value)
+        check_metadata(name, value)
         with self._lock:
             self._set_mark(name, bytes(value))
 
     def _set_mark(self, name: str, value: bytes) -> None:
-        if name in ENFORCED_MARKS:
-            self._floors, self._past = limits_of_marks({**self._marks, name: value})
+        self._watermarks = self._watermarks.with_metadata(name, value)
         self._marks[name] = value
 
-    def subscribe(self, listener: Listener | None) -> None:
+    def subscribe(self, listener: ChangeListener | None) -> None:
         """See :class:`~antientropy.stores.base.RowStore`."""
         with self._lock:
             self._listener = listener
@@ -208,7 +204,7 @@ class MemoryRowStore:
         """For each key the version that a new row must exceed: that of the stored row, or of what repair has closed."""
         with self._lock:
             rows = [self._rows.get(key) for key in keys]
-            closed = [tombstones.limit_at(hashing.token_of(key), self._past) for key in keys]
+            closed = [self._watermarks.get_write_fence(hashing.token_of(key)) for key in keys]
         return [max(limit, 0 if row is None else row.row.version) for row, limit in zip(rows, closed, strict=True)]
 
     def scan(
@@ -274,11 +270,11 @@ class MemoryReader:
                     raise StoreCorruptError(f"the row at token {token} does not match its digest; scrub this replica")
                 yield stored.row
 
-    def reread(self, token_range: TokenRange) -> Iterator[Reread]:
+    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
         """Hash all rows of a range again."""
         for stored in self._open().between(token_range):
             row = stored.row
-            yield Reread(1, len(row.key) + len(row.value), () if stored.is_sound else (row.key,))
+            yield ScrubResult(1, len(row.key) + len(row.value), () if stored.is_sound else (row.key,))
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
         """Tombstones with a lesser version, oldest first."""
@@ -300,8 +296,6 @@ def _chunks(rows: list[_Stored]) -> Iterator[RowDigests]:
 
 
 def _columns(rows: list[_Stored]) -> RowDigests:
-    return RowDigests(
-        np.array([stored.token for stored in rows], np.uint64),
-        np.array([stored.row.version for stored in rows], np.uint64),
-        hashing.digest_columns(b"".join([stored.digest for stored in rows])),
+    return RowDigests.of(
+        [stored.token for stored in rows], [stored.row.version for stored in rows], [stored.digest for stored in rows]
     )
