@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.config import RepairConfig, version_text
+from antientropy.config import RepairConfig, make_version_formatter
 from antientropy.core import tombstones
 from antientropy.core.tokens import BUCKET_BITS, BUCKET_LEVEL, BUCKETS, TokenRange, bucket_of, ranges_below, subtract
 from antientropy.errors import StoreCorruptError, TooLongAwayError
@@ -92,7 +92,9 @@ class WatermarkStore:
         with self._lock:
             before = self.read()
             fence = before.fenced(as_of, tombstones.buckets_touched(token_range)).fence
-            self._write(tombstones.FENCE_MARK, before.fence, fence if floors is None else tombstones.merged(fence, floors))
+            self._write(
+                tombstones.FENCE_MARK, before.fence, fence if floors is None else tombstones.merged(fence, floors)
+            )
             self._ledger.took_part(session, token_range, as_of)
 
     def record_failure(self, session: int) -> None:
@@ -173,7 +175,9 @@ def check_not_stale(
     is_empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
     unclean = tombstones.unclean(repaired, is_empty, floors) & tombstones.buckets_touched(snapshot.token_range)
     if unclean.any():
-        raise TooLongAwayError(tombstones.refusal(local, unclean, repaired, floors, version_text(config.version_time)))
+        raise TooLongAwayError(
+            tombstones.refusal(local, unclean, repaired, floors, make_version_formatter(config.version_time))
+        )
 
 
 def initialize_watermarks(marks: WatermarkStore, config: RepairConfig, now: float) -> None:

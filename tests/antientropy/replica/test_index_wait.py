@@ -34,7 +34,7 @@ class BlockedStore(MemoryRowStore):
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(validation, "_INDEX_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(session, "_NOT_READY_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(session, "_NOT_READY_POLL_SECONDS", 0.05)
     monkeypatch.setattr(session, "REPORT_INTERVAL_SECONDS", 0.0)
 
 

@@ -285,7 +285,7 @@ def test_a_store_that_fails_ends_a_rebuild_and_changes_nothing(caplog: pytest.Lo
         store.broken = True
         with pytest.raises(StoreError, match="gone"):
             replica.rebuild(epoch=3).result()
-        assert "could not be made anew" in caplog.text
+        assert "failed to rebuild" in caplog.text
         with pytest.raises(StoreError, match="gone"):
             replica.snapshot(FULL)
         store.broken = False

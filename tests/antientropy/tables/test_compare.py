@@ -177,7 +177,7 @@ def test_rows_that_a_replica_gets_a_moment_later_are_no_difference(new_database:
     second = new_database("postgresql", *NUMBERS, "update t set n = 5 where id = 3")
     with open_databases((first, second)) as databases:
         pair = create_table_pair(databases, "t")
-        found = pair.find()
+        found = pair.find_difference()
         assert found.changed.tolist() == [1, 2, 3]
         run_sql(second, "update t set n = 0 where id = 1", "update t set n = 7 where id = 3")
         certain, _ = pair.settle(found, 0)
@@ -214,9 +214,9 @@ def test_long_reads_go_on_in_halves(new_database: NewDatabase, monkeypatch: pyte
     read = []
 
     def short_scan(database: Database, selection: Selection, parts: SegmentLayout) -> tuple[int, int]:
-        if parts.span is None or parts.span[1] - parts.span[0] > 300:
+        if parts.key_range is None or parts.key_range[1] - parts.key_range[0] > 300:
             raise ReadInterruptedError("canceling statement due to conflict with recovery")
-        read.append(parts.span)
+        read.append(parts.key_range)
         return scan(database, selection, parts)
 
     monkeypatch.setattr(sqlite, "scan", short_scan)
@@ -265,7 +265,7 @@ def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDa
         databases[1].refresh()
         run_sql(second, "insert into t values (1.5, 1)")
         with pytest.raises(DatabaseError, match="non-integer"):
-            pair.find()
+            pair.find_difference()
     assert compare(first, second, table="t", lag_seconds=0).only_second == 1
 
 
@@ -323,7 +323,7 @@ async def test_a_cancelled_comparison_ends_its_queries(new_database: NewDatabase
 
 Rows = dict[tuple[int, str], tuple[str | None, Decimal | None, bytes | None]]
 
-_TEXTS = st.render_text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=5)
+_TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=5)
 _VALUES = st.tuples(st.none() | _TEXTS, st.none() | st.decimals(-999, 999, places=2), st.none() | st.binary(max_size=4))
 _ROWS = st.dictionaries(st.tuples(st.integers(-3, 40), st.sampled_from(["a", "A", "é", "a|b"])), _VALUES, max_size=60)
 

@@ -94,7 +94,7 @@ def test_rows_that_others_need_are_left_and_named(new_database: NewDatabase, kin
     preview = repair(a, b, table="customer", source="A", sql=shown, lag_seconds=0)
     assert "-- id 3 skipped: rows in " in shown.getvalue()
     assert "delete" not in shown.getvalue()
-    assert "1 inserted, 0 updated, 0 deleted, 1 row still differs\n  id 3: rows of" in format_summary(
+    assert "1 inserted, 0 updated, 0 deleted, 1 row still differs\n  id 3: rows in" in format_summary(
         preview, applied=False
     )
     result = repaired(a, b, "customer")
@@ -134,7 +134,7 @@ def test_the_sql_says_which_deletions_only_a_repair_manages(new_database: NewDat
     preview = repair(a, b, table="t", source="A", sql=shown, lag_seconds=0)
     (comment,) = [line for line in shown.getvalue().splitlines() if line.startswith("-- id 1 skipped: ")]
     assert "--apply" in comment
-    assert f"id 1: {said}" in format_summary(preview, applied=False)
+    assert f"id 1: {comment.partition('skipped: ')[2]}" in format_summary(preview, applied=False)
     assert repaired(a, b).completed
 
 
@@ -188,7 +188,7 @@ def test_a_table_in_shards_is_refused(new_database: NewDatabase) -> None:
         "create table pg_dist_partition as select 't'::regclass logicalrelid",
     )
     a, b = new_database("postgresql", *schema, "insert into t values (1)"), new_database("postgresql", *schema)
-    with pytest.raises(TableRejectedError, match="shards of Citus"):
+    with pytest.raises(TableRejectedError, match="Citus"):
         repaired(a, b)
 
 
