@@ -1,4 +1,4 @@
-"""The ``antientropy`` command, and ``python -m antientropy``."""
+"""The entry point of the ``antientropy`` command and of ``python -m antientropy``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from peerkit.interrupts import run_quietly
 
 
 def main() -> int:
-    """Run antientropy and return its exit status."""
+    """Run the command and return its exit status."""
     return run_quietly("antientropy", "antientropy.cli.main")
 
 

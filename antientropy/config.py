@@ -10,96 +10,122 @@ from pathlib import Path
 from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
 from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS
-from peerkit.tls.credentials import Tls, TlsError, tls_in
+from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
 
 
-def version_text(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
-    """Shows versions to people: as times, where they tell any."""
+def make_version_formatter(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
+    """Return a function that formats a version as a UTC timestamp, or as a number if ``version_time`` is None."""
     if version_time is None:
         return str
-    seconds_of = version_time
-    return lambda version: datetime.fromtimestamp(seconds_of(version), UTC).isoformat(sep=" ", timespec="seconds")
+    to_seconds = version_time
+    return lambda version: datetime.fromtimestamp(to_seconds(version), UTC).isoformat(sep=" ", timespec="seconds")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairConfig:
-    """Settings of a repair service. All have defaults that suit a local network.
+    """The settings of a repair service. The defaults suit a local network.
+
+    Args:
+        rpc_timeout_seconds: The deadline for a call, and for each message of a stream. If it is too short, a peer that
+            is computing a large tree or waiting for its disk is treated as failed. If it is too long, a stalled peer
+            delays a repair by that long, once.
+        sessions_max: The maximum number of snapshots held open for peers at the same time. Each takes 3 MB, or 28 MB if
+            the store has more than two million rows.
+        passes_max: The maximum number of times that rows are streamed and compared again. Rows that still differ after
+            that were written during the repair, and are left to normal replication.
+        bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
+            1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up, and below 32 KiB
+            the transfer of large rows times out. The limit can be changed while the service is running.
+        data_dir: The directory for the repair history. If None, the history is kept in memory only, and a restart loses
+            the times at which ranges were repaired.
+        lease_seconds: How long a participant keeps a session open without a request from its coordinator. If it is too
+            short, a busy disk causes sessions to expire.
+        heartbeat_seconds: The interval between lease renewals. At least three must fit into ``lease_seconds``.
+        lease_wait_seconds: How long a repair keeps retrying, with random backoff, while another repair holds its range.
+        version_at: A function that maps a time in seconds since the epoch to the lowest version written at that time.
+            If None, versions are not timestamps, so in-flight writes cannot be recognized and tombstones are never
+            purged.
+        version_time: The inverse of ``version_at``. It is used to show versions as times in messages.
+        in_flight_seconds: Rows written more recently than this are not streamed, because the original write is
+            probably still on its way to the other replicas.
+        propagation_delay_seconds: The time after which a write is assumed to have left every queue. A repair covers
+            the writes that are at least this much older than its start.
+        vouch_step_seconds: The granularity of the version that a repair covers. Repairs that start within the same step
+            cover the same version. If it is too short, each of several repairs in quick succession rewrites the store's
+            watermarks. If it is too long, tombstones are kept that much longer.
+        purge: The rule that decides when tombstones are removed permanently.
+        gc_grace_seconds: The age at which tombstones are purged with ``PurgeMode.TIME``. The default is ten days, as in
+            Cassandra. It must exceed the propagation delay plus the time between two repairs. Otherwise, replicas that
+            were never down are rejected as stale.
+        purge_interval_seconds: The interval between checks for purgeable tombstones.
+        not_ready_wait_seconds: How long a replica may make no progress while it builds its index or applies rows before
+            it is treated as failed.
+        pass_rows_max: The maximum number of differing rows that are found and streamed before the replicas are compared
+            again. If it is too low, comparisons are wasted. If it is too high, snapshots stay open for a long time and
+            hold on to the disk space of rows that have since changed.
+        pass_bytes_max: The same limit in bytes, estimated from the average row size.
+        scrub_period_seconds: The period over which all rows and the index are reread and verified, at an even pace, or
+            0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If it
+            is too short, the disk is always busy. If it is too long, corruption is detected late.
+        repair_seconds_max: The deadline for a whole repair. A repair that is this slow is superseded by the next one.
+        tls: The directory that contains this node's certificate, or None to use plaintext.
+        tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.
 
     Raises:
-        ConfigError: lists every setting that is out of its bounds.
+        ConfigError: One or more settings are invalid. The error lists all of them.
+
+    Example:
+        >>> from antientropy import RepairConfig
+        >>> config = RepairConfig(
+        ...     bytes_per_second=8 * 1024 * 1024,
+        ...     version_at=lambda seconds: int(seconds * 1000),  # versions are milliseconds since the epoch
+        ...     version_time=lambda version: version / 1000,
+        ... )
+        >>> config.lease_seconds
+        15.0
     """
 
     rpc_timeout_seconds: float = 10.0
-    """Deadline of a call, and of each message of a stream. Too small: a peer that folds a large tree or waits for its
-    disk counts as failed. Too large: a stopped peer holds a repair up for so long, once."""
     sessions_max: int = 8
-    """Snapshots held for peers at once, of 3 MB each, and of 28 MB where there are more than two million rows."""
     passes_max: int = 4
-    """So often rows are moved and compared again. What differs then was written meanwhile, and left to its writes."""
     bytes_per_second: float | None = 64 * 1024 * 1024
-    """The most that repairs send and take; None: no limit. This is half of a network of 1 Gbit/s. Too small: a node
-    that was away for an hour is not equal again for days, and below 32 KiB large rows are cut off. Can be
-    changed while the service runs."""
     data_dir: Path | None = None
-    """Directory of the record of repairs. None: only in memory, so that a restart forgets when ranges were repaired."""
     lease_seconds: float = 15.0
-    """A participant whose coordinator is silent for so long is free again. Too small: a busy disk loses sessions."""
     heartbeat_seconds: float = 2.0
-    """Leases are kept so often; several must fit into ``lease_seconds``."""
     lease_wait_seconds: float = 60.0
-    """A repair whose range is held by another one tries again, after random pauses, for so long."""
     version_at: Callable[[float], int] | None = None
-    """Maps seconds since the epoch to the least version that is written then. None: versions tell no time, so rows that
-    are being written cannot be told from others, and no tombstones are purged."""
     version_time: Callable[[int], float] | None = None
-    """The inverse, for messages."""
     in_flight_seconds: float = 0.5
-    """A row that was written less than this ago is left to the write that brings it."""
     propagation_delay_seconds: float = 3600.0
-    """A repair vouches for writes that are so much older than its start: those have left every queue by then."""
     vouch_step_seconds: float = 60.0
-    """Repairs that begin within so long vouch for the same version. Too small: each of a quick succession of them
-    writes the store's marks. Too large: tombstones stay for so much longer."""
     purge: PurgeMode = PurgeMode.REPAIR
-    """The rule by which tombstones are removed for good."""
     gc_grace_seconds: float = 864_000.0
-    """Age at which tombstones go with ``PurgeMode.TIME``: ten days, Cassandra's default. More than the propagation
-    delay and the time between two repairs together; with less, replicas are refused that were never away."""
     purge_interval_seconds: float = 10.0
-    """Pause between two looks for tombstones that may go."""
     not_ready_wait_seconds: float = 120.0
-    """A replica that stands still for so long while it builds its index, looks for changes or applies rows, counts as
-    lost."""
     pass_rows_max: int = PASS_ROWS_MAX
-    """Differing rows that are found and moved before the replicas are compared again. Too small: needless comparisons.
-    Too large: snapshots are held for long, and keep the disk space of rows that were changed since."""
     pass_bytes_max: int = PASS_BYTES_MAX
-    """As above, in bytes, by the average row."""
     scrub_period_seconds: float = SCRUB_PERIOD_SECONDS
-    """All rows are read again and checked, and the index with them, once in this time, evenly spread; then one of the
-    replicas has all of them make their hashes anew. 0: never. Too small: the disk is always busy. Too large: damage is
-    found late."""
     repair_seconds_max: float = 7 * 86_400.0
-    """Deadline of a whole repair: one that is so slow is superseded by the next."""
     tls: Path | None = None
-    """Directory with the certificate of this node; see ``peerkit.tls.credentials``. None: plain text."""
     tls_optional: bool = False
-    """Speak plain text with peers that have no TLS yet."""
 
     def credentials(self) -> Tls | None:
-        """What ``tls`` names.
+        """Load the TLS credentials from the ``tls`` directory.
+
+        Returns:
+            The credentials, which can be passed to :func:`~antientropy.new_server`, or None if ``tls`` is not set.
 
         Raises:
-            ConfigError: the files cannot be used.
+            ConfigError: The certificate files are missing or invalid.
         """
         try:
-            return None if self.tls is None else tls_in(self.tls, self.tls_optional)
+            return None if self.tls is None else get_shared_tls(self.tls, self.tls_optional)
         except TlsError as error:
             raise ConfigError([f"tls: {error}"]) from None
 
     def __post_init__(self) -> None:
-        faults = [
-            f"{name} is {getattr(self, name)}; a number above 0 is needed"
+        problems = [
+            f"{name} must be greater than 0, got {getattr(self, name)}"
             for name in (
                 "rpc_timeout_seconds",
                 "sessions_max",
@@ -115,8 +141,8 @@ class RepairConfig:
             )
             if not getattr(self, name) > 0
         ]
-        faults += [
-            f"{name} is {getattr(self, name)}; 0 or more is needed"
+        problems += [
+            f"{name} must be at least 0, got {getattr(self, name)}"
             for name in (
                 "lease_wait_seconds",
                 "in_flight_seconds",
@@ -127,20 +153,21 @@ class RepairConfig:
             if not getattr(self, name) >= 0
         ]
         if self.bytes_per_second is not None and not self.bytes_per_second > 0:
-            faults.append(
-                f"bytes_per_second is {self.bytes_per_second}; a number above 0 is needed, or None for no limit"
+            problems.append(
+                f"bytes_per_second must be greater than 0, or None for no limit, got {self.bytes_per_second}"
             )
         if self.heartbeat_seconds * 3 > self.lease_seconds:
-            faults.append(
-                f"heartbeat_seconds is {self.heartbeat_seconds}; three must fit into lease_seconds {self.lease_seconds}"
+            problems.append(
+                f"heartbeat_seconds must be at most a third of lease_seconds ({self.lease_seconds}), "
+                f"got {self.heartbeat_seconds}"
             )
         if self.purge is PurgeMode.TIME and self.version_at is None:
-            faults.append("purge by time needs version_at, which maps time to versions")
+            problems.append("purge=PurgeMode.TIME requires version_at, which maps times to versions")
         if self.purge is PurgeMode.TIME and self.gc_grace_seconds <= self.propagation_delay_seconds:
-            # What is purged would be newer than what any repair vouches for, and every replica refused.
-            faults.append(
-                f"gc_grace_seconds is {self.gc_grace_seconds:g}; purge by time needs more than "
-                f"propagation_delay_seconds ({self.propagation_delay_seconds:g})"
+            # The purge watermark would be ahead of any repaired watermark, so every replica would be rejected as stale.
+            problems.append(
+                f"with purge=PurgeMode.TIME, gc_grace_seconds must be greater than propagation_delay_seconds "
+                f"({self.propagation_delay_seconds:g}), got {self.gc_grace_seconds:g}"
             )
-        if faults:
-            raise ConfigError(faults)
+        if problems:
+            raise ConfigError(problems)

@@ -27,7 +27,7 @@ from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import PeerMessageError
-from antientropy.limits import HISTORY_REPAIRS_MAX, RECORD_LINES_MAX, REPAIRED_RANGES_MAX
+from antientropy.limits import HISTORY_REPAIRS_MAX, HISTORY_LINES_MAX, REPAIRED_RANGES_MAX
 from antientropy.membership import Membership, ReplicatedRange
 from antientropy.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
 from antientropy.rpc import codec
@@ -39,7 +39,7 @@ logger = get_logger(__name__)
 
 FILE_NAME: Final = "repairs.jsonl"
 #: The timeout for fetching a peer's history. It is short because an operator is waiting. Slower peers are skipped.
-RECALL_SECONDS_MAX: Final = 2.0
+FETCH_TIMEOUT_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +73,7 @@ class RepairHistory:
         self._path = None if data_dir is None else data_dir / FILE_NAME
         self._repairs: deque[RepairInfo] = deque(maxlen=HISTORY_REPAIRS_MAX)
         self._ranges: dict[str, list[RepairedRange]] = {}
-        self._lines = 0
+        self._line_count = 0
         self._is_failing = False
 
     def load(self) -> None:
@@ -84,16 +84,16 @@ class RepairHistory:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             text = self._path.read_text("utf-8", errors="replace") if self._path.exists() else ""
         except OSError as error:
-            self._failed(error)
+            self._log_io_error(error)
             return
-        damaged = 0
+        corrupt_count = 0
         for line in text.splitlines():
             try:
-                self._take(json.loads(line))
+                self._load_entry(json.loads(line))
             except (ValueError, TypeError, KeyError):
-                damaged += 1
-        if damaged:
-            logger.warning("skipped %d corrupt lines in the repair history %s", damaged, self._path)
+                corrupt_count += 1
+        if corrupt_count:
+            logger.warning("skipped %d corrupt lines in the repair history %s", corrupt_count, self._path)
         self._rewrite()
 
     @property
@@ -108,26 +108,26 @@ class RepairHistory:
     def add_repair(self, repair: RepairInfo) -> None:
         """Record a finished repair."""
         self._repairs.append(repair)
-        self._append(_repair_line(repair))
+        self._append(_format_repair(repair))
 
-    def add_range(self, keyspace: str, repaired: RepairedRange) -> None:
+    def add_range(self, keyspace: str, entry: RepairedRange) -> None:
         """Record that a range was repaired with all of its replicas, replacing older entries for the same tokens."""
-        self._put_range(keyspace, repaired)
-        self._append(_range_line(keyspace, repaired))
+        self._put_range(keyspace, entry)
+        self._append(_format_range(keyspace, entry))
 
-    def _put_range(self, keyspace: str, repaired: RepairedRange) -> None:
-        others = [
-            replace(old, token_range=left)
-            for old in self._ranges.get(keyspace, [])
-            for left in subtract(old.token_range, [repaired.token_range])
+    def _put_range(self, keyspace: str, entry: RepairedRange) -> None:
+        remaining_entries = [
+            replace(old_entry, token_range=remainder)
+            for old_entry in self._ranges.get(keyspace, [])
+            for remainder in subtract(old_entry.token_range, [entry.token_range])
         ]
-        self._ranges[keyspace] = sorted([*others, repaired], key=lambda part: part.token_range)
+        self._ranges[keyspace] = sorted([*remaining_entries, entry], key=lambda part: part.token_range)
 
     # --- persistence ---
 
-    def _take(self, entry: dict[str, Any]) -> None:
+    def _load_entry(self, entry: dict[str, Any]) -> None:
         if "repair" in entry:
-            self._repairs.append(_repair_of(entry["repair"]))
+            self._repairs.append(_parse_repair(entry["repair"]))
             return
         fields = entry["repaired"]
         fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
@@ -136,15 +136,15 @@ class RepairHistory:
     def _append(self, line: str) -> None:
         if self._path is None:
             return
-        self._lines += 1
-        if self._lines > RECORD_LINES_MAX:
+        self._line_count += 1
+        if self._line_count > HISTORY_LINES_MAX:
             self._rewrite()
             return
         try:
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(line)
         except OSError as error:
-            self._failed(error)
+            self._log_io_error(error)
         else:
             self._is_failing = False
 
@@ -152,44 +152,46 @@ class RepairHistory:
         """Compact the file by rewriting it with only the current entries."""
         if self._path is None:
             return
-        lines = [*self._all_lines()]
-        self._lines = len(lines)
-        new = self._path.with_suffix(".new")
+        lines = [*self._format_all_entries()]
+        self._line_count = len(lines)
+        temporary_path = self._path.with_suffix(".new")
         try:
-            new.write_text("".join(lines), "utf-8")
-            new.replace(self._path)
+            temporary_path.write_text("".join(lines), "utf-8")
+            temporary_path.replace(self._path)
         except OSError as error:
-            self._failed(error)
+            self._log_io_error(error)
 
-    def _all_lines(self) -> Iterator[str]:
+    def _format_all_entries(self) -> Iterator[str]:
         for keyspace, ranges in self._ranges.items():
-            yield from (_range_line(keyspace, repaired) for repaired in ranges)
-        yield from map(_repair_line, self._repairs)
+            yield from (_format_range(keyspace, entry) for entry in ranges)
+        yield from map(_format_repair, self._repairs)
 
-    def _failed(self, error: OSError) -> None:
+    def _log_io_error(self, error: OSError) -> None:
         if not self._is_failing:
             logger.warning(
-                "cannot access the repair history %s: %s; repairs continue but are not saved", self._path, error.strerror
+                "cannot access the repair history %s: %s; repairs continue but are not saved",
+                self._path,
+                error.strerror,
             )
         self._is_failing = True
 
 
-def _line(entry: dict[str, Any]) -> str:
-    def name(value: Enum) -> Any:
+def _format_line(entry: dict[str, Any]) -> str:
+    def encode_enum(value: Enum) -> Any:
         return value.value
 
-    return json.dumps(entry, default=name, separators=(",", ":")) + "\n"
+    return json.dumps(entry, default=encode_enum, separators=(",", ":")) + "\n"
 
 
-def _repair_line(repair: RepairInfo) -> str:
-    return _line({"repair": asdict(repair)})
+def _format_repair(repair: RepairInfo) -> str:
+    return _format_line({"repair": asdict(repair)})
 
 
-def _range_line(keyspace: str, repaired: RepairedRange) -> str:
-    return _line({"keyspace": keyspace, "repaired": asdict(repaired)})
+def _format_range(keyspace: str, entry: RepairedRange) -> str:
+    return _format_line({"keyspace": keyspace, "repaired": asdict(entry)})
 
 
-def _repair_of(fields: dict[str, Any]) -> RepairInfo:
+def _parse_repair(fields: dict[str, Any]) -> RepairInfo:
     return RepairInfo(
         **fields
         | {
@@ -205,12 +207,12 @@ def _repair_of(fields: dict[str, Any]) -> RepairInfo:
 # --- combining the histories of all replicas ---
 
 
-def summaries(
+def summarize_ranges(
     keyspace: str,
-    held: Sequence[ReplicatedRange],
-    repaired: Iterable[RepairedRange],
-    floors: NDArray[np.uint64],
-    silent: frozenset[str] = frozenset(),
+    local_ranges: Sequence[ReplicatedRange],
+    repaired_ranges: Iterable[RepairedRange],
+    purge_watermarks: NDArray[np.uint64],
+    unreachable: frozenset[str] = frozenset(),
 ) -> list[RangeSummary]:
     """Return when each local range was last repaired with its current set of replicas.
 
@@ -221,47 +223,49 @@ def summaries(
         purge_watermarks: The local purge watermark of each bucket, with shape (256,).
         unreachable: The replicas whose history could not be fetched.
     """
-    latest_first = sorted(repaired, key=lambda part: -part.repaired_at)
-    return [_summary(keyspace, part, latest_first, floors, silent) for part in held]
+    latest_first = sorted(repaired_ranges, key=lambda entry: -entry.repaired_at)
+    return [_summarize_range(keyspace, entry, latest_first, purge_watermarks, unreachable) for entry in local_ranges]
 
 
-def _summary(
+def _summarize_range(
     keyspace: str,
-    held: ReplicatedRange,
+    local_range: ReplicatedRange,
     latest_first: Sequence[RepairedRange],
-    floors: NDArray[np.uint64],
-    silent: frozenset[str],
+    purge_watermarks: NDArray[np.uint64],
+    unreachable: frozenset[str],
 ) -> RangeSummary:
-    replicas = tuple(sorted(held.replicas))
-    left, last = [held.token_range], None
-    for repaired in latest_first:
-        after = [rest for part in left for rest in subtract(part, [repaired.token_range])]
-        if repaired.replicas == replicas and after != left:
-            left, last = after, repaired
-        if not left:
+    replicas = tuple(sorted(local_range.replicas))
+    uncovered, oldest_entry = [local_range.token_range], None
+    for entry in latest_first:
+        still_uncovered = [remainder for part in uncovered for remainder in subtract(part, [entry.token_range])]
+        if entry.replicas == replicas and still_uncovered != uncovered:
+            uncovered, oldest_entry = still_uncovered, entry
+        if not uncovered:
             break
     return RangeSummary(
         keyspace=keyspace,
-        token_range=held.token_range,
-        repaired_at=None if left or last is None else last.repaired_at,
-        purged_version=int(floors[tombstones.buckets_touched(held.token_range)].min()),
-        differences_last=0 if left or last is None else last.differences,
-        not_asked=tuple(sorted(silent.intersection(held.replicas))),
+        token_range=local_range.token_range,
+        repaired_at=None if uncovered or oldest_entry is None else oldest_entry.repaired_at,
+        purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
+        differences_last=0 if uncovered or oldest_entry is None else oldest_entry.differences,
+        not_asked=tuple(sorted(unreachable.intersection(local_range.replicas))),
     )
 
 
-def recall_response(repaired: Iterable[RepairedRange]) -> pb.RecallResponse:
+def build_recall_response(repaired_ranges: Iterable[RepairedRange]) -> pb.RecallResponse:
     """Build the response to a peer's request for this node's history."""
-    answer = pb.RecallResponse()
-    for part in list(repaired)[:REPAIRED_RANGES_MAX]:
-        told = answer.ranges.add(
-            replicas=codec.hash_of_replicas(part.replicas), repaired_at=part.repaired_at, differences=part.differences
+    response = pb.RecallResponse()
+    for entry in list(repaired_ranges)[:REPAIRED_RANGES_MAX]:
+        message = response.ranges.add(
+            replicas_hash=codec.hash_replicas(entry.replicas),
+            repaired_at=entry.repaired_at,
+            differences=entry.differences,
         )
-        codec.put_range(told, part.token_range)
-    return answer
+        codec.write_range(message, entry.token_range)
+    return response
 
 
-async def records_of_peers(
+async def fetch_peer_histories(
     transport: PeerTransport, membership: Membership, keyspace: str
 ) -> tuple[list[RepairedRange], frozenset[str]]:
     """Fetch the histories of all other replicas.
@@ -273,43 +277,51 @@ async def records_of_peers(
         The history entries, and the endpoints of the replicas that are down or did not respond.
     """
     ring = membership.ranges(keyspace)
-    replicas = {codec.hash_of_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ring}
-    others = {endpoint for part in ring for endpoint in part.replicas} - {membership.local_endpoint}
-    alive = sorted(endpoint for endpoint in others if membership.is_alive(endpoint))
-    answers = await asyncio.gather(*[_ask(transport, endpoint, keyspace, replicas) for endpoint in alive])
-    told = {endpoint: repaired for endpoint, repaired in zip(alive, answers, strict=True) if repaired is not None}
-    return [part for repaired in told.values() for part in repaired], frozenset(others - told.keys())
+    replicas = {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ring}
+    peers = {endpoint for part in ring for endpoint in part.replicas} - {membership.local_endpoint}
+    live_peers = sorted(endpoint for endpoint in peers if membership.is_alive(endpoint))
+    results = await asyncio.gather(
+        *[_fetch_history(transport, endpoint, keyspace, replicas) for endpoint in live_peers]
+    )
+    histories = {
+        endpoint: entries for endpoint, entries in zip(live_peers, results, strict=True) if entries is not None
+    }
+    return [part for entries in histories.values() for part in entries], frozenset(peers - histories.keys())
 
 
-async def _ask(
-    transport: PeerTransport, endpoint: str, keyspace: str, replicas: dict[int, tuple[str, ...]]
+async def _fetch_history(
+    transport: PeerTransport, endpoint: str, keyspace: str, replicas_by_hash: dict[int, tuple[str, ...]]
 ) -> list[RepairedRange] | None:
     try:
-        answer = await transport.calls(endpoint).unary(
-            "Recall", pb.RecallRequest(keyspace=keyspace), RECALL_SECONDS_MAX
+        response = await transport.connect(endpoint).unary(
+            "Recall", pb.RecallRequest(keyspace=keyspace), FETCH_TIMEOUT_SECONDS
         )
-        return None if not isinstance(answer, pb.RecallResponse) else _checked(answer, replicas)
+        return (
+            None if not isinstance(response, pb.RecallResponse) else _parse_recall_response(response, replicas_by_hash)
+        )
     except (CallError, PeerMessageError) as error:
         logger.debug("failed to fetch the repair history from %s for keyspace %s: %s", endpoint, keyspace, error)
         return None
 
 
-def _checked(answer: pb.RecallResponse, replicas: dict[int, tuple[str, ...]]) -> list[RepairedRange]:
-    if len(answer.ranges) > REPAIRED_RANGES_MAX:
+def _parse_recall_response(
+    response: pb.RecallResponse, replicas_by_hash: dict[int, tuple[str, ...]]
+) -> list[RepairedRange]:
+    if len(response.ranges) > REPAIRED_RANGES_MAX:
         raise PeerMessageError(
-            f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(answer.ranges)}"
+            f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(response.ranges)}"
         )
-    if not all(math.isfinite(told.repaired_at) and told.repaired_at >= 0 for told in answer.ranges):
+    if not all(math.isfinite(entry.repaired_at) and entry.repaired_at >= 0 for entry in response.ranges):
         raise PeerMessageError("invalid repair time: expected a finite, non-negative number of seconds")
     return [
         RepairedRange(
-            token_range=codec.range_of(told),
-            replicas=replicas[told.replicas],
+            token_range=codec.read_range(entry),
+            replicas=replicas_by_hash[entry.replicas_hash],
             session=0,
             acknowledged_version=0,
-            repaired_at=told.repaired_at,
-            differences=told.differences,
+            repaired_at=entry.repaired_at,
+            differences=entry.differences,
         )
-        for told in answer.ranges
-        if told.replicas in replicas
+        for entry in response.ranges
+        if entry.replicas_hash in replicas_by_hash
     ]

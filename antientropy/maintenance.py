@@ -146,8 +146,9 @@ class Maintenance:
         if config.version_time is not None and highest_version > max(self._logged_version, version_max):
             self._logged_version = highest_version
             logger.error(
-                "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until then. "
-                "If the clock is behind, correct it. If it was ahead, move the local rows aside, restart and repair",
+                "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until "
+                "then. If the clock is behind, correct it. If it was ahead, "
+                "move the local rows aside, restart and repair",
                 keyspace,
                 config.version_time(highest_version) - now,
             )
@@ -191,7 +192,7 @@ class Maintenance:
         """Return, for each bucket, the version below which tombstones may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
-            return tombstones.purge_by_time(self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds)
+            return tombstones.compute_time_based_watermarks(self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds)
         local_ranges = self._membership.ranges(keyspace)
         purgeable_ranges = [
             (overlap, entry.acknowledged_version)
@@ -239,7 +240,7 @@ _POSITION_KEY: Final = "scrub"
 
 
 @dataclass(frozen=True, slots=True)
-class ScrubResult:
+class BucketScrubReport:
     """The result of scrubbing one bucket."""
 
     bucket: int
@@ -249,7 +250,7 @@ class ScrubResult:
     """Whether the index did not match the rows. If so, a rebuild has been started."""
 
 
-def scrub_next_bucket(replica: Replica) -> ScrubResult:
+def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
     """Scrub the next bucket and advance the saved position. This function blocks.
 
     Returns:
@@ -258,16 +259,16 @@ def scrub_next_bucket(replica: Replica) -> ScrubResult:
     Raises:
         StoreError: The bucket could not be read. The next call continues with the following bucket.
     """
-    position = replica.store.read_mark(_POSITION_KEY)
+    position = replica.store.read_metadata(_POSITION_KEY)
     bucket = 0 if position is None else int.from_bytes(position, "big") % BUCKETS
     try:
         return scrub_bucket(replica, bucket)
     finally:
-        replica.store.write_mark(_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
+        replica.store.write_metadata(_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
 
 
-def scrub_bucket(replica: Replica, bucket: int) -> ScrubResult:
-    """ScrubResult the rows of a bucket, quarantine corrupt ones, and verify the index against them. This function blocks.
+def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
+    """Verify the rows of a bucket, quarantine corrupt ones, and check the index against them. This function blocks.
 
     Returns:
         The result for the bucket.
@@ -299,4 +300,4 @@ def scrub_bucket(replica: Replica, bucket: int) -> ScrubResult:
     if has_drifted:
         logger.warning("scrub: the index does not match the rows; rebuilding it")
         replica.rebuild()
-    return ScrubResult(bucket, rows_read, len(corrupt_keys), has_drifted)
+    return BucketScrubReport(bucket, rows_read, len(corrupt_keys), has_drifted)

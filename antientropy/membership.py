@@ -1,4 +1,4 @@
-"""The cluster as repair sees it: who holds which range, who is alive, and who takes part in a repair."""
+"""The view of the cluster that repair needs, and the selection of ranges and replicas for a repair."""
 
 from __future__ import annotations
 
@@ -13,199 +13,285 @@ from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.limits import REPLICAS_MAX
 from antientropy.models import RepairOptions
 
-#: Names, IPv4, and IPv6 in brackets.
-_ENDPOINT: Final = re.compile(r"(?:\[[^\[\]\s]+\]|[^\[\]:\s]+):(\d{1,5})", re.ASCII)
+#: Matches ``host:port``, where the host is a name, an IPv4 address, or an IPv6 address in brackets.
+_ENDPOINT_PATTERN: Final = re.compile(r"(?:\[[^\[\]\s]+\]|[^\[\]:\s]+):(\d{1,5})", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedRange:
-    """Tokens that a set of replicas holds together."""
+    """A token range and the replicas that hold it.
+
+    Args:
+        token_range: The range.
+        replicas: The sorted endpoints of all replicas, including this node and replicas that are down.
+        primary: The endpoint of the replica that repairs this range on its schedule and with ``nodetool repair -pr``.
+            The primary ranges of all nodes together cover each token exactly once, as in Cassandra.
+        is_complete: Whether ``replicas`` is known to list every replica. If False, repairs of the range do not count
+            toward tombstone purging.
+
+    Example:
+        >>> from antientropy import ReplicatedRange, TokenRange
+        >>> replicas = ("127.0.0.1:7100", "127.0.0.2:7100")
+        >>> ReplicatedRange(TokenRange.full(), replicas, primary=replicas[0]).is_complete
+        True
+    """
 
     token_range: TokenRange
     replicas: tuple[str, ...]
-    """Endpoints of all replicas, the asking node included, ordered; dead ones too."""
     primary: str
-    """The replica that repairs this range by its schedule and with ``nodetool repair -pr``, so that the ranges of all
-    nodes together cover every token once (Cassandra's primary range)."""
-    complete: bool = True
-    """True if these are all replicas there are; False: one may be unknown yet, so no repair counts for the purge of
-    tombstones."""
+    is_complete: bool = True
 
 
 class Membership(Protocol):
-    """Asked often and from the event loop: answers come from memory."""
+    """The source of replica placement and liveness information for a repair service.
+
+    The methods are called frequently and on the event loop, so they must not block.
+    """
 
     @property
     def local_endpoint(self) -> str:
-        """This node, as its peers reach it: host:port of its peer listener."""
+        """The ``host:port`` at which peers reach this node's repair service."""
         ...
 
     def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:
-        """The ranges of a keyspace that this node holds: ascending, disjoint. A changed answer is a new ring."""
+        """Return the ranges of a keyspace that this node holds.
+
+        Args:
+            keyspace: The name of the keyspace.
+
+        Returns:
+            Disjoint ranges in ascending order. A different result than before is treated as a change of the ring.
+        """
         ...
 
     def is_alive(self, endpoint: str) -> bool:
-        """True if the failure detector takes it for alive."""
+        """Check whether a node is up.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            True if the failure detector considers the node alive.
+        """
         ...
 
     def datacenter(self, endpoint: str) -> str:
-        """Its data centre; empty when that is not known."""
+        """Return the data center of a node.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            The name of the data center, or an empty string if it is unknown.
+        """
         ...
 
 
 class FixedMembership:
-    """A :class:`Membership` for a set of replicas that never changes and holds every row of every keyspace.
+    """A :class:`Membership` for a fixed set of replicas, each of which holds every row of every keyspace.
 
-    Everybody counts as alive: who is not fails their part of a repair after a few deadlines.
+    All replicas are assumed to be alive. A replica that is down fails its part of a repair after a few timeouts.
 
     Args:
-        local_endpoint: This node, host:port, as the others reach it.
-        replicas: The others. This node may be among them, so that one list serves all.
+        local_endpoint: The ``host:port`` at which the other replicas reach this node.
+        replicas: The endpoints of the other replicas. This node may be included, so that all nodes can share one list.
 
     Raises:
-        ConfigError: these cannot be the endpoints of a node and of others.
+        ConfigError: An endpoint is not a valid ``host:port``, or ``replicas`` is a string or lists only this node.
+
+    Example:
+        >>> from antientropy import FixedMembership
+        >>> membership = FixedMembership("127.0.0.1:7100", ["127.0.0.2:7100", "127.0.0.3:7100"])
+        >>> membership.ranges("orders")[0].replicas
+        ('127.0.0.1:7100', '127.0.0.2:7100', '127.0.0.3:7100')
     """
 
     def __init__(self, local_endpoint: str, replicas: Iterable[str]) -> None:
         if isinstance(replicas, str):
-            raise ConfigError([f"replicas is the text {replicas!r}; give a list of endpoints"])
-        others = tuple(replicas)
-        if faults := _faults(local_endpoint, others):
-            raise ConfigError(faults)
-        everybody = tuple(sorted({local_endpoint, *others}))
-        self._local = local_endpoint
-        self._ranges = (ReplicatedRange(TokenRange.full(), everybody, everybody[0]),)
+            raise ConfigError([f"replicas must be a list of endpoints, got the string {replicas!r}"])
+        other_replicas = tuple(replicas)
+        if problems := _validate_endpoints(local_endpoint, other_replicas):
+            raise ConfigError(problems)
+        all_replicas = tuple(sorted({local_endpoint, *other_replicas}))
+        self._local_endpoint = local_endpoint
+        self._ranges = (ReplicatedRange(TokenRange.full(), all_replicas, all_replicas[0]),)
 
     @property
     def local_endpoint(self) -> str:
-        """This node."""
-        return self._local
+        """The ``host:port`` at which peers reach this node."""
+        return self._local_endpoint
 
-    def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:  # noqa: ARG002 - of the Protocol
-        """The one range."""
+    def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:  # noqa: ARG002 - required by the protocol
+        """Return the ranges that this node holds.
+
+        Args:
+            keyspace: Ignored, because all keyspaces have the same replicas.
+
+        Returns:
+            A single range that covers all tokens.
+        """
         return self._ranges
 
     def is_alive(self, endpoint: str) -> bool:
-        """Of all replicas."""
+        """Check whether a node is assumed to be up.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            True if the node is one of the replicas.
+        """
         return endpoint in self._ranges[0].replicas
 
-    def datacenter(self, endpoint: str) -> str:  # noqa: ARG002 - of the Protocol
-        """Not known."""
+    def datacenter(self, endpoint: str) -> str:  # noqa: ARG002 - required by the protocol
+        """Return the data center of a node.
+
+        Args:
+            endpoint: Ignored, because a fixed membership has no data centers.
+
+        Returns:
+            An empty string.
+        """
         return ""
 
 
-def _faults(local_endpoint: str, others: Sequence[str]) -> list[str]:
-    faults = [
-        f"{endpoint!r} is no endpoint; host:port is needed, as 10.0.0.1:7100"
-        for endpoint in (local_endpoint, *others)
-        if (match := _ENDPOINT.fullmatch(endpoint)) is None or not 0 < int(match[1]) < 1 << 16
+def _validate_endpoints(local_endpoint: str, other_replicas: Sequence[str]) -> list[str]:
+    problems = [
+        f"invalid endpoint {endpoint!r}: expected host:port, such as 10.0.0.1:7100"
+        for endpoint in (local_endpoint, *other_replicas)
+        if (match := _ENDPOINT_PATTERN.fullmatch(endpoint)) is None or not 0 < int(match[1]) < 1 << 16
     ]
-    if others and set(others) == {local_endpoint}:
-        faults.append(f"{local_endpoint} is this node itself; name the others")
-    return faults
+    if other_replicas and set(other_replicas) == {local_endpoint}:
+        problems.append(f"replicas lists only this node ({local_endpoint}); add the endpoints of the other replicas")
+    return problems
 
 
 @dataclass(frozen=True, slots=True)
-class ChosenRange:
-    """A range that is to be repaired."""
+class SelectedRange:
+    """A range that was selected for a repair, and the peers to repair it with."""
 
     token_range: TokenRange
     replicas: tuple[str, ...]
-    """All of it, this node included."""
-    complete: bool
-    """True if these are all replicas there are, see :class:`~antientropy.membership.ReplicatedRange`."""
+    """The endpoints of all replicas of the range, including this node."""
+    is_complete: bool
+    """Whether ``replicas`` is known to list every replica."""
     peers: tuple[str, ...]
-    """The other replicas that were asked for, dead ones included."""
+    """The other replicas that were selected, including those that are down."""
 
 
-def chosen_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[ChosenRange]:
-    """The ranges that are asked for, with the replicas that are asked for.
+def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:
+    """Return the ranges and peers that ``options`` selects.
 
-    Neighbours with the same replicas are one range: one round trip instead of one for each token of the ring.
+    Adjacent ranges with the same replicas are merged, so that they need one round trip in total instead of one for each
+    token of the ring.
 
     Raises:
-        RepairRequestError: the request is wrong.
+        RepairRequestError: The options select no local range, too many replicas, or a range, peer or data center that
+            does not match the ring.
     """
-    held = membership.ranges(keyspace)
-    wanted = [part for part in held if not options.primary_only or part.primary == membership.local_endpoint]
+    local_ranges = membership.ranges(keyspace)
+    matching_ranges = [
+        local_range
+        for local_range in local_ranges
+        if not options.primary_only or local_range.primary == membership.local_endpoint
+    ]
     if options.token_ranges:
-        _check_held(options.token_ranges, held, keyspace)
-        wanted = [
-            replace(part, token_range=common)
-            for asked in options.token_ranges
-            for part in wanted
-            if (common := part.token_range.intersection(asked)) is not None
+        _check_ranges_are_local(options.token_ranges, local_ranges, keyspace)
+        matching_ranges = [
+            replace(local_range, token_range=overlap)
+            for requested_range in options.token_ranges
+            for local_range in matching_ranges
+            if (overlap := local_range.token_range.intersection(requested_range)) is not None
         ]
-    if not wanted:
-        what = "no primary range" if options.primary_only else "no range"
-        raise RepairRequestError(f"this node holds {what} of keyspace {keyspace} that was asked for")
-    ranges = _merged(sorted(wanted, key=lambda part: part.token_range))
-    if (most := max(len(part.replicas) for part in ranges)) > REPLICAS_MAX:
-        raise RepairRequestError(f"{most} replicas: at most {REPLICAS_MAX} can be repaired at once")
-    peers = _peers(keyspace, options, ranges, membership)
+    if not matching_ranges:
+        description = "no primary range" if options.primary_only else "no range"
+        raise RepairRequestError(f"this node holds {description} of keyspace {keyspace} that matches the request")
+    ranges = _merge_adjacent(sorted(matching_ranges, key=lambda local_range: local_range.token_range))
+    if (replica_count := max(len(local_range.replicas) for local_range in ranges)) > REPLICAS_MAX:
+        raise RepairRequestError(
+            f"cannot repair a range with {replica_count} replicas: at most {REPLICAS_MAX} are supported"
+        )
+    peers = _select_peers(keyspace, options, ranges, membership)
     return [
-        ChosenRange(part.token_range, part.replicas, part.complete, tuple(sorted(peers.intersection(part.replicas))))
-        for part in ranges
+        SelectedRange(
+            local_range.token_range,
+            local_range.replicas,
+            local_range.is_complete,
+            tuple(sorted(peers.intersection(local_range.replicas))),
+        )
+        for local_range in ranges
     ]
 
 
-def _check_held(asked: Sequence[TokenRange], held: Sequence[ReplicatedRange], keyspace: str) -> None:
-    for before, after in pairwise(asked):
-        if after.first <= before.last:
-            raise RepairRequestError(f"token ranges {before} and {after} overlap, or are not ascending")
-    for token_range in asked:
-        if gaps := subtract(token_range, sorted(part.token_range for part in held)):
+def _check_ranges_are_local(
+    requested_ranges: Sequence[TokenRange], local_ranges: Sequence[ReplicatedRange], keyspace: str
+) -> None:
+    for previous, following in pairwise(requested_ranges):
+        if following.first <= previous.last:
+            raise RepairRequestError(f"token ranges {previous} and {following} overlap or are not in ascending order")
+    for token_range in requested_ranges:
+        if gaps := subtract(token_range, sorted(local_range.token_range for local_range in local_ranges)):
             raise RepairRequestError(f"tokens {gaps[0]} of keyspace {keyspace} are not held by this node")
 
 
-def _merged(ranges: Sequence[ReplicatedRange]) -> list[ReplicatedRange]:
-    merged: list[ReplicatedRange] = []
-    for part in ranges:
-        last = merged[-1] if merged else None
+def _merge_adjacent(ranges: Sequence[ReplicatedRange]) -> list[ReplicatedRange]:
+    merged_ranges: list[ReplicatedRange] = []
+    for local_range in ranges:
+        last = merged_ranges[-1] if merged_ranges else None
         if (
             last is not None
-            and last.token_range.last + 1 == part.token_range.first
-            and (set(last.replicas), last.complete) == (set(part.replicas), part.complete)
+            and last.token_range.last + 1 == local_range.token_range.first
+            and (set(last.replicas), last.is_complete) == (set(local_range.replicas), local_range.is_complete)
         ):
-            merged[-1] = replace(last, token_range=TokenRange(last.token_range.first, part.token_range.last))
+            merged_ranges[-1] = replace(
+                last, token_range=TokenRange(last.token_range.first, local_range.token_range.last)
+            )
         else:
-            merged.append(part)
-    return merged
+            merged_ranges.append(local_range)
+    return merged_ranges
 
 
-def _peers(
+def _select_peers(
     keyspace: str, options: RepairOptions, ranges: Sequence[ReplicatedRange], membership: Membership
 ) -> set[str]:
-    """The other replicas that take part."""
-    local = membership.local_endpoint
-    others = {endpoint for part in ranges for endpoint in part.replicas} - {local}
-    names = {endpoint: {endpoint, endpoint.rpartition(":")[0].strip("[]")} for endpoint in others | {local}}
-    if strangers := sorted(set(options.peers) - set().union(*names.values())):
-        known = ", ".join(sorted(others)) or "none"
-        raise RepairRequestError(f"{', '.join(strangers)}: no other replica of {keyspace}; the others are: {known}")
-    centers = {endpoint: membership.datacenter(endpoint) for endpoint in others | {local}}
-    if missing := sorted(set(options.datacenters) - set(centers.values())):
-        known = ", ".join(sorted(set(centers.values()) - {""})) or "none"
-        raise RepairRequestError(f"no replica of {keyspace} is in data centre {', '.join(missing)}; there is: {known}")
+    """Return the other replicas that match the host and data center filters in ``options``."""
+    local_endpoint = membership.local_endpoint
+    other_replicas = {endpoint for local_range in ranges for endpoint in local_range.replicas} - {local_endpoint}
+    aliases = {
+        endpoint: {endpoint, endpoint.rpartition(":")[0].strip("[]")} for endpoint in other_replicas | {local_endpoint}
+    }
+    if unknown_peers := sorted(set(options.peers) - set().union(*aliases.values())):
+        known_names = ", ".join(sorted(other_replicas)) or "none"
+        raise RepairRequestError(
+            f"not a replica of keyspace {keyspace}: {', '.join(unknown_peers)}; the other replicas are: {known_names}"
+        )
+    datacenters = {endpoint: membership.datacenter(endpoint) for endpoint in other_replicas | {local_endpoint}}
+    if unknown_datacenters := sorted(set(options.datacenters) - set(datacenters.values())):
+        known_names = ", ".join(sorted(set(datacenters.values()) - {""})) or "none"
+        raise RepairRequestError(
+            f"no replica of keyspace {keyspace} is in data center {', '.join(unknown_datacenters)}; "
+            f"known data centers: {known_names}"
+        )
     peers = {
         endpoint
-        for endpoint in others
-        if (not options.peers or names[endpoint].intersection(options.peers))
-        and (not options.datacenters or centers[endpoint] in options.datacenters)
+        for endpoint in other_replicas
+        if (not options.peers or aliases[endpoint].intersection(options.peers))
+        and (not options.datacenters or datacenters[endpoint] in options.datacenters)
     }
     if options.peers and not peers:
-        raise RepairRequestError("only this node itself was named; name another replica, too")
+        raise RepairRequestError("the selected hosts include no replica other than this node; add another replica")
     return peers
 
 
-def ring_change(chosen: ChosenRange, keyspace: str, membership: Membership) -> str:
-    """Why a range can no longer be repaired as it was chosen; empty: it can."""
-    held = membership.ranges(keyspace)
+def describe_ring_change(selection: SelectedRange, keyspace: str, membership: Membership) -> str:
+    """Return how the ring has changed for a range since it was selected, or an empty string if it has not changed."""
+    local_ranges = membership.ranges(keyspace)
     if any(
-        part.token_range.intersection(chosen.token_range) is not None and set(part.replicas) != set(chosen.replicas)
-        for part in held
+        local_range.token_range.intersection(selection.token_range) is not None
+        and set(local_range.replicas) != set(selection.replicas)
+        for local_range in local_ranges
     ):
-        return "the ring has changed: other replicas hold these tokens now; repair again"
-    if subtract(chosen.token_range, sorted(part.token_range for part in held)):
-        return "the ring has changed: this node no longer holds these tokens; repair again"
+        return "the ring has changed and these tokens now have different replicas; run the repair again"
+    if subtract(selection.token_range, sorted(local_range.token_range for local_range in local_ranges)):
+        return "the ring has changed and this node no longer holds these tokens; run the repair again"
     return ""

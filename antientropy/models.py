@@ -1,4 +1,4 @@
-"""The values that go into a repair and come out of it: its options, and what is told of it."""
+"""The options that configure a repair and the reports that describe its progress and outcome."""
 
 from __future__ import annotations
 
@@ -9,125 +9,186 @@ from typing import TYPE_CHECKING
 from antientropy.core.modes import RepairMode, Strategy
 from antientropy.core.tokens import TokenRange
 
-if TYPE_CHECKING:  # those who print reports need no numpy
+if TYPE_CHECKING:  # Importing this at run time would make programs that only print reports load numpy.
     from antientropy.core.merkle import Root
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairOptions:
-    """The request of an operator or of the scheduler; the defaults repair everything with everybody."""
+    """The options of one repair. By default, all local ranges are repaired with all of their replicas.
+
+    Args:
+        token_ranges: The ranges to repair, disjoint and in ascending order. If empty, all ranges of the keyspace that
+            this node holds are repaired.
+        primary_only: Repair only the ranges for which this node is the primary replica (``-pr``).
+        peers: The replicas to repair with (``-hosts``). Each entry is ``host:port``, or ``host`` for all replicas on
+            that host. If empty, all replicas are used. The coordinator always participates.
+        datacenters: Repair only with replicas in these data centers (``-dc``, ``-local``). If empty, all are used.
+        mode: Whether to repair all replicas, pull rows to this node only, or preview the differences.
+        full: Make every participant rebuild its hash tree from its row digests, instead of trusting the tree that it
+            maintains incrementally (``-full``).
+        force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
+            never counts as a repair of all replicas.
+        strategy: The algorithm that finds the differing rows.
+        trace: Report every request with its size and duration.
+
+    Example:
+        >>> from antientropy import RepairMode, RepairOptions
+        >>> options = RepairOptions(mode=RepairMode.PREVIEW, peers=("127.0.0.2:7100",))
+        >>> options.is_restricted
+        True
+    """
 
     token_ranges: tuple[TokenRange, ...] = ()
-    """Disjoint, ascending; empty: all ranges of the keyspace that this node holds."""
     primary_only: bool = False
-    """Only ranges whose primary replica is this node (``-pr``)."""
     peers: tuple[str, ...] = ()
-    """Only these replicas (``-hosts``): ``host:port``, or all at a ``host``; empty: all. The coordinator always takes
-    part."""
     datacenters: tuple[str, ...] = ()
-    """Only replicas of these data centres (``-dc``, ``-local``); empty: all."""
     mode: RepairMode = RepairMode.REPAIR
     full: bool = False
-    """Do not trust the maintained trees: every participant builds its own anew, from its rows' digests (``-full``)."""
     force: bool = False
-    """Leave dead replicas out and call the result complete; it never counts as repaired (``--force``)."""
     strategy: Strategy = Strategy.AUTO
     trace: bool = False
-    """Report every request with its bytes and its time."""
 
     @property
-    def restricted(self) -> bool:
-        """True if such a repair never counts for the purge of tombstones, whichever replicas take part."""
+    def is_restricted(self) -> bool:
+        """Whether these options keep the repair from counting toward tombstone purging, even if all replicas join."""
         return self.force or self.mode is not RepairMode.REPAIR
 
 
 class RepairState(Enum):
-    """The state of a repair; the first three are under way. Recorded by these names."""
+    """The state of a repair. The values are stored in the repair history."""
 
     PREPARING = "preparing"
+    """The coordinator is building its index."""
     COMPARING = "comparing"
+    """The coordinator is comparing replicas and finding the rows that differ."""
     STREAMING = "streaming"
+    """Rows are being sent to the replicas that lack them."""
     COMPLETED = "completed"
+    """Every requested range was processed with every requested replica."""
     PARTIAL = "partial"
-    """Some replicas or ranges failed; the others are equal."""
+    """Some replicas or ranges failed. The others are in sync."""
     FAILED = "failed"
+    """No peer could be repaired, or an error or a timeout stopped the repair."""
     CANCELLED = "cancelled"
+    """The repair was cancelled. Rows that were already streamed are kept."""
 
     @property
     def is_final(self) -> bool:
-        """True if the repair has ended."""
+        """Whether a repair in this state has finished."""
         return self in (RepairState.COMPLETED, RepairState.PARTIAL, RepairState.FAILED, RepairState.CANCELLED)
 
 
 @dataclass(slots=True)
 class RepairStatistics:
-    """Sums of one repair, or of one pair. ``bytes`` are serialized messages, without HTTP/2 framing."""
+    """The counters of one repair. Byte counts cover serialized messages and exclude HTTP/2 framing.
+
+    Attributes:
+        rows_differing: The number of rows that were not identical on all participating replicas.
+        rows_moved: The number of row copies that were streamed.
+        rows_optimal: The number of streamed copies that changed the receiving replica, which is the minimum that had to
+            be streamed.
+        rows_conflicting: The number of rows that had the same version but different content on two replicas.
+        find_bytes: The bytes sent and received, excluding the keys and values of rows.
+        move_bytes: The bytes of keys and values that were streamed.
+        round_trips: The length of the longest chain of sequential requests in each session, summed over all sessions.
+        requests: The number of requests sent to peers.
+        pairs_compared: The number of comparisons between the coordinator and a peer, counted once per range.
+        pairs_equal: The number of those pairs that were already in sync.
+        strategies: The number of searches for differences by strategy (``sketch``, ``descent`` or ``rows``).
+        elapsed_seconds: The time since the repair started.
+    """
 
     rows_differing: int = 0
-    """Rows that were not the same on all replicas that took part."""
     rows_moved: int = 0
-    """Row copies that travelled ..."""
     rows_optimal: int = 0
-    """... and the fewest that could have; where keys share tokens, those that changed their receiver."""
     rows_conflicting: int = 0
-    """Rows of equal version and different content."""
     find_bytes: int = 0
-    """Everything that travelled but keys and values of rows."""
     move_bytes: int = 0
-    """Keys and values of rows."""
     round_trips: int = 0
-    """The longest chain of requests that waited for each other, summed over passes."""
     requests: int = 0
     pairs_compared: int = 0
     pairs_equal: int = 0
     strategies: dict[str, int] = field(default_factory=dict)
-    """Number of searches by each strategy: sketch, descent, rows."""
     elapsed_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class FlowPreview:
-    """The rows that would go from one replica to another."""
+    """A summary of the rows that a repair would stream from one replica to another.
+
+    Attributes:
+        source: The endpoint of the replica that would send the rows.
+        target: The endpoint of the replica that would receive them.
+        rows: The number of rows, including tombstones.
+        row_bytes: The total size of their keys and values.
+        tombstones: The number of tombstones among the rows.
+        first_keys: The keys of the first few rows, in token order.
+    """
 
     source: str
     target: str
     rows: int
     row_bytes: int
-    """Keys and values."""
     tombstones: int
     first_keys: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RepairUpdate:
-    """A step of a repair, for people (``message``) and for programs (the rest)."""
+    """A progress report from a repair.
+
+    Attributes:
+        repair_id: The ID of the repair.
+        message: A human-readable line for nodetool to print. It is empty if only the counters have changed.
+        state: The state of the repair.
+        progress: The fraction of the work that is done, from 0 to 1.
+        statistics: A copy of the counters at the time of the update.
+        rows_to_move: The number of rows known so far to need streaming, including the ``statistics.rows_moved`` rows
+            that have already been streamed.
+        previews: The rows that would be streamed in each direction. Only the last update of a preview has these.
+        skipped: The replicas that may still be out of sync, as a mapping from endpoint to reason. Only the last update
+            of a partial or failed repair has these.
+        trace: Whether the message is only reported because ``RepairOptions.trace`` is set.
+    """
 
     repair_id: str
     message: str
-    """One line in nodetool's words; empty when only numbers changed."""
     state: RepairState
     progress: float
-    """Share of the work that is done, 0 to 1."""
     statistics: RepairStatistics
-    """A copy."""
     rows_to_move: int = 0
-    """As far as is known yet; ``statistics.rows_moved`` of them have moved."""
     previews: tuple[FlowPreview, ...] = ()
-    """Of a preview: in its last update."""
     skipped: dict[str, str] = field(default_factory=dict)
-    """Replicas that missed anything, and why: in the last update, of a repair that is partial or failed."""
     trace: bool = False
-    """A line that only ``--trace`` shows."""
 
     @property
     def is_last(self) -> bool:
-        """True if the repair has ended with this."""
+        """Whether this is the final update of the repair."""
         return self.state.is_final
 
 
 @dataclass(frozen=True, slots=True)
 class RepairInfo:
-    """A repair as ``nodetool repair_admin list`` and ``history`` show it."""
+    """A running or finished repair, as shown by ``nodetool repair_admin list`` and ``history``.
+
+    Attributes:
+        repair_id: The ID of the repair.
+        keyspace: The keyspace being repaired.
+        state: The state of the repair.
+        coordinator: The endpoint of the node that coordinates the repair.
+        replicas: The sorted endpoints of the selected replicas, including the coordinator.
+        token_ranges: The selected ranges.
+        started_at: The start time, in seconds since the epoch.
+        updated_at: The time of this report, in seconds since the epoch.
+        ended_at: The end time in seconds since the epoch, or None if the repair is still running.
+        progress: The fraction of the work that is done, from 0 to 1.
+        statistics: A copy of the counters at the time of this report.
+        detail: A human-readable explanation of why the repair did not complete, or an empty string.
+        mode: The mode of the repair.
+        restricted: Whether the repair does not count as a repair of all replicas, because some replicas were not
+            selected or because ``RepairOptions.is_restricted`` is true.
+    """
 
     repair_id: str
     keyspace: str
@@ -136,81 +197,104 @@ class RepairInfo:
     replicas: tuple[str, ...]
     token_ranges: tuple[TokenRange, ...]
     started_at: float
-    """Seconds since the epoch, as the two below."""
     updated_at: float
     ended_at: float | None
     progress: float
     statistics: RepairStatistics
     detail: str = ""
-    """Why it failed, or is partial; for people."""
     mode: RepairMode = RepairMode.REPAIR
     restricted: bool = False
-    """It does not count as a repair of all replicas: some were not asked for, or see ``RepairOptions.restricted``."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeSummary:
-    """``nodetool repair_admin summarize``: how long ago each part of a keyspace was repaired."""
+    """The repair status of one token range, as shown by ``nodetool repair_admin summarize``.
+
+    Attributes:
+        keyspace: The keyspace of the range.
+        token_range: The range.
+        repaired_at: The start time of the last complete repair in seconds since the epoch, or None if there was none.
+        purged_version: The purge watermark. Tombstones with a lower version have been purged.
+        differences_last: The number of differing rows that the last repair found.
+        due_at: The time of the next scheduled repair in seconds since the epoch, or None if none is scheduled.
+        stalled: Whether the range has gone unrepaired for longer than the repair period allows.
+        not_asked: The replicas whose history is missing because they are down or did not respond. One of them may have
+            coordinated a more recent repair, or the only one.
+    """
 
     keyspace: str
     token_range: TokenRange
     repaired_at: float | None
-    """Start of the last complete repair in seconds since the epoch; None: never."""
     purged_version: int
-    """Tombstones with a lesser version are gone."""
     differences_last: int
-    """Rows that its last repair found different."""
     due_at: float | None = None
-    """Time when the scheduler will repair it; None: no schedule."""
     stalled: bool = False
-    """Not repaired for longer than its period allows."""
     not_asked: tuple[str, ...] = ()
-    """Replicas that are down or did not answer: they may have coordinated a later repair, or the only one."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduledRange:
-    """A range as the scheduler sees it."""
+    """The status of one token range in the repair schedule.
+
+    Attributes:
+        keyspace: The keyspace of the range.
+        token_range: The range.
+        repaired_at: The start time of the last complete repair in seconds since the epoch, or None if there was none.
+        due_at: The time of the next repair, in seconds since the epoch.
+        repair_id: The ID of the repair in progress, or an empty string if there is none.
+        stalled: Whether the range has gone unrepaired for longer than the repair period allows.
+        failures: The number of consecutive failed repairs.
+        last_error: The reason for the most recent failure.
+        waits_for: The replicas that are down. The repair does not start until they are back.
+    """
 
     keyspace: str
     token_range: TokenRange
     repaired_at: float | None
-    """Start of its last complete repair in seconds since the epoch; None: never."""
     due_at: float
     repair_id: str = ""
-    """Of the repair that is under way; empty: none."""
     stalled: bool = False
-    """Not repaired for longer than the period allows."""
     failures: int = 0
-    """In a row."""
     last_error: str = ""
-    """Of the last of them."""
     waits_for: tuple[str, ...] = ()
-    """Replicas without which it is not begun, as they are down."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleStatus:
-    """``nodetool repair_admin schedule``."""
+    """The status of the repair scheduler, as shown by ``nodetool repair_admin schedule``.
+
+    Attributes:
+        paused: Whether the scheduler is paused.
+        period_seconds: The period within which every range is repaired once.
+        windows: The times of day in which repairs may start, such as ``22:00-06:00``. If empty, any time is allowed.
+        in_window: Whether repairs may start at the current time of day.
+        ranges: The scheduled ranges, ordered by due time.
+        stopped: Whether the scheduler is not running, in which case nothing is repaired automatically.
+    """
 
     paused: bool
     period_seconds: float
     windows: tuple[str, ...]
-    """``22:00-06:00`` each; empty: always."""
     in_window: bool
     ranges: tuple[ScheduledRange, ...]
-    """By the time when they are due."""
     stopped: bool = False
-    """It has not been started, or was stopped: nothing is repaired by itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDescription:
-    """This node's replica of a keyspace."""
+    """A summary of this node's replica of a keyspace.
+
+    Attributes:
+        keyspace: The name of the keyspace.
+        root: The root of the hash tree. ``root.count`` is the number of rows, including tombstones.
+        tombstone_count: The number of tombstones.
+        stored_bytes: The size of the stored rows, as reported by the store.
+        tree_depth: The depth of the hash tree.
+        replicas: The sorted endpoints of all nodes that replicate any of this node's ranges, including this node.
+    """
 
     keyspace: str
     root: Root
-    """``root.count`` rows, tombstones included."""
     tombstone_count: int
     stored_bytes: int
     tree_depth: int

@@ -1,4 +1,4 @@
-"""Repairs the primary ranges of a node by itself, each once in a period; see :mod:`antientropy.core.schedule`."""
+"""Repairs the primary ranges of a node periodically, on the schedule that :mod:`antientropy.core.schedule` computes."""
 
 from __future__ import annotations
 
@@ -21,19 +21,42 @@ from peerkit.metrics import Sample
 
 logger = get_logger(__name__)
 
-#: Who asks for the status gets that of the last look when a new one takes longer: a store may be busy or gone.
+#: The timeout for refreshing the schedule. A store may be busy or unavailable, and then the last status is reported.
 REFRESH_SECONDS_MAX: Final = 2.0
 
 
 class RepairScheduler:
-    """Start and stop it on the service's event loop, after the service has been started and before it is stopped.
+    """Repairs each primary range of this node once per period.
 
-    When a range was repaired it knows from the records of all replicas, so a restart forgets nothing but failures, and
-    what another node has just repaired is not repaired again. Ranges with
-    a dead replica are left out, and :meth:`status` says so: such a repair could not be complete.
+    Start and stop the scheduler on the event loop of the service. Start it after the service, and stop it first.
 
-    ``clock``: seconds since the epoch. ``utc_offset``: of local time at such a time, for the windows of the day.
-    ``random``: nodes that are started together drift apart.
+    The time of each range's last repair comes from the histories of all replicas. A restart therefore loses only the
+    failure counts, and a range that another node has just repaired is not repaired again. Ranges with a replica that is
+    down are skipped, because their repair could not complete. :meth:`status` reports them.
+
+    Args:
+        service: The service that runs the repairs.
+        settings: The repair period, time windows and retry delays.
+        membership: The same membership that the service uses.
+        metrics: The metrics to update, usually ``service.metrics``. If None, a separate instance is used.
+        random: The source of the jitter that keeps nodes that start together from repairing at the same time.
+        clock: A function that returns the current time in seconds since the epoch.
+        utc_offset: A function that maps a time to the UTC offset of local time in seconds, for the time windows. If
+            None, the system time zone is used.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairScheduler, RepairService, SchedulerSettings
+        >>> async def main():
+        ...     membership = FixedMembership("127.0.0.1:7100", [])
+        ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
+        ...         settings = SchedulerSettings(period_seconds=86_400, windows=("22:00-06:00",))
+        ...         scheduler = RepairScheduler(service, settings, membership, metrics=service.metrics)
+        ...         await scheduler.start()
+        ...         print(scheduler.is_running, scheduler.status().windows)
+        ...         await scheduler.stop()
+        >>> asyncio.run(main())
+        True ('22:00-06:00',)
     """
 
     def __init__(
@@ -51,78 +74,82 @@ class RepairScheduler:
         self._settings = settings
         self._membership = membership
         self._metrics = RepairMetrics() if metrics is None else metrics
-        self._random = Random() if random is None else random  # noqa: S311 - jitter, no secret
+        self._random = Random() if random is None else random  # noqa: S311 - used only for jitter
         self._clock = clock
-        self._utc_offset = _local_offset if utc_offset is None else utc_offset
+        self._utc_offset = _get_local_utc_offset if utc_offset is None else utc_offset
         self._schedule = RepairSchedule(settings, clock())
         self._task: asyncio.Task[None] | None = None
-        self._repairing: list[PlannedRange] = []
+        self._active_ranges: list[PlannedRange] = []
         self._repair_id = ""
-        self._paused = False
-        self._wake = asyncio.Event()
-        self._forget: Callable[[], None] = lambda: None
+        self._is_paused = False
+        self._wakeup_event = asyncio.Event()
+        self._unregister_gauges: Callable[[], None] = lambda: None
 
     @property
     def is_running(self) -> bool:
-        """True from start to stop."""
+        """Whether the scheduler has been started and not yet stopped."""
         return self._task is not None
 
     async def start(self) -> None:
-        """Begin to watch and repair. Idempotent; nothing happens if the settings say ``enabled=False``."""
+        """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
         if self._task is not None or not self._settings.enabled:
             return
         self._schedule = RepairSchedule(self._settings, self._clock(), self._random.random())
-        self._forget = self._metrics.add_source(self._gauges)
-        self._task = asyncio.create_task(self._watch(), name="antientropy scheduler")
+        self._unregister_gauges = self._metrics.add_source(self._collect_gauges)
+        self._task = asyncio.create_task(self._run(), name="antientropy scheduler")
 
     async def stop(self) -> None:
-        """End the repair that is under way, and begin nothing more. Idempotent; it can be started again."""
+        """Stop the scheduler and cancel the repair in progress. This is idempotent, and a restart is possible."""
         task, self._task = self._task, None
         if task is not None:
-            self._forget()
+            self._unregister_gauges()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
     def pause(self) -> None:
-        """Begin nothing more until :meth:`resume` or a restart; what is under way goes on."""
-        self._paused = True
+        """Start no new repairs until :meth:`resume` is called or the node restarts. A running repair continues."""
+        self._is_paused = True
 
     def resume(self) -> None:
-        """Begin again what is due."""
-        self._paused = False
-        self._wake.set()
+        """Resume after :meth:`pause`, and start any repairs that are due."""
+        self._is_paused = False
+        self._wakeup_event.set()
 
     async def refresh(self) -> None:
-        """Take note of what was repaired since the last look, so that :meth:`status` agrees with the record."""
+        """Reload the repair histories, so that :meth:`status` reflects repairs that finished since the last check."""
         if not self.is_running:
             return
         try:
             async with asyncio.timeout(REFRESH_SECONDS_MAX):
-                await self._observe()
-        except Exception as error:  # noqa: BLE001 - the loop meets it as well, and reports it
-            logger.debug("the schedule is shown as it was: %r", error)
+                await self._update_schedule()
+        except Exception as error:  # noqa: BLE001 - the main loop hits the same error and reports it
+            logger.debug("failed to refresh the repair schedule, so its last known status is reported: %r", error)
 
     def status(self) -> ScheduleStatus:
-        """The schedule by the last look or :meth:`refresh`; ranges in the order in which they are due."""
+        """Return the status of the schedule.
+
+        Returns:
+            The status as of the last periodic check or :meth:`refresh`, with the ranges ordered by due time.
+        """
         now = self._clock()
         offset = self._utc_offset(now)
-        busy = {(planned.keyspace, planned.token_range) for planned in self._repairing}
+        active_keys = {(planned_range.keyspace, planned_range.token_range) for planned_range in self._active_ranges}
         ranges = [
             ScheduledRange(
-                keyspace=planned.keyspace,
-                token_range=planned.token_range,
-                repaired_at=planned.repaired_at,
-                due_at=self._schedule.due_at(planned, offset),
-                repair_id=self._repair_id if (planned.keyspace, planned.token_range) in busy else "",
-                stalled=self._schedule.is_stalled(planned, now),
-                failures=planned.failures,
-                last_error=planned.last_error,
-                waits_for=planned.dead,
+                keyspace=planned_range.keyspace,
+                token_range=planned_range.token_range,
+                repaired_at=planned_range.repaired_at,
+                due_at=self._schedule.due_at(planned_range, offset),
+                repair_id=self._repair_id if (planned_range.keyspace, planned_range.token_range) in active_keys else "",
+                stalled=self._schedule.is_stalled(planned_range, now),
+                failures=planned_range.failures,
+                last_error=planned_range.last_error,
+                waits_for=planned_range.dead,
             )
-            for planned in self._schedule.ranges
+            for planned_range in self._schedule.ranges
         ]
         return ScheduleStatus(
-            paused=self._paused,
+            paused=self._is_paused,
             period_seconds=self._settings.period_seconds,
             windows=self._settings.windows,
             in_window=self._schedule.in_window(now, offset),
@@ -130,105 +157,129 @@ class RepairScheduler:
             stopped=not self.is_running,
         )
 
-    def annotated(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
-        """The service's summaries with when each range is due, and whether it is stalled.
+    def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
+        """Add scheduling information to range summaries.
 
-        Ranges that another replica repairs are stalled when their last repair is too long ago for the period here.
+        A range that another replica is responsible for has no due time. It is reported as stalled if its last repair is
+        older than this node's repair period.
+
+        Args:
+            summaries: The result of :meth:`RepairService.summarize`.
+
+        Returns:
+            Copies of the summaries with ``due_at`` and ``stalled`` filled in.
         """
         now = self._clock()
         offset = self._utc_offset(now)
-        planned = {(part.keyspace, part.token_range): part for part in self._schedule.ranges}
-        made = []
+        planned_ranges = {(part.keyspace, part.token_range): part for part in self._schedule.ranges}
+        results = []
         for summary in summaries:
-            own = planned.get((summary.keyspace, summary.token_range))
-            if own is not None:
-                due_at, stalled = self._schedule.due_at(own, offset), self._schedule.is_stalled(own, now)
-                made.append(replace(summary, due_at=due_at, stalled=stalled))
+            primary_range = planned_ranges.get((summary.keyspace, summary.token_range))
+            if primary_range is not None:
+                due_at, is_stalled = (
+                    self._schedule.due_at(primary_range, offset),
+                    self._schedule.is_stalled(primary_range, now),
+                )
+                results.append(replace(summary, due_at=due_at, stalled=is_stalled))
                 continue
             age = 0.0 if summary.repaired_at is None else now - summary.repaired_at
-            made.append(replace(summary, stalled=self.is_running and age > self._settings.period_seconds))
-        return made
+            results.append(replace(summary, stalled=self.is_running and age > self._settings.period_seconds))
+        return results
 
-    # --- the loop ---
+    # --- main loop ---
 
-    async def _watch(self) -> None:
+    async def _run(self) -> None:
         while True:
-            self._wake.clear()
+            self._wakeup_event.clear()
             try:
-                await self._observe()
-                while not self._paused and (due := self._schedule.due(now := self._clock(), self._utc_offset(now))):
-                    await self._repair(due)
+                await self._update_schedule()
+                while not self._is_paused and (
+                    due_ranges := self._schedule.due(now := self._clock(), self._utc_offset(now))
+                ):
+                    await self._repair(due_ranges)
             except AntiEntropyError as error:
-                logger.warning("the schedule of repairs cannot be made: %s", error)
-            except Exception:  # a defect, or of the application's membership: automatic repair must not end with it
-                logger.exception("the schedule of repairs broke off; it goes on with the next look")
+                logger.warning("failed to update the repair schedule: %s", error)
+            except Exception:  # A bug here or in the application's Membership must not stop scheduled repairs for good.
+                logger.exception("unexpected error in the repair scheduler; retrying at the next check")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._settings.check_interval_seconds):
-                    await self._wake.wait()
+                    await self._wakeup_event.wait()
 
-    async def _observe(self) -> None:
-        local = self._membership.local_endpoint
-        planned = []
+    async def _update_schedule(self) -> None:
+        local_endpoint = self._membership.local_endpoint
+        planned_ranges = []
         for keyspace in self._service.keyspaces:
             summaries = await self._service.summarize(keyspace, ask_peers=True)
-            repaired = {summary.token_range: summary.repaired_at for summary in summaries}
-            planned += [
+            repair_times = {summary.token_range: summary.repaired_at for summary in summaries}
+            planned_ranges += [
                 PlannedRange(
                     keyspace,
-                    part.token_range,
-                    frozenset(part.replicas),
-                    repaired.get(part.token_range),
-                    dead=tuple(peer for peer in part.replicas if peer != local and not self._membership.is_alive(peer)),
+                    local_range.token_range,
+                    frozenset(local_range.replicas),
+                    repair_times.get(local_range.token_range),
+                    dead=tuple(
+                        peer
+                        for peer in local_range.replicas
+                        if peer != local_endpoint and not self._membership.is_alive(peer)
+                    ),
                 )
-                for part in self._membership.ranges(keyspace)
-                if part.primary == local and set(part.replicas) != {local}
+                for local_range in self._membership.ranges(keyspace)
+                if local_range.primary == local_endpoint and set(local_range.replicas) != {local_endpoint}
             ]
-        self._schedule.observe(planned, self._clock())
+        self._schedule.observe(planned_ranges, self._clock())
 
-    async def _repair(self, due: list[PlannedRange]) -> None:
-        """Repair some ranges at once: neighbours with the same replicas cost one round trip together."""
-        self._repairing, began, outcome = due, self._clock(), "failed"
-        options = RepairOptions(token_ranges=tuple(sorted(planned.token_range for planned in due)))
+    async def _repair(self, due_ranges: list[PlannedRange]) -> None:
+        """Repair the due ranges together, so that adjacent ranges with the same replicas share one round trip."""
+        self._active_ranges, started_at, outcome = due_ranges, self._clock(), "failed"
+        options = RepairOptions(token_ranges=tuple(sorted(planned_range.token_range for planned_range in due_ranges)))
         reason = "the repair ended without a result"
         try:
             async with asyncio.timeout(self._settings.repair_seconds_max):
-                async with aclosing(self._service.repair(due[0].keyspace, options)) as updates:
+                async with aclosing(self._service.repair(due_ranges[0].keyspace, options)) as updates:
                     async for update in updates:
                         self._repair_id = update.repair_id
                         reason = update.message or reason
                         outcome = update.state.value if update.is_last else outcome
         except TimeoutError:
-            reason = f"took longer than {self._settings.repair_seconds_max:g} s"
+            reason = f"the repair took longer than {self._settings.repair_seconds_max:g} s"
         except AntiEntropyError as error:
             reason = str(error)
         finally:
-            self._repairing, self._repair_id = [], ""
+            self._active_ranges, self._repair_id = [], ""
         self._metrics.increment("antientropy_scheduled_repairs_total", outcome=outcome)
         if outcome != RepairState.COMPLETED.value:
-            logger.warning("scheduled repair of keyspace %s: %s", due[0].keyspace, reason)
-        await self._observe()
-        # Those that were repaired are in the record now, whatever became of the others.
-        tried = {planned.token_range for planned in due}
-        for planned in self._schedule.ranges:
-            repaired = planned.repaired_at is not None and planned.repaired_at >= began
-            if planned.keyspace == due[0].keyspace and planned.token_range in tried and not repaired:
-                self._schedule.failed(planned, self._clock(), reason)
+            logger.warning("scheduled repair of keyspace %s did not complete: %s", due_ranges[0].keyspace, reason)
+        await self._update_schedule()
+        # Even after a failure, the ranges that were repaired are now in the history. Only the others have failed.
+        attempted_ranges = {planned_range.token_range for planned_range in due_ranges}
+        for planned_range in self._schedule.ranges:
+            was_repaired = planned_range.repaired_at is not None and planned_range.repaired_at >= started_at
+            if (
+                planned_range.keyspace == due_ranges[0].keyspace
+                and planned_range.token_range in attempted_ranges
+                and not was_repaired
+            ):
+                self._schedule.failed(planned_range, self._clock(), reason)
 
     # --- metrics ---
 
-    def _gauges(self) -> Iterable[Sample]:
+    def _collect_gauges(self) -> Iterable[Sample]:
         now = self._clock()
-        for keyspace in sorted({planned.keyspace for planned in self._schedule.ranges}):
-            ranges = [planned for planned in self._schedule.ranges if planned.keyspace == keyspace]
-            stalled = sum(self._schedule.is_stalled(planned, now) for planned in ranges)
+        for keyspace in sorted({planned_range.keyspace for planned_range in self._schedule.ranges}):
+            ranges = [planned_range for planned_range in self._schedule.ranges if planned_range.keyspace == keyspace]
+            stalled_count = sum(self._schedule.is_stalled(planned_range, now) for planned_range in ranges)
             labels = (("keyspace", keyspace),)
             yield Sample("antientropy_ranges", len(ranges), labels)
-            yield Sample("antientropy_ranges_stalled", stalled, labels)
-            yield Sample("antientropy_ranges_waiting", sum(bool(planned.dead) for planned in ranges), labels)
+            yield Sample("antientropy_ranges_stalled", stalled_count, labels)
             yield Sample(
-                "antientropy_unrepaired_seconds_max", max(now - planned.age_from for planned in ranges), labels
+                "antientropy_ranges_waiting", sum(bool(planned_range.dead) for planned_range in ranges), labels
+            )
+            yield Sample(
+                "antientropy_unrepaired_seconds_max",
+                max(now - planned_range.period_start for planned_range in ranges),
+                labels,
             )
 
 
-def _local_offset(now: float) -> float:
+def _get_local_utc_offset(now: float) -> float:
     return float(time.localtime(now).tm_gmtoff)

@@ -1,11 +1,7 @@
-"""The repair service of a node: serves its stores to peers, and repairs with them when asked to.
+"""The repair service of a node, which serves its stores to peers and coordinates repairs on request.
 
-It asks a small :class:`~antientropy.membership.Membership` who holds which range and who is alive, and knows nothing
-else of the cluster.
-
-A repair goes range after range, each with all its replicas. A replica that fails is left out of the ranges that follow,
-so that a dead node costs its timeouts once. The repair is complete only if every range was made equal on every replica
-that was asked for.
+All that the service knows about the cluster comes from a :class:`~antientropy.membership.Membership`: which replicas
+hold each range, and which of them are alive.
 """
 
 from __future__ import annotations
@@ -31,10 +27,10 @@ from antientropy.errors import (
     ServiceStoppedError,
     UnknownKeyspaceError,
 )
-from antientropy.history import RepairedRange, RepairHistory, records_of_peers, summaries
+from antientropy.history import RepairedRange, RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.limits import HISTORY_REPAIRS_MAX
 from antientropy.maintenance import Maintenance
-from antientropy.membership import ChosenRange, Membership, chosen_ranges
+from antientropy.membership import Membership, SelectedRange, select_ranges
 from antientropy.metrics import RepairMetrics
 from antientropy.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
 from antientropy.participant.handlers import PeerService
@@ -44,25 +40,56 @@ from antientropy.rpc.transport import GrpcTransport, PeerTransport, register
 from antientropy.stores.base import RowStore
 from peerkit.tracing import span
 
-#: Another repair of this node, as of the schedule, is waited for so long: most take less than a second, and beside
-#: steady writes some seconds.
-_OWN_REPAIR_SECONDS_MAX: Final = 30.0
-_OWN_REPAIR_LOOK_SECONDS: Final = 0.02
+#: How long to wait for an overlapping repair on this node, such as a scheduled one. Most take less than a second, or a
+#: few seconds under a steady write load.
+_OVERLAP_WAIT_SECONDS_MAX: Final = 30.0
+_OVERLAP_POLL_SECONDS: Final = 0.02
 
 
 class RepairService:
-    """Serves and repairs the stores of a node.
+    """Serves the stores of a node to its peers, and repairs them on request.
 
-    ``register`` it on the peer listener before the server starts; ``start`` and ``stop`` it (or ``async with``) on the
-    event loop of the server. The stores stay the caller's: close them after ``stop``.
+    Call :meth:`register` before the gRPC server for peers starts. Call :meth:`start` and :meth:`stop` on the event loop
+    of that server, or use the service as an async context manager. The caller owns the stores and must close them after
+    the service has stopped.
 
     Args:
-        stores: By keyspace; a store, or a replica that was made around it.
-        membership: Who holds what.
-        config: Settings.
-        transport: How peers are called; None: gRPC.
-        random: For pauses and names of sessions.
-        clock: Seconds since the epoch.
+        stores: The store of each keyspace, or a :class:`Replica` that wraps it.
+        membership: The source of replica placement and liveness information.
+        config: The settings. If None, the defaults are used.
+        transport: The transport for calls to peers. If None, gRPC is used.
+        random: The source of randomness for backoff, repair IDs and session IDs.
+        clock: A function that returns the current time in seconds since the epoch.
+
+    Attributes:
+        metrics: The counters of this service.
+        throttle: The bandwidth limiter that all repairs on this node share.
+
+    Raises:
+        ConfigError: The TLS files that ``config`` names cannot be loaded.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairService, Row, new_server
+        >>> async def main():
+        ...     servers = [new_server(calls_max=100) for _ in range(2)]
+        ...     a, b = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in servers]
+        ...     store_a, store_b = MemoryRowStore(), MemoryRowStore()
+        ...     store_a.apply([Row(b"order:1", 1, b"shipped")])
+        ...     service_a = RepairService({"orders": store_a}, FixedMembership(a, [b]))
+        ...     service_b = RepairService({"orders": store_b}, FixedMembership(b, [a]))
+        ...     for server, service in zip(servers, [service_a, service_b]):
+        ...         service.register(server)
+        ...         await server.start()
+        ...     async with service_a, service_b:
+        ...         updates = [update async for update in service_a.repair("orders")]
+        ...     for server in servers:
+        ...         await server.stop(None)
+        ...     print(updates[-1].message)
+        ...     print(store_b.get(b"order:1").value)
+        >>> asyncio.run(main())
+        Repair completed successfully: 1 row differed, 1 row copy moved
+        b'shipped'
     """
 
     def __init__(
@@ -81,66 +108,71 @@ class RepairService:
         }
         self._membership = membership
         self._transport = GrpcTransport(self._config.credentials()) if transport is None else transport
-        self._random = Random() if random is None else random  # noqa: S311 - jitter and names, no secrets
+        self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self._clock = clock
-        # One thread: several would compete with the application for the interpreter while one of them holds a store's
-        # write lock, and be no faster. What may take long has another one, so that peers are answered meanwhile.
+        # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
+        # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
         self._executor = ThreadPoolExecutor(1, "antientropy")
-        self._upkeep_executor = ThreadPoolExecutor(1, "antientropy upkeep")
-        self._record = RepairHistory(self._config.data_dir)
+        self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
+        self._history = RepairHistory(self._config.data_dir)
         self.metrics: Final = RepairMetrics()
         self.throttle: Final = Throttle(self._config.bytes_per_second, metrics=self.metrics)
-        self.peers: Final = PeerService(
+        self.peer_service: Final = PeerService(
             self._replicas,
             membership,
             self._config,
             transport=self._transport,
             executor=self._executor,
             random=self._random,
-            spend=self.throttle.spend,
-            epoch_seconds=clock,
-            repaired=self._record.ranges,
+            throttle=self.throttle.acquire,
+            clock=clock,
+            get_repaired_ranges=self._history.ranges,
         )
-        self._upkeep = Maintenance(
+        self._maintenance = Maintenance(
             self._replicas,
-            self.peers,
+            self.peer_service,
             membership,
             self._config,
             clock=clock,
-            executor=self._upkeep_executor,
+            executor=self._maintenance_executor,
             metrics=self.metrics,
-            purgeable=self._purgeable,
+            get_purgeable_ranges=self._get_purgeable_ranges,
         )
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._started = False
+        self._is_started = False
 
-    # --- life ---
+    # --- lifecycle ---
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Serve the peer RPCs on this server; see :mod:`peerkit.rpc.channels` for requests that are no protobuf."""
-        register(server, self.peers)
+        """Register the peer RPCs on a gRPC server.
+
+        Args:
+            server: A server that has not been started yet. Create it with :func:`new_server`, which also protects it
+                against malformed requests.
+        """
+        register(server, self.peer_service)
 
     async def start(self) -> None:
-        """Open the indexes, close idle sessions, purge; repairs are possible from now on. Idempotent."""
-        if self._started:
+        """Load the repair history and start the background tasks, so that repairs can run. This is idempotent."""
+        if self._is_started:
             return
-        self._started = True
-        await in_thread(self._executor, self._record.load)
-        await self._upkeep.start()
+        self._is_started = True
+        await in_thread(self._executor, self._history.load)
+        await self._maintenance.start()
 
     async def stop(self) -> None:
-        """Cancel repairs, close sessions and channels. Idempotent; not to be started again."""
-        self._started = False
+        """Cancel all repairs, and close all sessions and channels. This is idempotent. A restart is not possible."""
+        self._is_started = False
         for repair_id, task in list(self._tasks.items()):
-            self._repairs[repair_id].cancelled = "this node was stopped"
+            self._repairs[repair_id].cancel_reason = "this node was stopped"
             task.cancel()
-        await asyncio.gather(self._upkeep.stop(), *self._tasks.values(), return_exceptions=True)
-        await self.peers.stop()
+        await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), return_exceptions=True)
+        await self.peer_service.stop()
         await self._transport.close()
         for replica in self._replicas.values():
             await asyncio.to_thread(replica.close)
-        for executor in (self._executor, self._upkeep_executor):
+        for executor in (self._executor, self._maintenance_executor):
             await asyncio.to_thread(executor.shutdown)
 
     async def __aenter__(self) -> RepairService:
@@ -148,85 +180,122 @@ class RepairService:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.stop()
 
-    # --- what it knows ---
+    # --- status ---
 
     @property
     def keyspaces(self) -> tuple[str, ...]:
-        """The names of the stores."""
+        """The names of the keyspaces that this service serves."""
         return tuple(self._replicas)
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open for peers right now."""
-        return self.peers.session_count
+        """The number of sessions that peers currently have open on this node."""
+        return self.peer_service.session_count
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
-        """Describe this node's replica.
+        """Describe this node's replica of a keyspace. If its index has not been built yet, this waits for it.
+
+        Args:
+            keyspace: The name of the keyspace.
+
+        Returns:
+            The root hash, size and replicas of the keyspace.
 
         Raises:
-            UnknownKeyspaceError: no store of that name.
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            StoreError: The store cannot be read.
         """
-        replica = self._replica(keyspace)
+        replica = self._get_replica(keyspace)
         store = replica.store
-        await in_thread(self._upkeep_executor, replica.open)
+        await in_thread(self._maintenance_executor, replica.open)
         root = await in_thread(self._executor, replica.root, TokenRange.full())
         tombstone_count, stored_bytes = await in_thread(
             self._executor, lambda: (store.tombstone_count, store.stored_bytes)
         )
-        everybody = {endpoint for part in self._membership.ranges(keyspace) for endpoint in part.replicas}
+        all_replicas = {
+            endpoint for local_range in self._membership.ranges(keyspace) for endpoint in local_range.replicas
+        }
         return ReplicaDescription(
-            keyspace, root, tombstone_count, stored_bytes, replica.tree_depth, tuple(sorted(everybody))
+            keyspace, root, tombstone_count, stored_bytes, replica.tree_depth, tuple(sorted(all_replicas))
         )
 
     async def active_repairs(self) -> list[RepairInfo]:
-        """Repairs that this node coordinates now, the latest first."""
+        """List the repairs that this node is coordinating.
+
+        Returns:
+            The running repairs, most recent first.
+        """
         return [repair.info for repair in reversed(self._repairs.values())]
 
     async def history(self, limit: int = HISTORY_REPAIRS_MAX) -> list[RepairInfo]:
-        """Repairs that have ended, the latest first."""
-        return self._record.repairs[:limit]
+        """List the finished repairs that this node coordinated.
+
+        Args:
+            limit: The maximum number of repairs to return.
+
+        Returns:
+            The finished repairs, most recent first.
+        """
+        return self._history.repairs[:limit]
 
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
-        """Summarize when each range that this node holds was repaired with all its replicas.
+        """Report when each local range was last repaired with all of its replicas.
 
-        A node records the repairs that it coordinates. ``ask_peers``: also by the records of the other replicas that
-        are alive, which takes a round trip, or two seconds where one does not answer.
+        Args:
+            keyspace: The name of the keyspace.
+            ask_peers: Also fetch the histories of the other live replicas. Each node records only the repairs that it
+                coordinated. This takes one round trip, or two seconds if a replica does not respond.
+
+        Returns:
+            One summary for each range that this node holds.
 
         Raises:
-            UnknownKeyspaceError: no store of that name.
-            StoreError: the store's marks cannot be read.
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            StoreError: The watermarks of the store cannot be read.
         """
-        self._replica(keyspace)
-        repaired, silent = list(self._record.ranges(keyspace)), frozenset[str]()
+        self._get_replica(keyspace)
+        repaired_ranges, unreachable = list(self._history.ranges(keyspace)), frozenset[str]()
         if ask_peers:
-            told, silent = await records_of_peers(self._transport, self._membership, keyspace)
-            repaired += told
-        floors = (await in_thread(self._executor, self.peers.marks[keyspace].read)).floors
-        return summaries(keyspace, self._membership.ranges(keyspace), repaired, floors, silent)
+            peer_entries, unreachable = await fetch_peer_histories(self._transport, self._membership, keyspace)
+            repaired_ranges += peer_entries
+        purge_watermarks = (await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)).floors
+        return summarize_ranges(
+            keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable
+        )
 
-    # --- repairing ---
+    # --- repairs ---
 
     async def repair(self, keyspace: str, options: RepairOptions | None = None) -> AsyncGenerator[RepairUpdate, None]:
-        """Make this replica and its peers equal; yields updates, the last one with a final state.
+        """Synchronize this node's replica of a keyspace with its peers.
 
-        Closing the iterator before that cancels the repair. Rows that were moved stay, nothing is left behind, and the
-        next repair finds only what still differs.
+        A peer that is down or fails does not cause an exception, so check the state of the last update.
+
+        Closing the generator early cancels the repair. Rows that were already streamed are kept, all leases and
+        snapshots are released, and the next repair finds only the rows that still differ.
+
+        Args:
+            keyspace: The name of the keyspace.
+            options: The ranges, peers and mode. If None, all local ranges are repaired with all of their replicas.
+
+        Yields:
+            Progress updates. The last one has a final state.
 
         Raises:
-            UnknownKeyspaceError: no store of that name.
-            RepairRequestError: a range that is not held here, a peer that is no replica, ...
-            RepairRunningError: another repair of this node works on these tokens, and does not end within seconds.
-            ServiceStoppedError: the service is not started, or was stopped during the repair.
-            StoreError: the own store failed.
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            RepairRequestError: The options are invalid, for example because they name a range that this node does not
+                hold or a peer that is not a replica.
+            RepairRunningError: Another repair on this node covers some of the same tokens and did not finish in time.
+            ServiceStoppedError: The service has not been started, or was stopped during the repair.
+            StoreError: The local store failed.
         """
-        repair = await self._begin(keyspace, RepairOptions() if options is None else options)
+        repair = await self._create_repair(keyspace, RepairOptions() if options is None else options)
         progress = repair.progress
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
-        # A task that is cancelled before its first step cannot say so itself.
+        # A task that is cancelled before it starts never gets to publish its own final update.
         task.add_done_callback(lambda _task: progress.close())
         self._tasks[repair.context.repair_id] = task
         try:
@@ -235,20 +304,23 @@ class RepairService:
             await asyncio.wait({task})
             if not task.cancelled():
                 task.result()
-            elif not self._started:
-                raise ServiceStoppedError("the repair service was stopped during the repair; start the repair again")
+            elif not self._is_started:
+                raise ServiceStoppedError("the repair service was stopped during the repair; run the repair again")
         finally:
             if not task.done():
-                repair.cancelled = repair.cancelled or "who asked for it has gone, or its time was over"
+                repair.cancel_reason = repair.cancel_reason or "the client disconnected or its deadline expired"
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-            self._forget(repair)
+            self._unregister(repair)
 
     async def cancel(self, repair_id: str) -> None:
-        """End a repair. Rows that were moved stay.
+        """Cancel a running repair and wait for it to stop. Rows that were already streamed are kept.
+
+        Args:
+            repair_id: The full ID of the repair.
 
         Raises:
-            RepairRequestError: no such repair is running.
+            RepairRequestError: No repair with this ID is running on this node.
         """
         task = self._tasks.get(repair_id)
         if task is None:
@@ -258,11 +330,11 @@ class RepairService:
 
     # --- helpers ---
 
-    async def _begin(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
-        replica = self._replica(keyspace)
-        ranges = chosen_ranges(keyspace, options, self._membership)
-        await self._until_free(keyspace, ranges)
-        # From here on nothing is waited for, so that of two repairs at once one sees the other.
+    async def _create_repair(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
+        replica = self._get_replica(keyspace)
+        ranges = select_ranges(keyspace, options, self._membership)
+        await self._wait_for_overlapping_repairs(keyspace, ranges)
+        # There is no await from here on, so if two repairs start concurrently, the second one sees the first.
         self._check_started()
         context = RepairContext(
             repair_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
@@ -271,74 +343,77 @@ class RepairService:
             ranges=ranges,
             config=self._config,
             replica=replica,
-            marks=self.peers.marks[keyspace],
+            watermarks=self.peer_service.watermarks[keyspace],
             membership=self._membership,
             transport=self._transport,
-            leases=self.peers,
+            leases=self.peer_service,
             executor=self._executor,
-            spend=self.throttle.spend,
+            throttle=self.throttle.acquire,
             random=self._random,
             clock=self._clock,
         )
-        repair = RepairCoordinator(context, self._record)
+        repair = RepairCoordinator(context, self._history)
         self._repairs[context.repair_id] = repair
         return repair
 
-    async def _until_free(self, keyspace: str, ranges: Sequence[ChosenRange]) -> None:
-        """Returns when no repair of this node works on some ranges: where little differs that takes a moment.
+    async def _wait_for_overlapping_repairs(self, keyspace: str, ranges: Sequence[SelectedRange]) -> None:
+        """Wait until no repair on this node overlaps ``ranges``. The wait is short if few rows differ.
 
         Raises:
-            RepairRunningError: it takes longer.
+            RepairRunningError: An overlapping repair did not finish in time.
         """
         now = asyncio.get_running_loop().time
-        until = now() + min(_OWN_REPAIR_SECONDS_MAX, self._config.lease_wait_seconds)
-        while overlapping := [repair for repair in self._repairs.values() if _overlap(repair, keyspace, ranges)]:
-            if now() >= until:
+        deadline = now() + min(_OVERLAP_WAIT_SECONDS_MAX, self._config.lease_wait_seconds)
+        while overlapping_repairs := [
+            repair for repair in self._repairs.values() if _overlaps(repair, keyspace, ranges)
+        ]:
+            if now() >= deadline:
                 raise RepairRunningError(
-                    f"a repair of keyspace {keyspace} is running on this node "
-                    f"(repair {overlapping[0].context.repair_id}); "
-                    "wait for it to end, or cancel it"
+                    f"repair {overlapping_repairs[0].context.repair_id} of keyspace {keyspace} is already "
+                    "running on this node; wait for it to finish, or cancel it"
                 )
-            await asyncio.sleep(_OWN_REPAIR_LOOK_SECONDS)
+            await asyncio.sleep(_OVERLAP_POLL_SECONDS)
 
     async def _run(self, repair: RepairCoordinator) -> None:
-        with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as told:
+        with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as trace_span:
             try:
                 await repair.run()
             finally:
                 info = repair.info
                 self.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
-                self._forget(repair)
-                if told is not None:
-                    told.set_attributes({"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved})
+                self._unregister(repair)
+                if trace_span is not None:
+                    trace_span.set_attributes(
+                        {"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved}
+                    )
 
-    def _forget(self, repair: RepairCoordinator) -> None:
+    def _unregister(self, repair: RepairCoordinator) -> None:
         self._repairs.pop(repair.context.repair_id, None)
         self._tasks.pop(repair.context.repair_id, None)
 
     def _check_started(self) -> None:
-        if not self._started:
+        if not self._is_started:
             raise ServiceStoppedError("the repair service is not running")
 
-    def _replica(self, keyspace: str) -> Replica:
+    def _get_replica(self, keyspace: str) -> Replica:
         replica = self._replicas.get(keyspace)
         if replica is None:
-            known = ", ".join(sorted(self._replicas))
-            raise UnknownKeyspaceError(f"keyspace {keyspace!r} is not known here; there is: {known}")
+            known_keyspaces = ", ".join(sorted(self._replicas))
+            raise UnknownKeyspaceError(f"unknown keyspace {keyspace!r}; this node serves: {known_keyspaces}")
         return replica
 
-    def _purgeable(self, keyspace: str) -> Sequence[RepairedRange] | None:
-        """By what tombstones may go; None while a repair is under way, here or served: purging changes roots."""
-        compares = bool(self.peers.session_count) or any(
+    def _get_purgeable_ranges(self, keyspace: str) -> Sequence[RepairedRange] | None:
+        """Return the repaired ranges, or None while a session is open here, because purging changes root hashes."""
+        has_open_session = bool(self.peer_service.session_count) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
-        return None if compares else self._record.ranges(keyspace)
+        return None if has_open_session else self._history.ranges(keyspace)
 
 
-def _overlap(repair: RepairCoordinator, keyspace: str, ranges: Sequence[ChosenRange]) -> bool:
-    """True if a repair works on a part of these ranges."""
+def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
+    """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
     return repair.context.keyspace == keyspace and any(
-        mine.token_range.intersection(other.token_range) is not None
-        for mine in repair.context.ranges
+        selection.token_range.intersection(other.token_range) is not None
+        for selection in repair.context.ranges
         for other in ranges
     )

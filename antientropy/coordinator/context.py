@@ -11,12 +11,12 @@ from random import Random
 from typing import TypeVar, TypeVarTuple
 
 from antientropy.config import RepairConfig
-from antientropy.membership import ChosenRange, Membership
+from antientropy.membership import Membership, SelectedRange
 from antientropy.models import RepairOptions
 from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.rpc.client import Spend
+from antientropy.rpc.client import ThrottleFunction
 from antientropy.rpc.transport import PeerTransport
 
 Arguments = TypeVarTuple("Arguments")
@@ -30,17 +30,17 @@ class RepairContext:
     repair_id: str
     keyspace: str
     options: RepairOptions
-    ranges: Sequence[ChosenRange]
+    ranges: Sequence[SelectedRange]
     config: RepairConfig
     replica: Replica
-    marks: WatermarkStore
+    watermarks: WatermarkStore
     """The write fence, repaired watermarks and purge watermarks of the local store."""
     membership: Membership
     transport: PeerTransport
     leases: PeerService
     """The service that grants leases. The coordinator's leases share a table with those that peers hold here."""
     executor: Executor
-    spend: Spend
+    throttle: ThrottleFunction
     random: Random
     clock: Callable[[], float] = time.time
     """A function that returns the current time in seconds since the epoch."""
@@ -53,7 +53,7 @@ class RepairContext:
     @property
     def participants(self) -> set[str]:
         """The endpoints of this node and of all peers that were selected for any range."""
-        return {self.local_endpoint}.union(*(chosen.peers for chosen in self.ranges))
+        return {self.local_endpoint}.union(*(selection.peers for selection in self.ranges))
 
     @property
     def average_row_bytes(self) -> int:

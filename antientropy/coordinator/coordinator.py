@@ -1,4 +1,8 @@
-"""Coordinates one repair, range by range."""
+"""Coordinates one repair by running a session for each of its ranges in turn.
+
+A replica that fails is skipped in all later ranges, so a dead node causes timeouts only once. The repair is completed
+only if every range was synchronized on every selected replica.
+"""
 
 from __future__ import annotations
 
@@ -10,51 +14,53 @@ from typing import Final
 from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.index_build import rebuild_index, wait_for_index
 from antientropy.coordinator.progress import RepairProgress
-from antientropy.coordinator.session import DeletesTold, RangeResult, RepairSession
+from antientropy.coordinator.session import RepairSession, SessionResult, SessionWatermarks
 from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import (
-    RangeHeldError,
-    TooLongAwayError,
+    RangeLeasedError,
+    StaleReplicaError,
 )
 from antientropy.history import RepairedRange, RepairHistory
-from antientropy.membership import ChosenRange, ring_change
+from antientropy.membership import SelectedRange, describe_ring_change
 from antientropy.models import RepairInfo, RepairState
 from antientropy.replica.watermarks import compute_repair_version
 
-#: The first random pause when another repair holds a range is up to this; each further one up to twice as much ...
-_BACK_OFF_SECONDS: Final = 0.5
-#: ... up to this.
-_BACK_OFF_SECONDS_MAX: Final = 8.0
-_IS_DOWN: Final = "is down and was not repaired; start it, then repair again"
-_MAY_BE_MORE: Final = "replicas that are down, and that this node has not heard of since it started, had no part"
+#: The base of the exponential, randomized backoff while another repair holds a range.
+_BACKOFF_SECONDS: Final = 0.5
+#: The upper limit of that backoff.
+_BACKOFF_SECONDS_MAX: Final = 8.0
+_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
+_UNKNOWN_REPLICAS_NOTE: Final = (
+    "any replicas that have been down since this node started are unknown to it and were not repaired"
+)
 
 
 class RepairCoordinator:
-    """Carries out one repair. :meth:`run` once; the last update of ``running`` tells the outcome."""
+    """Runs one repair. Call :meth:`run` once. The last update from ``progress`` reports the outcome."""
 
-    def __init__(self, context: RepairContext, record: RepairHistory) -> None:
-        self._record = record
-        everybody = {endpoint for chosen in context.ranges for endpoint in chosen.peers}
-        self._dead = sorted(endpoint for endpoint in everybody if not context.membership.is_alive(endpoint))
+    def __init__(self, context: RepairContext, history: RepairHistory) -> None:
+        self._history = history
+        all_peers = {endpoint for selection in context.ranges for endpoint in selection.peers}
+        self._down_peers = sorted(endpoint for endpoint in all_peers if not context.membership.is_alive(endpoint))
         if context.options.force:
             live_ranges = [
-                replace(chosen, peers=tuple(peer for peer in chosen.peers if peer not in self._dead))
-                for chosen in context.ranges
+                replace(selection, peers=tuple(peer for peer in selection.peers if peer not in self._down_peers))
+                for selection in context.ranges
             ]
             context = replace(context, ranges=live_ranges)
         self.context: Final = context
         self.progress: Final = RepairProgress(context.repair_id, context.clock, trace=context.options.trace)
-        self._lost = {} if context.options.force else dict.fromkeys(self._dead, _IS_DOWN)
-        """Replicas that take no part any more, and why."""
-        self._undone: dict[TokenRange, str] = {}
-        """Ranges that may still differ, and why."""
-        self._took_part: set[str] = set()
-        self._as_of = compute_repair_version(context.config, self.progress.started_at)
-        """The version that this repair counts for if it is complete; 0: versions tell no time."""
-        self.cancelled = ""
-        """Why it was ended, to be set before its task is cancelled."""
+        self._failed_peers = {} if context.options.force else dict.fromkeys(self._down_peers, _DOWN_REASON)
+        """The replicas that are excluded from the remaining ranges, with the reason for each."""
+        self._skipped_ranges: dict[TokenRange, str] = {}
+        """The ranges that may still be out of sync, with the reason for each."""
+        self._participating_peers: set[str] = set()
+        self._repair_version = compute_repair_version(context.config, self.progress.started_at)
+        """The version up to which this repair counts if it completes, or 0 if versions are not timestamps."""
+        self.cancel_reason = ""
+        """The reason for a cancellation. Set it before cancelling the task that runs the repair."""
 
     @property
     def info(self) -> RepairInfo:
@@ -66,7 +72,7 @@ class RepairCoordinator:
             state=progress.state,
             coordinator=context.local_endpoint,
             replicas=tuple(sorted(context.participants)),
-            token_ranges=tuple(chosen.token_range for chosen in context.ranges),
+            token_ranges=tuple(selection.token_range for selection in context.ranges),
             started_at=progress.started_at,
             updated_at=context.clock(),
             ended_at=progress.ended_at,
@@ -74,164 +80,185 @@ class RepairCoordinator:
             statistics=progress.statistics,
             detail=progress.detail,
             mode=context.options.mode,
-            restricted=context.options.restricted
-            or any(not set(chosen.replicas) <= {context.local_endpoint, *chosen.peers} for chosen in context.ranges),
+            restricted=context.options.is_restricted
+            or any(
+                not set(selection.replicas) <= {context.local_endpoint, *selection.peers}
+                for selection in context.ranges
+            ),
         )
 
     async def run(self) -> None:
-        """Repair. The end is told and recorded, whatever it is.
+        """Run the repair, and report and record its outcome however it ends.
 
         Raises:
-            StoreError: the own store failed; rows that were applied before stay.
+            asyncio.CancelledError: The repair was cancelled.
+            StoreError: The local store failed. Rows that were already applied are kept.
         """
         context = self.context
         try:
             async with asyncio.timeout(context.config.repair_seconds_max):
                 await self._prepare()
-                for number in range(len(context.ranges)):
-                    await self._repair_range(number)
-            self.progress.finish(*self._outcome())
+                for index in range(len(context.ranges)):
+                    await self._repair_range(index)
+            self.progress.finish(*self._summarize_outcome())
         except asyncio.CancelledError:
-            self.progress.finish(RepairState.CANCELLED, f"Repair cancelled{self.cancelled and f': {self.cancelled}'}")
+            self.progress.finish(
+                RepairState.CANCELLED, f"Repair cancelled{self.cancel_reason and f': {self.cancel_reason}'}"
+            )
             raise
         except TimeoutError:
             limit_seconds = context.config.repair_seconds_max
             self.progress.finish(
-                RepairState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; start it again"
+                RepairState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; run it again"
             )
-        except TooLongAwayError as error:
+        except StaleReplicaError as error:
             self.progress.finish(RepairState.FAILED, f"Repair failed: {error}")
         except Exception as error:
             self.progress.finish(RepairState.FAILED, f"Repair failed: {error}")
             raise
         finally:
-            self._record.add_repair(self.info)
+            self._history.add_repair(self.info)
 
     async def _prepare(self) -> None:
         context = self.context
         replicas = context.participants
-        where = f", {len(context.ranges)} ranges of tokens"
+        scope = f", {len(context.ranges)} token ranges"
         if len(context.ranges) == 1:
             token_range = context.ranges[0].token_range
-            where = "" if token_range.is_full else f", tokens {token_range}"
+            scope = "" if token_range.is_full else f", tokens {token_range}"
         self.progress.report(
             f"Starting repair of keyspace {context.keyspace} "
-            f"with {len(replicas)} replica{'s' * (len(replicas) != 1)}{where}"
+            f"with {len(replicas)} replica{'s' * (len(replicas) != 1)}{scope}"
         )
-        for endpoint in self._dead:
-            self.progress.report(f"{endpoint} is down and is left out of this repair")
+        for endpoint in self._down_peers:
+            self.progress.report(f"{endpoint} is down and will be skipped in this repair")
         await wait_for_index(context.replica, self.progress)
         if context.options.full:
-            self.progress.report("Building every index anew, with other hashes")
+            self.progress.report("Rebuilding the index on every replica with a new hash seed")
             epoch = await context.run_in_thread(lambda: context.replica.epoch)
             await rebuild_index(context.replica, epoch + 1, self.progress)
 
-    async def _repair_range(self, number: int) -> None:
-        context, chosen = self.context, self.context.ranges[number]
-        if why := ring_change(chosen, context.keyspace, context.membership):
-            self._leave_undone(chosen, why)
+    async def _repair_range(self, index: int) -> None:
+        context, selection = self.context, self.context.ranges[index]
+        if reason := describe_ring_change(selection, context.keyspace, context.membership):
+            self._skip_range(selection, reason)
             return
-        peers = tuple(endpoint for endpoint in chosen.peers if endpoint not in self._lost)
+        peers = tuple(endpoint for endpoint in selection.peers if endpoint not in self._failed_peers)
         if not peers:
             return
-        fraction_span = number / len(context.ranges), (number + 1) / len(context.ranges)
-        result = await self._run_range(chosen, peers, fraction_span)
+        fraction_span = index / len(context.ranges), (index + 1) / len(context.ranges)
+        result = await self._run_session(selection, peers, fraction_span)
         if result is None:
             return
         for endpoint, reason in result.failures.items():
-            self._lost[endpoint] = reason
+            self._failed_peers[endpoint] = reason
             self.progress.report(f"Repair with {endpoint} failed: {reason}")
-        self._took_part.update(result.peers)
+        self._participating_peers.update(result.peers)
         if not result.end.complete:
-            self._leave_undone(chosen, "more differs than could be repaired in one go; repair again")
+            self._skip_range(selection, "too many rows differ to fix in one repair; run the repair again")
         elif result.end.left is not None and context.options.mode is RepairMode.REPAIR:
             self.progress.report_detail(
-                f"Tokens {chosen.token_range} got new writes during this repair; they are left to them"
+                f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
             )
-        await self._mark_repaired(chosen, result)
+        await self._mark_repaired(selection, result)
         self.progress.set_fraction_done(fraction_span[1])
 
-    async def _run_range(
-        self, chosen: ChosenRange, peers: tuple[str, ...], fraction_span: tuple[float, float]
-    ) -> RangeResult | None:
-        """Repair a range, after the repair of another node that holds it; None: that takes too long.
+    async def _run_session(
+        self, selection: SelectedRange, peers: tuple[str, ...], fraction_span: tuple[float, float]
+    ) -> SessionResult | None:
+        """Run a session for one range, waiting first for any other repair that holds the range.
 
-        A replica that is held for too long, or only says so, is left out: the others do not wait for it.
+        A peer that still reports a conflicting lease after ``lease_wait_seconds`` is skipped, whether or not the
+        report is true, so that it cannot block the other replicas.
+
+        Returns:
+            The result of the session, or None if the range did not become available in time.
         """
         context, loop = self.context, asyncio.get_running_loop()
-        until = loop.time() + context.config.lease_wait_seconds
-        longest = _BACK_OFF_SECONDS
+        deadline = loop.time() + context.config.lease_wait_seconds
+        backoff_seconds = _BACKOFF_SECONDS
         while peers:
-            told = self._told(chosen, peers)
+            watermarks = self._build_watermarks(selection, peers)
             try:
                 return await RepairSession(
-                    context, self.progress, chosen.token_range, peers, told=told, fraction_span=fraction_span
+                    context,
+                    self.progress,
+                    selection.token_range,
+                    peers,
+                    watermarks=watermarks,
+                    fraction_span=fraction_span,
                 ).run()
-            except RangeHeldError as error:
-                if loop.time() >= until and not error.endpoint:
-                    self._leave_undone(chosen, f"{error}; wait for it to end, or cancel it")
+            except RangeLeasedError as error:
+                if loop.time() >= deadline and not error.endpoint:
+                    self._skip_range(selection, f"{error}; wait for that repair to finish, or cancel it")
                     return None
-                if loop.time() >= until:
-                    self._lost[error.endpoint] = f"was left out: {error}; wait for it to end, or cancel it"
-                    self.progress.report(f"{error.endpoint} {self._lost[error.endpoint]}")
+                if loop.time() >= deadline:
+                    self._failed_peers[error.endpoint] = (
+                        f"was skipped: {error}; wait for that repair to finish, or cancel it"
+                    )
+                    self.progress.report(f"{error.endpoint} {self._failed_peers[error.endpoint]}")
                     peers = tuple(peer for peer in peers if peer != error.endpoint)
                     continue
-                if longest == _BACK_OFF_SECONDS:
+                if backoff_seconds == _BACKOFF_SECONDS:
                     self.progress.report(f"Waiting: {error}")
-            # A random pause, so that of two repairs that meet one gets through.
-            longest = min(2 * longest, _BACK_OFF_SECONDS_MAX)
-            await asyncio.sleep(longest * (0.1 + 0.9 * context.random.random()))
+            # The delay is random so that one of two conflicting repairs gets through.
+            backoff_seconds = min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
+            await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
         return None
 
-    def _leave_undone(self, chosen: ChosenRange, why: str) -> None:
-        self._undone[chosen.token_range] = why
-        self.progress.report(f"Tokens {chosen.token_range}: {why}")
+    def _skip_range(self, selection: SelectedRange, reason: str) -> None:
+        self._skipped_ranges[selection.token_range] = reason
+        self.progress.report(f"Tokens {selection.token_range}: {reason}")
 
-    # --- deletes ---
+    # --- tombstone purging ---
 
-    def _told(self, chosen: ChosenRange, peers: Collection[str]) -> DeletesTold:
-        """The versions that the peers of a range are told about deletes."""
+    def _build_watermarks(self, selection: SelectedRange, peers: Collection[str]) -> SessionWatermarks:
+        """Return the watermarks to send to the peers of a range, which are empty if the session will not count."""
         context = self.context
-        restricted = context.options.restricted or not chosen.complete
-        if not self._as_of or not tombstones.counts_as_repaired(
-            chosen.replicas, {context.local_endpoint, *peers}, restricted=restricted
+        is_restricted = context.options.is_restricted or not selection.is_complete
+        if not self._repair_version or not tombstones.counts_as_repaired(
+            selection.replicas, {context.local_endpoint, *peers}, restricted=is_restricted
         ):
-            return DeletesTold()
-        replicas = tuple(sorted(chosen.replicas))
-        earlier = [
-            repaired
-            for repaired in self._record.ranges(context.keyspace)
-            if repaired.replicas == replicas and repaired.token_range.intersection(chosen.token_range) is not None
+            return SessionWatermarks()
+        replicas = tuple(sorted(selection.replicas))
+        previous_repairs = [
+            entry
+            for entry in self._history.ranges(context.keyspace)
+            if entry.replicas == replicas and entry.token_range.intersection(selection.token_range) is not None
         ]
-        gaps = subtract(chosen.token_range, [repaired.token_range for repaired in earlier])
-        sessions = {repaired.session for repaired in earlier}
-        return DeletesTold(
-            as_of=self._as_of,
+        gaps = subtract(selection.token_range, [entry.token_range for entry in previous_repairs])
+        sessions = {entry.session for entry in previous_repairs}
+        return SessionWatermarks(
+            repaired_version=self._repair_version,
             replicas=replicas,
-            # Only one can be told; ranges of several sessions count once they were repaired together.
+            # A request can confirm only one session. If there were several, they count once a session covers them all.
             confirmed_session=sessions.pop() if len(sessions) == 1 else 0,
-            purge_version=0 if gaps or not earlier else min(repaired.acknowledged_version for repaired in earlier),
+            purge_version=0
+            if gaps or not previous_repairs
+            else min(entry.acknowledged_version for entry in previous_repairs),
         )
 
-    async def _mark_repaired(self, chosen: ChosenRange, result: RangeResult) -> None:
-        """Record that every replica of a range is repaired, if that is so."""
+    async def _mark_repaired(self, selection: SelectedRange, result: SessionResult) -> None:
+        """Record the range as repaired, provided that the session synchronized all of its replicas."""
         context = self.context
         if (
-            context.options.restricted
-            or not chosen.complete
-            or not set(chosen.replicas) <= {context.local_endpoint, *result.peers}
-            or not result.end.is_settled(self._as_of)
-            or ring_change(chosen, context.keyspace, context.membership)
+            context.options.is_restricted
+            or not selection.is_complete
+            or not set(selection.replicas) <= {context.local_endpoint, *result.peers}
+            or not result.end.is_settled(self._repair_version)
+            or describe_ring_change(selection, context.keyspace, context.membership)
         ):
             return
-        if self._as_of:
-            held = [part.token_range for part in context.membership.ranges(context.keyspace)]
-            await context.run_in_thread(context.marks.confirm, result.session, held, result.floors)
-        self._record.add_range(
+        if self._repair_version:
+            local_ranges = [local_range.token_range for local_range in context.membership.ranges(context.keyspace)]
+            await context.run_in_thread(
+                context.watermarks.confirm, result.session, local_ranges, result.purge_watermarks
+            )
+        self._history.add_range(
             context.keyspace,
             RepairedRange(
-                token_range=chosen.token_range,
-                replicas=tuple(sorted(chosen.replicas)),
+                token_range=selection.token_range,
+                replicas=tuple(sorted(selection.replicas)),
                 session=result.session,
                 acknowledged_version=result.acknowledged_version,
                 repaired_at=self.progress.started_at,
@@ -239,40 +266,45 @@ class RepairCoordinator:
             ),
         )
 
-    # --- the end ---
+    # --- outcome ---
 
-    def _outcome(self) -> tuple[RepairState, str]:
-        """The final state, and a line for people with the numbers, or with what to do."""
+    def _summarize_outcome(self) -> tuple[RepairState, str]:
+        """Record the skipped replicas, and return the final state and a summary with the totals or the next steps."""
         context = self.context
-        skipped_replicas = self._lost | {
-            endpoint: self._undone[chosen.token_range]
-            for chosen in context.ranges
-            if chosen.token_range in self._undone
-            for endpoint in chosen.peers
+        skipped_replicas = self._failed_peers | {
+            endpoint: self._skipped_ranges[selection.token_range]
+            for selection in context.ranges
+            if selection.token_range in self._skipped_ranges
+            for endpoint in selection.peers
         }
         self.progress.set_skipped_replicas(skipped_replicas)
-        what = {RepairMode.PREVIEW: "Preview", RepairMode.PULL: "Repair (pull)"}.get(context.options.mode, "Repair")
-        reasons = [f"{endpoint} {why}" for endpoint, why in self._lost.items()]
-        reasons += [f"tokens {token_range}: {why}" for token_range, why in self._undone.items()]
-        if not self._took_part and (reasons or self._dead):
-            reasons = reasons or [f"{endpoint} {_IS_DOWN}" for endpoint in self._dead]
-            return RepairState.FAILED, f"{what} failed: no replica took part: {'; '.join(reasons)}"
-        if not self._took_part:
-            if all(set(chosen.replicas) <= {context.local_endpoint} for chosen in context.ranges):
-                alone = f"Replication factor is 1. No repair is needed for keyspace '{context.keyspace}'"
-                return RepairState.COMPLETED, alone
-            return RepairState.COMPLETED, f"{what} completed successfully: no other replica was to take part"
+        operation = {RepairMode.PREVIEW: "Preview", RepairMode.PULL: "Repair (pull)"}.get(
+            context.options.mode, "Repair"
+        )
+        reasons = [f"{endpoint} {reason}" for endpoint, reason in self._failed_peers.items()]
+        reasons += [f"tokens {token_range}: {reason}" for token_range, reason in self._skipped_ranges.items()]
+        if not self._participating_peers and (reasons or self._down_peers):
+            reasons = reasons or [f"{endpoint} {_DOWN_REASON}" for endpoint in self._down_peers]
+            return RepairState.FAILED, f"{operation} failed: no replica participated: {'; '.join(reasons)}"
+        if not self._participating_peers:
+            if all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):
+                message = f"Replication factor is 1. No repair is needed for keyspace '{context.keyspace}'"
+                return RepairState.COMPLETED, message
+            return RepairState.COMPLETED, f"{operation} completed successfully: no other replica was selected"
         if reasons:
-            return RepairState.PARTIAL, f"{what} partly done: {'; '.join(reasons)} ({self._moved()})"
-        notes = [f"left out: {', '.join(self._dead)}, down"] if self._dead else []
-        notes += [] if all(chosen.complete for chosen in context.ranges) else [_MAY_BE_MORE]
-        text = f"{what} completed successfully: {self._moved()}"
+            return (
+                RepairState.PARTIAL,
+                f"{operation} partially completed: {'; '.join(reasons)} ({self._format_totals()})",
+            )
+        notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
+        notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
+        text = f"{operation} completed successfully: {self._format_totals()}"
         return RepairState.COMPLETED, f"{text} ({'; '.join(notes)})" if notes else text
 
-    def _moved(self) -> str:
+    def _format_totals(self) -> str:
         statistics = self.progress.statistics
-        differing = f"{statistics.rows_differing:,} row{'s' * (statistics.rows_differing != 1)} differed"
+        differences_text = f"{statistics.rows_differing:,} row{'s' * (statistics.rows_differing != 1)} differed"
         if self.context.options.mode is RepairMode.PREVIEW:
-            return f"{differing}, nothing was moved"
-        copies = "row copy" if statistics.rows_moved == 1 else "row copies"
-        return f"{differing}, {statistics.rows_moved:,} {copies} moved"
+            return f"{differences_text}, nothing was moved"
+        unit = "row copy" if statistics.rows_moved == 1 else "row copies"
+        return f"{differences_text}, {statistics.rows_moved:,} {unit} moved"

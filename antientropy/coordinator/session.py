@@ -1,8 +1,8 @@
-"""Repairs one range with all its peers at once: carries out what :mod:`antientropy.core.repair` decides.
+"""Repairs one range with all of its peers concurrently, by executing the steps from :mod:`antientropy.core.repair`.
 
-A range has a session on every replica, with the same name everywhere: a lease, and a snapshot where rows differ.
-Heartbeats keep it while something takes long. All of it is given back before :meth:`RepairSession.run` returns, whatever the
-outcome.
+A session has the same ID on every replica. On each one it holds a lease on the range, and also a snapshot if rows
+differ. Heartbeats keep the session alive during long steps. All leases and snapshots are released before
+:meth:`RepairSession.run` returns, regardless of the outcome.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.index_build import rebuild_index
 from antientropy.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.coordinator.streaming import SyncTask, together
+from antientropy.coordinator.streaming import SyncTask, run_concurrently
 from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
@@ -40,74 +40,78 @@ from antientropy.core.repair import (
 from antientropy.core.rows import RowSums
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.errors import PeerError, PeerMessageError, RangeHeldError, SessionLostError
+from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.models import RepairState
-from antientropy.participant.sessions import new_session
+from antientropy.participant.sessions import new_session_id
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_not_stale
 from antientropy.rpc.client import PeerClient
-from antientropy.rpc.codec import OpenSession, RefusalKind, RootsAnswer
+from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
 
-#: A peer that does not take its session back in this time closes it itself when its lease expires.
+#: The timeout for closing a session on a peer. A peer that misses it closes the session when the lease expires.
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
-#: Between two looks at a replica that is building its index.
-_NOT_READY_PAUSE_SECONDS: Final = 0.2
-#: Of the progress of a range, when its rows have moved and are to be compared again.
-_MOVED_SHARE: Final = 0.95
+#: The interval between polls of a replica that is not ready, for example because it is building its index.
+_NOT_READY_POLL_SECONDS: Final = 0.2
+#: The fraction of a range's work that counts as done once its rows are streamed. The rest is the final comparison.
+_STREAMING_FRACTION: Final = 0.95
 _SALT_BITS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class DeletesTold:
-    """Versions that the peers are told about deletes, see core/deletes.py. All 0: not every replica takes part."""
+class SessionWatermarks:
+    """The tombstone watermarks that a session sends to its peers (see :mod:`antientropy.core.tombstones`).
 
-    as_of: int = 0
-    """The version that this session counts for if it is complete."""
+    All fields are empty if the session does not count as a repair of all replicas.
+    """
+
+    repaired_version: int = 0
+    """The version up to which the range counts as repaired if this session completes."""
     confirmed_session: int = 0
-    """An earlier session of this range that was complete."""
+    """The ID of an earlier session for this range that completed."""
     purge_version: int = 0
-    """Every replica has recorded that it is repaired up to here."""
+    """The repaired watermark that every replica has recorded. Older tombstones may be purged."""
     replicas: tuple[str, ...] = ()
-    """All of the range, ordered: a peer that sees others refuses."""
+    """The sorted endpoints of all replicas. A peer that sees a different set rejects the session."""
 
 
 @dataclass(frozen=True, slots=True)
-class RangeResult:
-    """The outcome of a range."""
+class SessionResult:
+    """The outcome of one repair session."""
 
     end: End
     peers: tuple[str, ...]
-    """Those that were there to the end."""
+    """The peers that participated until the end."""
     failures: Mapping[str, str]
     session: int
-    """Its name on the replicas."""
+    """The ID of the session."""
     differences: int
-    """Rows that were found different."""
+    """The number of differing rows that were found."""
     acknowledged_version: int
-    """Every replica has recorded that it is repaired up to here."""
-    floors: NDArray[np.uint64] | None
-    """The greatest floors of all; None: the repair was forced, so none counted."""
+    """The repaired watermark that every replica has recorded."""
+    purge_watermarks: NDArray[np.uint64] | None
+    """The highest purge watermarks of all participants, or None for a forced repair, which ignores them."""
 
 
 @dataclass(slots=True)
-class _Patience:
-    """Peers that are not ready, and since when they have not got on."""
+class _ReadinessWait:
+    """The peers that are not ready, when their status last changed, and when the wait was last reported."""
 
-    told_at: float = 0.0
-    since: float = 0.0
-    waiting: dict[str, str] = field(default_factory=dict)
+    reported_at: float = 0.0
+    changed_at: float = 0.0
+    reasons: dict[str, str] = field(default_factory=dict)
 
 
 class RepairSession:
-    """One range with those of its peers that are there.
+    """The coordinator's side of the repair of one range.
 
     Args:
-        repair: The repair that it is a part of.
-        token_range: The range.
-        peers: Endpoints.
-        told: For the peers.
-        fraction_span: Of the repair, when the range begins and when it has ended.
+        context: The parameters and dependencies of the repair.
+        progress: The progress of the repair, which this session updates.
+        token_range: The range to repair.
+        peers: The endpoints of the participating peers.
+        watermarks: The tombstone watermarks to send to the peers.
+        fraction_span: The fraction of the whole repair that is done before and after this session.
     """
 
     def __init__(
@@ -117,18 +121,18 @@ class RepairSession:
         token_range: TokenRange,
         peers: Iterable[str],
         *,
-        told: DeletesTold,
+        watermarks: SessionWatermarks,
         fraction_span: tuple[float, float],
     ) -> None:
         config = context.config
         self._context = context
         self._progress = progress
         self._range = token_range
-        self._told = told
+        self._watermarks = watermarks
         self._fraction_span = fraction_span
-        self._session = new_session(context.clock(), context.random)
+        self._session_id = new_session_id(context.clock(), context.random)
         self._clients = {endpoint: self._create_client(endpoint) for endpoint in peers}
-        self._decider = SessionStateMachine(
+        self._state_machine = SessionStateMachine(
             token_range,
             tuple(self._clients),
             context.options.mode,
@@ -139,80 +143,84 @@ class RepairSession:
             ),
             progress.broken_links,
         )
-        self._floors: NDArray[np.uint64] | None = None
-        self._fenced = False
-        self._acknowledged: dict[str, int] = {}
+        self._purge_watermarks: NDArray[np.uint64] | None = None
+        self._is_fenced = False
+        self._acknowledged_versions: dict[str, int] = {}
         self._root = EMPTY_ROOT
         self._epoch = 0
-        self._answers: dict[str, RootsAnswer] = {}
+        self._compare_results: dict[str, CompareResult] = {}
         self._snapshot: ReplicaSnapshot | None = None
-        self._reading = asyncio.Lock()
-        """The snapshot is used by one thread at a time."""
-        self._patience = _Patience()
+        self._snapshot_lock = asyncio.Lock()
+        """Ensures that only one thread uses the snapshot at a time."""
+        self._readiness_wait = _ReadinessWait()
 
     def _create_client(self, endpoint: str) -> PeerClient:
         context = self._context
         return PeerClient(
             endpoint,
-            context.transport.calls(endpoint),
+            context.transport.connect(endpoint),
             keyspace=context.keyspace,
             token_range=self._range,
-            session=self._session,
+            session=self._session_id,
             owner=context.local_endpoint,
             config=context.config,
             statistics=self._progress.traffic,
             random=context.random,
-            alive=lambda: context.membership.is_alive(endpoint),
-            spend=context.spend,
+            is_alive=lambda: context.membership.is_alive(endpoint),
+            throttle=context.throttle,
             trace=self._progress.report_call,
             executor=context.executor,
         )
 
-    async def run(self) -> RangeResult:
+    async def run(self) -> SessionResult:
         """Repair the range.
 
-        Raises:
-            RangeHeldError: another repair holds an overlapping range; nothing has happened.
-            TooLongAwayError: this replica must not take part.
-            StoreError: the own store failed; rows that were applied before stay.
-        """
-        in_the_way = self._context.leases.hold(self._context.keyspace, self._range, self._session)
-        if in_the_way is not None:
-            raise RangeHeldError(
-                f"this node takes part in a repair of {in_the_way.owner} that holds an overlapping range"
-            )
-        keeping = asyncio.create_task(self._keep_leases(), name="antientropy heartbeats")
-        try:
-            return await self._steps()
-        finally:
-            # Who cancels now waits for it, too: else the peers would hold the range until their leases expire.
-            await _finished(self._leave(keeping))
+        Returns:
+            The outcome of the session, including the peers that failed.
 
-    async def _leave(self, keeping: asyncio.Task[None]) -> None:
-        """Give back all that is held, here and on the peers."""
-        keeping.cancel()
-        await asyncio.gather(keeping, return_exceptions=True)
+        Raises:
+            RangeLeasedError: Another repair holds an overlapping range. No rows have been changed.
+            StaleReplicaError: The local replica is stale and must not participate.
+            StoreError: The local store failed. Rows that were already applied are kept.
+        """
+        conflict = self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
+        if conflict is not None:
+            raise RangeLeasedError(
+                f"an overlapping range on this node is held by a repair that {conflict.owner} coordinates"
+            )
+        heartbeat_task = asyncio.create_task(self._renew_leases(), name="antientropy heartbeats")
+        try:
+            return await self._run_steps()
+        finally:
+            # Cancellation must wait for the cleanup. Otherwise, peers would hold the range until their leases expire.
+            await _run_to_completion(self._clean_up(heartbeat_task))
+
+    async def _clean_up(self, heartbeat_task: asyncio.Task[None]) -> None:
+        """Stop the heartbeats, and release the snapshots and leases on this node and on the peers."""
+        heartbeat_task.cancel()
+        await asyncio.gather(heartbeat_task, return_exceptions=True)
         try:
             await self._close_snapshot()
         finally:
-            self._context.leases.release(self._session)
+            self._context.leases.release_lease(self._session_id)
             await self._close_sessions()
 
-    async def _steps(self) -> RangeResult:
+    async def _run_steps(self) -> SessionResult:
         counted_differing = counted_conflicting = 0
         while True:
-            step = self._decider.next(self._context.clock())
-            differing, conflicting = self._decider.rows_differing, self._decider.rows_conflicting
+            step = self._state_machine.next(self._context.clock())
+            rows_differing, rows_conflicting = self._state_machine.rows_differing, self._state_machine.rows_conflicting
             self._progress.add_differences(
-                rows_differing=differing - counted_differing, rows_conflicting=conflicting - counted_conflicting
+                rows_differing=rows_differing - counted_differing,
+                rows_conflicting=rows_conflicting - counted_conflicting,
             )
-            counted_differing, counted_conflicting = differing, conflicting
+            counted_differing, counted_conflicting = rows_differing, rows_conflicting
             if not isinstance(step, End):
-                await self._do(step)
+                await self._execute_step(step)
             elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure(step.left):
-                return await self._result(step)
+                return await self._build_result(step)
 
-    async def _do(self, step: Step) -> None:
+    async def _execute_step(self, step: Step) -> None:
         if not isinstance(step, Locate):
             await self._close_snapshot()
         match step:
@@ -221,229 +229,258 @@ class RepairSession:
             case Locate(peers, with_digests):
                 await self._locate(peers, with_digests=with_digests)
             case Move(plan, complete_to):
-                await self._move(plan, complete_to)
+                await self._stream_rows(plan, complete_to)
             case Wait(seconds):
                 await asyncio.sleep(seconds)
             case Rebuild(reason):
-                self._progress.report(f"{reason}: building the index anew, with other hashes")
+                self._progress.report(f"{reason}: rebuilding the index with a new hash seed")
                 await rebuild_index(self._context.replica, self._context.replica.epoch + 1, self._progress)
 
-    async def _result(self, end: End) -> RangeResult:
-        decider = self._decider
+    async def _build_result(self, end: End) -> SessionResult:
+        state_machine = self._state_machine
         self._progress.add_session_totals(
-            pairs_compared=len(decider.live),
-            pairs_equal=decider.pairs_equal,
+            pairs_compared=len(state_machine.live),
+            pairs_equal=state_machine.pairs_equal,
             # Requests to different peers run concurrently, so only the longest chain counts.
-            round_trips=max((client.requests for client in self._clients.values()), default=0),
+            round_trips=max((client.request_count for client in self._clients.values()), default=0),
         )
-        return RangeResult(
+        return SessionResult(
             end=end,
-            peers=tuple(decider.live),
-            failures=decider.failures,
-            session=self._session,
-            differences=decider.rows_differing,
-            acknowledged_version=await self._acknowledged_version(),
-            floors=self._floors,
+            peers=tuple(state_machine.live),
+            failures=state_machine.failures,
+            session=self._session_id,
+            differences=state_machine.rows_differing,
+            acknowledged_version=await self._get_acknowledged_version(),
+            purge_watermarks=self._purge_watermarks,
         )
 
-    async def _acknowledged_version(self) -> int:
-        """The version that all replicas have recorded, this one included; 0: one of them has not answered."""
-        if not self._told.as_of or set(self._acknowledged) < set(self._clients):
+    async def _get_acknowledged_version(self) -> int:
+        """Return the repaired watermark that all replicas have recorded, or 0 if a peer has not reported one."""
+        if not self._watermarks.repaired_version or set(self._acknowledged_versions) < set(self._clients):
             return 0
-        own = await self._context.run_in_thread(self._context.marks.read_repaired_version, self._range)
-        return min([own, *self._acknowledged.values()])
+        local_version = await self._context.run_in_thread(self._context.watermarks.read_repaired_version, self._range)
+        return min([local_version, *self._acknowledged_versions.values()])
 
-    # --- comparing ---
+    # --- validation ---
 
     async def _compare(self, peers: tuple[str, ...]) -> None:
         context = self._context
         self._progress.set_state(RepairState.COMPARING)
-        if not self._fenced:
-            await context.run_in_thread(self._fence)
-            self._fenced = True
-        self._root = await context.run_in_thread(context.replica.root, self._range, self._floors)
+        if not self._is_fenced:
+            await context.run_in_thread(self._raise_write_fence)
+            self._is_fenced = True
+        self._root = await context.run_in_thread(context.replica.root, self._range, self._purge_watermarks)
         self._epoch = context.replica.epoch
-        self._answers.clear()
-        await self._each(peers, self._compare_with)
-        ahead = {endpoint: answer.epoch for endpoint, answer in self._answers.items() if answer.epoch > self._epoch}
-        if ahead:
-            for endpoint in ahead:
-                self._decider.compare_anew(endpoint, "wants other hashes again and again")
-            self._progress.report(f"building the index anew for hashes of epoch {max(ahead.values())}")
-            await rebuild_index(context.replica, max(ahead.values()), self._progress)
-        elif not (await self._wait_for_the_unready() or await self._raised_floors()):
-            for endpoint, answer in self._answers.items():
-                self._decider.compared(endpoint, equal=answer.equal)
-                if answer.equal:
+        self._compare_results.clear()
+        await self._run_for_each_peer(peers, self._compare_with)
+        newer_epochs = {
+            endpoint: result.epoch for endpoint, result in self._compare_results.items() if result.epoch > self._epoch
+        }
+        if newer_epochs:
+            for endpoint in newer_epochs:
+                self._state_machine.retry_peer(endpoint, "keeps requesting a newer hash epoch")
+            self._progress.report(f"Rebuilding the index for hash epoch {max(newer_epochs.values())} to match a peer")
+            await rebuild_index(context.replica, max(newer_epochs.values()), self._progress)
+        elif not (await self._wait_for_unready_peers() or await self._adopt_peer_watermarks()):
+            for endpoint, result in self._compare_results.items():
+                self._state_machine.compared(endpoint, equal=result.equal)
+                if result.equal:
                     self._progress.report_detail(
                         f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
                     )
 
     async def _compare_with(self, client: PeerClient) -> None:
-        answer = await client.compare(
+        result = await client.compare(
             self._root,
-            self._floors,
+            self._purge_watermarks,
             epoch=self._epoch,
             open_session=OpenSession.IF_UNEQUAL,
-            repaired_version=self._told.as_of,
-            confirmed_session=self._told.confirmed_session,
-            purge_version=self._told.purge_version,
-            replicas=self._told.replicas,
+            repaired_version=self._watermarks.repaired_version,
+            confirmed_session=self._watermarks.confirmed_session,
+            purge_version=self._watermarks.purge_version,
+            replicas=self._watermarks.replicas,
             forced=self._context.options.force,
         )
-        refusal = answer.refusal
-        if refusal is not None and refusal.kind is RefusalKind.LEASED:
-            raise RangeHeldError(
-                f"Endpoint {client.endpoint} takes part in a repair of {refusal.holder or 'another node'} that holds "
-                "an overlapping range",
+        rejection = result.rejection
+        if rejection is not None and rejection.kind is RejectionKind.LEASED:
+            raise RangeLeasedError(
+                f"an overlapping range on {client.endpoint} is held by a repair that "
+                f"{rejection.holder or 'another node'} coordinates",
                 client.endpoint,
             )
-        if refusal is not None and refusal.kind not in (RefusalKind.BUSY, RefusalKind.NOT_READY):
-            raise PeerError(client.endpoint, f"takes no part: {refusal.detail}")
-        if answer.repaired_version:
-            self._acknowledged[client.endpoint] = answer.repaired_version
-        self._answers[client.endpoint] = answer
+        if rejection is not None and rejection.kind not in (RejectionKind.BUSY, RejectionKind.NOT_READY):
+            raise PeerError(client.endpoint, f"cannot participate: {rejection.detail}")
+        if result.repaired_version:
+            self._acknowledged_versions[client.endpoint] = result.repaired_version
+        self._compare_results[client.endpoint] = result
 
-    def _fence(self) -> None:
-        """Close the own past before the own rows are looked at, then take the own floors, in this order."""
-        marks = self._context.marks
-        if self._told.as_of:
-            marks.raise_fence(self._session, self._range, self._told.as_of)
+    def _raise_write_fence(self) -> None:
+        """Raise the local write fence, then read the local purge watermarks. Do this before reading any rows."""
+        watermark_store = self._context.watermarks
+        if self._watermarks.repaired_version:
+            watermark_store.raise_fence(self._session_id, self._range, self._watermarks.repaired_version)
         if not self._context.options.force:
-            self._floors = np.where(tombstones.buckets_touched(self._range), marks.read().floors, np.uint64(0))
+            self._purge_watermarks = np.where(
+                tombstones.overlapping_buckets(self._range), watermark_store.read().floors, np.uint64(0)
+            )
 
-    async def _wait_for_the_unready(self) -> bool:
-        """Wait a moment if some peers cannot be compared yet. Those that do not get on for too long have failed."""
-        waiting = {
-            endpoint: why for endpoint, answer in self._answers.items() if (why := self._not_ready(endpoint, answer))
+    async def _wait_for_unready_peers(self) -> bool:
+        """Sleep briefly and return True if any peer is not ready. Peers that make no progress for too long fail."""
+        reasons = {
+            endpoint: reason
+            for endpoint, result in self._compare_results.items()
+            if (reason := self._get_not_ready_reason(endpoint, result))
         }
-        if not waiting:
-            self._patience.waiting = {}
+        if not reasons:
+            self._readiness_wait.reasons = {}
             return False
         now = asyncio.get_running_loop().time()
-        patience = self._patience
-        if waiting != patience.waiting:
-            patience.waiting, patience.since = waiting, now
-            if now - patience.told_at >= REPORT_INTERVAL_SECONDS:
-                patience.told_at = now
-                self._progress.report(f"Waiting: {'; '.join(waiting.values())}")
-        if now - patience.since > self._context.config.not_ready_wait_seconds:
-            for endpoint, why in waiting.items():
-                self._decider.failed(endpoint, f"takes no part: {why}")
-        await asyncio.sleep(_NOT_READY_PAUSE_SECONDS)
+        readiness_wait = self._readiness_wait
+        if reasons != readiness_wait.reasons:
+            readiness_wait.reasons, readiness_wait.changed_at = reasons, now
+            if now - readiness_wait.reported_at >= REPORT_INTERVAL_SECONDS:
+                readiness_wait.reported_at = now
+                self._progress.report(f"Waiting: {'; '.join(reasons.values())}")
+        if now - readiness_wait.changed_at > self._context.config.not_ready_wait_seconds:
+            for endpoint, reason in reasons.items():
+                self._state_machine.failed(endpoint, f"cannot participate: {reason}")
+        await asyncio.sleep(_NOT_READY_POLL_SECONDS)
         return True
 
-    def _not_ready(self, endpoint: str, answer: RootsAnswer) -> str:
-        if answer.refusal is not None:
-            return answer.refusal.detail
-        behind = answer.epoch < self._epoch
-        return f"{endpoint} has not rebuilt its hashes yet" if behind else ""
+    def _get_not_ready_reason(self, endpoint: str, result: CompareResult) -> str:
+        if result.rejection is not None:
+            return result.rejection.detail
+        is_behind = result.epoch < self._epoch
+        return f"{endpoint} has not finished rebuilding its index" if is_behind else ""
 
-    async def _raised_floors(self) -> bool:
-        """Take the greatest purge floors of all; whether they have changed: then all is compared again.
+    async def _adopt_peer_watermarks(self) -> bool:
+        """Adopt the highest purge watermarks that the peers reported.
 
-        Replicas purge what all have repaired. A few that say otherwise would shut out the many.
+        Replicas purge only what all of them have repaired. If a minority of peers claims to have purged more, those
+        peers fail, because their watermarks would get the majority rejected as stale.
+
+        Returns:
+            True if any watermark rose, in which case the range must be validated again.
         """
-        own, answers = self._floors, self._answers.items()
-        if own is None:
+        local_watermarks, results = self._purge_watermarks, self._compare_results.items()
+        if local_watermarks is None:
             return False
-        raised = {endpoint: answer.floors for endpoint, answer in answers if bool((answer.floors > own).any())}
-        if not raised:
+        higher_watermarks = {
+            endpoint: result.purge_watermarks
+            for endpoint, result in results
+            if bool((result.purge_watermarks > local_watermarks).any())
+        }
+        if not higher_watermarks:
             return False
-        repaired = (await self._context.run_in_thread(self._context.marks.read)).repaired
-        strange = [endpoint for endpoint, floors in raised.items() if bool((floors > repaired).any())]
-        if 2 * len(strange) <= len(self._decider.live):
-            for endpoint in strange:
-                del raised[endpoint]
-                self._decider.failed(endpoint, "says that it has purged deletes that the others have not repaired yet")
-        for endpoint in raised:
-            self._decider.compare_anew(endpoint, "purges again and again")
-        self._floors = tombstones.merged(own, *raised.values())
-        return bool(raised)
+        repaired_watermarks = (await self._context.run_in_thread(self._context.watermarks.read)).repaired
+        suspect_peers = [
+            endpoint
+            for endpoint, purge_watermarks in higher_watermarks.items()
+            if bool((purge_watermarks > repaired_watermarks).any())
+        ]
+        if 2 * len(suspect_peers) <= len(self._state_machine.live):
+            for endpoint in suspect_peers:
+                del higher_watermarks[endpoint]
+                self._state_machine.failed(
+                    endpoint, "reports purging tombstones that other replicas have not repaired yet"
+                )
+        for endpoint in higher_watermarks:
+            self._state_machine.retry_peer(endpoint, "keeps raising its purge watermark")
+        self._purge_watermarks = tombstones.merged(local_watermarks, *higher_watermarks.values())
+        return bool(higher_watermarks)
 
-    # --- locating ---
+    # --- finding differences ---
 
     async def _locate(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
         context = self._context
         if self._snapshot is None:
-            opening = partial(context.replica.snapshot, self._range, self._floors)
-            self._snapshot = await open_in_thread(context.executor, opening)
+            open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
+            self._snapshot = await open_in_thread(context.executor, open_snapshot)
             if self._snapshot.epoch != self._epoch:
-                # The hashes were made anew meanwhile: those of the peers' snapshots cannot be compared with them.
-                self._decider.restart()
+                # The index was rebuilt in the meantime, so its hashes are not comparable with the peers' snapshots.
+                self._state_machine.restart()
                 return
-            if self._floors is not None:
+            if self._purge_watermarks is not None:
                 await context.run_in_thread(
-                    check_not_stale, context.marks, self._snapshot, self._floors, context.local_endpoint, context.config
+                    check_not_stale,
+                    context.watermarks,
+                    self._snapshot,
+                    self._purge_watermarks,
+                    context.local_endpoint,
+                    context.config,
                 )
         snapshot = self._snapshot
 
         async def locate(client: PeerClient) -> None:
             try:
-                located = await self._locate_with(client, snapshot, with_digests=with_digests)
+                result = await self._locate_with(client, snapshot, with_digests=with_digests)
             except PeerMessageError as error:
-                raise PeerError(client.endpoint, f"broke the protocol: {error}") from error
-            self._decider.located(client.endpoint, located)
+                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
+            self._state_machine.located(client.endpoint, result)
             self._progress.report_detail(
-                f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(located.difference)} rows out of sync "
-                f"for {context.keyspace}"
+                f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(result.difference)} rows "
+                f"out of sync for {context.keyspace}"
             )
 
-        await self._each(peers, locate)
+        await self._run_for_each_peer(peers, locate)
 
     async def _locate_with(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> Located:
-        context, answer = self._context, self._answers[client.endpoint]
+        context, result = self._context, self._compare_results[client.endpoint]
         salt = context.random.getrandbits(_SALT_BITS)
 
-        def begin() -> Locator:
+        def create_locator() -> Locator:
             return Locator(
                 snapshot,
-                remote_count=answer.root_count,
+                remote_count=result.root_count,
                 strategy=context.options.strategy,
                 with_digests=with_digests,
                 salt=salt,
                 rows_max=self._rows_max,
             )
 
-        async with self._reading:
-            locator = await context.run_in_thread(begin)
+        async with self._snapshot_lock:
+            locator = await context.run_in_thread(create_locator)
         while True:
-            async with self._reading:
+            async with self._snapshot_lock:
                 request = await context.run_in_thread(locator.next_request)
             if request is None:
                 break
             with_digests |= any(part is not None and part.with_digests for part in (request.hashes, request.rows))
-            located = await client.locate(request)
-            async with self._reading:
-                await context.run_in_thread(locator.feed, located)
-        async with self._reading:
+            response = await client.locate(request)
+            async with self._snapshot_lock:
+                await context.run_in_thread(locator.feed, response)
+        async with self._snapshot_lock:
             difference = await context.run_in_thread(lambda: locator.difference)
         self._progress.add_strategies(locator.found_by)
-        is_whole = locator.complete_to == TOKEN_MAX
-        # A write that came between both looks may have made them equal.
-        same_rows = snapshot.root == self._root
+        is_complete = locator.complete_to == TOKEN_MAX
+        # A write between the root comparison and the snapshot may have brought the replicas in sync.
+        is_root_unchanged = snapshot.root == self._root
         return Located(
             difference,
             complete_to=locator.complete_to,
             with_digests=with_digests,
-            hashes_lie=is_whole and same_rows and not len(difference),
+            has_inconsistent_hashes=is_complete and is_root_unchanged and not len(difference),
         )
 
     @property
     def _rows_max(self) -> int:
-        """Differing rows of one pass, bounded in bytes too. What is not moved is found by no later pass."""
+        """The maximum number of differing rows to find in one pass.
+
+        A normal repair is also limited in bytes. Previews and pulls use the hard limit, because they leave differences
+        in place, so a later pass would not get any further.
+        """
         config = self._context.config
         if self._context.options.mode is not RepairMode.REPAIR:
             return DIFFERENCE_ROWS_MAX
         return max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
 
     async def _measure(self, plan: RepairPlan | None) -> bool:
-        """Count what would move. False: a peer has failed, and the others are to be looked at once more."""
+        """Count the rows that a plan would stream. Return False if a peer failed and the comparison must restart."""
         context = self._context
         if plan is None or self._snapshot is None:
             return True
         snapshot = self._snapshot
-        live = self._decider.live
+        live_peers = self._state_machine.live
         flows: dict[tuple[str, str], RowSums] = {}
         try:
             for transfer in plan.transfers:
@@ -451,74 +488,82 @@ class RepairSession:
                 for start in range(0, len(transfer.tokens), ROWS_PER_MEASURE_MAX):
                     page = transfer.tokens[start : start + ROWS_PER_MEASURE_MAX]
                     if transfer.source:
-                        sums = sums.plus(await self._clients[live[transfer.source - 1]].measure(page))
+                        sums = sums.plus(await self._clients[live_peers[transfer.source - 1]].measure(page))
                     else:
-                        sums = sums.plus(await context.run_in_thread(_own_sums, snapshot, page))
-                names = [context.local_endpoint, *live]
-                flows[names[transfer.source], names[transfer.target]] = sums
+                        sums = sums.plus(await context.run_in_thread(_measure_local_rows, snapshot, page))
+                endpoints = [context.local_endpoint, *live_peers]
+                flows[endpoints[transfer.source], endpoints[transfer.target]] = sums
         except PeerError as error:
-            self._decider.failed(error.endpoint, error.detail)
-            self._decider.restart()
+            self._state_machine.failed(error.endpoint, error.detail)
+            self._state_machine.restart()
             return False
         for (source, target), sums in flows.items():
             self._progress.add_preview(source, target, sums)
         return True
 
-    # --- moving ---
+    # --- streaming ---
 
-    async def _move(self, plan: RepairPlan, complete_to: int) -> None:
+    async def _stream_rows(self, plan: RepairPlan, complete_to: int) -> None:
         self._progress.set_state(RepairState.STREAMING)
-        begins, ends = self._fraction_span
-        share = (min(complete_to, self._range.last) - self._range.first) / (self._range.last - self._range.first + 1)
-        self._progress.start_streaming_pass(plan.copies, begins + (ends - begins) * _MOVED_SHARE * share)
-        clients = [self._clients[endpoint] for endpoint in self._decider.live]
-        mover = SyncTask(self._context, self._progress, self._decider, clients, self._open_session)
-        self._decider.moved(all_arrived=await mover.move(plan))
+        start_fraction, end_fraction = self._fraction_span
+        range_fraction = (min(complete_to, self._range.last) - self._range.first) / (
+            self._range.last - self._range.first + 1
+        )
+        self._progress.start_streaming_pass(
+            plan.copies, start_fraction + (end_fraction - start_fraction) * _STREAMING_FRACTION * range_fraction
+        )
+        clients = [self._clients[endpoint] for endpoint in self._state_machine.live]
+        sync_task = SyncTask(self._context, self._progress, self._state_machine, clients, self._open_session)
+        self._state_machine.moved(all_delivered=await sync_task.run(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
-        """A peer that is equal is to get rows of others: they are only taken in a session."""
-        answer = await client.compare(
+        """Open a session on a peer that is in sync with this node, because it accepts rows only within a session."""
+        result = await client.compare(
             self._root,
-            self._floors,
+            self._purge_watermarks,
             epoch=self._context.replica.epoch,
             open_session=OpenSession.ALWAYS,
             forced=self._context.options.force,
         )
-        if answer.refusal is not None:
-            raise PeerError(client.endpoint, f"takes no part: {answer.refusal.detail}")
+        if result.rejection is not None:
+            raise PeerError(client.endpoint, f"cannot participate: {result.rejection.detail}")
 
     # --- helpers ---
 
-    async def _each(self, peers: Iterable[str], step: Callable[[PeerClient], Coroutine[Any, Any, None]]) -> None:
-        """Do a step with some peers at once. A peer's fault ends its part; any other ends the range."""
+    async def _run_for_each_peer(
+        self, peers: Iterable[str], step: Callable[[PeerClient], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Run a step for each peer concurrently. A peer error affects only that peer, and other errors propagate."""
 
-        async def guarded(client: PeerClient) -> None:
+        async def run_step(client: PeerClient) -> None:
             try:
                 await step(client)
             except SessionLostError as error:
-                self._decider.compare_anew(client.endpoint, error.detail)
+                self._state_machine.retry_peer(client.endpoint, error.detail)
             except PeerError as error:
-                self._decider.failed(client.endpoint, error.detail)
+                self._state_machine.failed(client.endpoint, error.detail)
 
-        await together(guarded(self._clients[endpoint]) for endpoint in peers)
+        await run_concurrently(run_step(self._clients[endpoint]) for endpoint in peers)
 
-    async def _keep_leases(self) -> None:
-        """Heartbeats, to each peer by itself: one that hangs must not cost others their session."""
-        await together([self._keep_own_lease(), *(self._keep_session(client) for client in self._clients.values())])
+    async def _renew_leases(self) -> None:
+        """Renew each lease independently, so that a hung peer cannot make the sessions on other peers expire."""
+        await run_concurrently(
+            [self._renew_local_lease(), *(self._send_heartbeats(client) for client in self._clients.values())]
+        )
 
-    async def _keep_session(self, client: PeerClient) -> None:
+    async def _send_heartbeats(self, client: PeerClient) -> None:
         while True:
             await asyncio.sleep(self._context.config.heartbeat_seconds)
-            # That it is lost shows at the next call.
+            # If the session was lost, the next request will report it.
             with suppress(PeerError):
                 await client.heartbeat()
 
-    async def _keep_own_lease(self) -> None:
+    async def _renew_local_lease(self) -> None:
         while True:
             await asyncio.sleep(self._context.config.heartbeat_seconds)
-            if not self._context.leases.keep(self._session):
-                # This process stood still for too long. If somebody else has taken it, the peers will tell.
-                self._context.leases.hold(self._context.keyspace, self._range, self._session)
+            if not self._context.leases.renew_lease(self._session_id):
+                # The lease expired while this process was stalled. If another repair took it, the peers report that.
+                self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
 
     async def _close_snapshot(self) -> None:
         snapshot, self._snapshot = self._snapshot, None
@@ -526,28 +571,28 @@ class RepairSession:
             await close_in_thread(self._context.executor, snapshot.close)
 
     async def _close_sessions(self) -> None:
-        """Give the peers' sessions back. Those that do not answer close them when their leases expire."""
+        """Close the session on every peer. A peer that does not respond closes it when the lease expires."""
 
         async def close(client: PeerClient) -> None:
             with suppress(PeerError, TimeoutError):
                 async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                     await client.close_session()
 
-        await together(close(client) for client in self._clients.values())
+        await run_concurrently(close(client) for client in self._clients.values())
 
 
-def _own_sums(snapshot: ReplicaSnapshot, tokens: NDArray[np.uint64]) -> RowSums:
+def _measure_local_rows(snapshot: ReplicaSnapshot, tokens: NDArray[np.uint64]) -> RowSums:
     return RowSums.of(snapshot.rows_at(tokens.tolist()))
 
 
-async def _finished(work: Coroutine[Any, Any, None]) -> None:
-    """Await what has to be done, and soon is: a cancellation comes after it."""
-    task = asyncio.create_task(work)
-    cancelled: asyncio.CancelledError | None = None
+async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Run a short cleanup coroutine to completion, deferring any cancellation until it has finished."""
+    task = asyncio.create_task(cleanup)
+    cancellation: asyncio.CancelledError | None = None
     while not task.done():
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation

@@ -1,7 +1,8 @@
-"""Moves the rows of a plan: this node fetches what it lacks, and every other replica gets rows from who has them.
+"""Streams the rows of a repair plan between replicas.
 
-All transfers of a plan run at once. Each is cut into pages, so that a lost connection costs little. The rows of a page
-are durable on their receiver when the page ends.
+This node fetches the rows that it lacks, and every other replica receives its missing rows from a replica that has
+them. All transfers of a plan run concurrently. Each is split into pages, so that little work is lost with a connection.
+When a page finishes, its rows are durable on the receiver.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from antientropy.core.modes import RepairMode
 from antientropy.core.repair import SessionStateMachine
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import RepairPlan, Transfer
-from antientropy.errors import PeerError, RowRefusedError, SessionLostError
+from antientropy.errors import PeerError, RowRejectedError, SessionLostError
 from antientropy.limits import CHUNK_ROWS_SENT_MAX, PUSH_BYTES_MAX, ROWS_PER_COMMIT, ROWS_PER_PUSH_MAX
 from antientropy.replica.indexed import close_in_thread, read_intact_rows
 from antientropy.rpc.client import PeerClient
@@ -32,202 +33,211 @@ Result = TypeVar("Result")
 
 
 class SyncTask:
-    """Carries one plan out.
+    """Executes the transfers of one repair plan.
 
     Args:
-        repair: The repair.
-        decider: Of the range; told of peers that fail.
-        clients: Of the plan's replicas 1, 2, ...
-        open_session: Opens the session of a peer that is equal, so that it can be given rows.
+        context: The parameters and dependencies of the repair.
+        progress: The progress of the repair, which counts the streamed rows.
+        state_machine: The state machine of the session, which is notified when a peer fails.
+        clients: The clients for replicas 1, 2, ... of the plan. Replica 0 is this node.
+        open_session: A function that opens a session on a peer that is in sync with this node, so that the peer can
+            receive rows from a third replica.
     """
 
     def __init__(
         self,
         context: RepairContext,
         progress: RepairProgress,
-        decider: SessionStateMachine,
+        state_machine: SessionStateMachine,
         clients: list[PeerClient],
         open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
     ) -> None:
         self._context = context
         self._progress = progress
-        self._decider = decider
+        self._state_machine = state_machine
         self._clients = clients
         self._open_session = open_session
         self._page_rows = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // context.average_row_bytes))
 
-    async def move(self, plan: RepairPlan) -> bool:
-        """Returns when all transfers have ended, and whether all rows have arrived.
+    async def run(self, plan: RepairPlan) -> bool:
+        """Run all transfers of ``plan`` and wait for them to finish.
+
+        Returns:
+            True if all rows were delivered.
 
         Raises:
-            StoreError: the own store failed; rows that were applied before stay.
+            StoreError: The local store failed. Rows that were already applied are kept.
         """
-        peers = {number for transfer in plan.transfers for number in (transfer.source, transfer.target)} - {0}
+        peer_indexes = {index for transfer in plan.transfers for index in (transfer.source, transfer.target)} - {0}
         if len(plan.colliding_tokens):
-            peers = set(range(1, len(self._clients) + 1))
-        closed = [
-            client for number, client in enumerate(self._clients, 1) if number in peers and not client.session_open
+            peer_indexes = set(range(1, len(self._clients) + 1))
+        clients_without_session = [
+            client
+            for index, client in enumerate(self._clients, 1)
+            if index in peer_indexes and not client.is_session_open
         ]
-        await together(self._guarded(client, self._open_session(client)) for client in closed)
-        arrived = await together(map(self._transfer, plan.transfers))
+        await run_concurrently(self._try_step(client, self._open_session(client)) for client in clients_without_session)
+        successes = await run_concurrently(map(self._run_transfer, plan.transfers))
         if len(plan.colliding_tokens):
-            arrived.append(await self._move_colliding(plan))
-        return all(arrived)
+            successes.append(await self._sync_colliding_tokens(plan))
+        return all(successes)
 
-    async def _transfer(self, transfer: Transfer) -> bool:
+    async def _run_transfer(self, transfer: Transfer) -> bool:
         source = self._clients[transfer.source - 1] if transfer.source else None
         target = self._clients[transfer.target - 1] if transfer.target else None
         for start in range(0, len(transfer.tokens), self._page_rows):
             page = transfer.tokens[start : start + self._page_rows]
-            if not (self._usable(source) and self._usable(target) and await self._page(source, target, page)):
+            if not (
+                self._is_usable(source) and self._is_usable(target) and await self._stream_page(source, target, page)
+            ):
                 return False
-        here = self._context.local_endpoint
+        local_endpoint = self._context.local_endpoint
         self._progress.report_detail(
-            f"Endpoint {source.endpoint if source else here} sent {len(transfer.tokens)} "
+            f"Endpoint {source.endpoint if source else local_endpoint} sent {len(transfer.tokens)} "
             f"row{'s' * (len(transfer.tokens) != 1)} to "
-            f"{target.endpoint if target else here} for {self._context.keyspace}"
+            f"{target.endpoint if target else local_endpoint} for {self._context.keyspace}"
         )
         return True
 
-    def _usable(self, client: PeerClient | None) -> bool:
-        return client is None or self._decider.takes_part(client.endpoint)
+    def _is_usable(self, client: PeerClient | None) -> bool:
+        return client is None or self._state_machine.takes_part(client.endpoint)
 
-    async def _page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
-        """Move the rows at some tokens; False: that was not possible."""
+    async def _stream_page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
+        """Stream the rows at ``tokens`` and return whether that succeeded. A client of None stands for this node."""
         if source is None and target is not None:
-            return await self._guarded(target, self._push(target, tokens))
+            return await self._try_step(target, self._push(target, tokens))
         if source is not None and target is None:
-            return await self._guarded(source, self._fetch(source, tokens))
+            return await self._try_step(source, self._fetch(source, tokens))
         if source is None or target is None:
-            raise ValueError("a transfer from this node to itself")
+            raise ValueError("invalid transfer: this node is both the source and the target")
         return await self._send(source, target, tokens)
 
     async def _fetch(self, source: PeerClient, tokens: Tokens) -> None:
-        arrived: list[Row] = []
+        batch: list[Row] = []
         async with aclosing(source.fetch(tokens)) as chunks:
             async for rows in chunks:
-                arrived += rows
-                # A chunk with few rows has large ones: they do not gather in memory.
-                if len(arrived) >= ROWS_PER_COMMIT or len(rows) < CHUNK_ROWS_SENT_MAX:
-                    await self._apply(source, arrived)
-                    arrived = []
-        if arrived:
-            await self._apply(source, arrived)
+                batch += rows
+                # A short chunk may contain large rows, so apply it now instead of accumulating them in memory.
+                if len(batch) >= ROWS_PER_COMMIT or len(rows) < CHUNK_ROWS_SENT_MAX:
+                    await self._apply(source, batch)
+                    batch = []
+        if batch:
+            await self._apply(source, batch)
 
     async def _apply(self, source: PeerClient, rows: Sequence[Row]) -> None:
         apply = partial(self._context.replica.store.apply, from_repair=True)
         try:
-            won = await self._context.run_in_thread(apply, rows)
-        except RowRefusedError as error:
-            raise PeerError(source.endpoint, f"gives rows that do not fit here: {error}") from None
-        self._progress.add_rows_applied(won)
+            rows_applied = await self._context.run_in_thread(apply, rows)
+        except RowRejectedError as error:
+            raise PeerError(source.endpoint, f"sent rows that the local store rejected: {error}") from None
+        self._progress.add_rows_applied(rows_applied)
         self._progress.add_rows_moved(len(rows))
 
     async def _push(self, target: PeerClient, tokens: Tokens) -> None:
         readers: list[RowReader] = []
         store = self._context.replica.store
 
-        def rows() -> Iterator[Row]:
-            # Called once for each attempt, in the event loop; the reader opens with the first row, in a thread.
-            def read() -> Iterator[Row]:
+        def make_rows() -> Iterator[Row]:
+            # This runs on the event loop once per attempt. The reader opens lazily, in a worker thread.
+            def read_rows() -> Iterator[Row]:
                 reader = store.read()
                 readers.append(reader)
                 try:
                     yield from read_intact_rows(store, reader, tokens.tolist())
                 finally:
-                    # Cancelled while it opened, nobody below knew of it to close it.
+                    # If the task was cancelled while the reader was opening, the cleanup below has missed it.
                     reader.close()
 
-            return read()
+            return read_rows()
 
         try:
-            with _Travelling(self._progress) as travelling:
-                moved = await target.push(rows, travelling.told)
-                travelling.arrived(moved.sent, moved.applied)
+            with _InFlightCounter(self._progress) as counter:
+                result = await target.push(make_rows, counter.set_rows_sent)
+                counter.acknowledge(result.rows_sent, result.rows_applied)
         finally:
             for reader in readers:
                 await close_in_thread(self._context.executor, reader.close)
 
     async def _send(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
-        """Have a peer give its rows to another one."""
+        """Ask ``source`` to stream rows directly to ``target``, and return whether that succeeded."""
         try:
-            with _Travelling(self._progress) as travelling:
-                moved = await source.send_rows(target.endpoint, tokens, travelling.told)
-                travelling.arrived(moved.sent, moved.applied)
+            with _InFlightCounter(self._progress) as counter:
+                result = await source.send_rows(target.endpoint, tokens, counter.set_rows_sent)
+                counter.acknowledge(result.rows_sent, result.rows_applied)
         except SessionLostError as error:
-            self._decider.compare_anew(source.endpoint, error.detail)
+            self._state_machine.retry_peer(source.endpoint, error.detail)
         except PeerError as error:
-            # Whether it is one of the two, or only the way between them, shows when they are compared next.
+            # The next comparison will show whether one of the peers has failed or only the link between them.
             self._progress.add_broken_link(source.endpoint, target.endpoint)
             self._progress.report(
                 f"Endpoint {source.endpoint} could not send rows to {target.endpoint} ({error.detail}): "
-                "they will go another way"
+                "the rows will be sent by another route"
             )
         else:
             return True
         return False
 
-    async def _move_colliding(self, plan: RepairPlan) -> bool:
-        """Where several keys share a token: fetch all rows there from peers that differ, then give them to all."""
-        arrived = True
-        for number, client in enumerate(self._clients, start=1):
-            arrived &= await self._move_shared(client, plan.colliding[number], self._fetch)
+    async def _sync_colliding_tokens(self, plan: RepairPlan) -> bool:
+        """Synchronize tokens shared by several keys: fetch their rows from differing peers, then push them to all."""
+        is_success = True
+        for index, client in enumerate(self._clients, start=1):
+            is_success &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)
         if self._context.options.mode is not RepairMode.PULL:
             for client in self._clients:
-                arrived &= await self._move_shared(client, plan.colliding_tokens, self._push)
-        return arrived
+                is_success &= await self._stream_in_pages(client, plan.colliding_tokens, self._push)
+        return is_success
 
-    async def _move_shared(
-        self, client: PeerClient, tokens: Tokens, move: Callable[[PeerClient, Tokens], Coroutine[Any, Any, None]]
+    async def _stream_in_pages(
+        self, client: PeerClient, tokens: Tokens, stream_page: Callable[[PeerClient, Tokens], Coroutine[Any, Any, None]]
     ) -> bool:
         for start in range(0, len(tokens), self._page_rows):
             page = tokens[start : start + self._page_rows]
-            if not (self._usable(client) and await self._guarded(client, move(client, page))):
+            if not (self._is_usable(client) and await self._try_step(client, stream_page(client, page))):
                 return False
         return True
 
-    async def _guarded(self, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
-        """A peer's fault fails the peer (False); any other ends the repair."""
+    async def _try_step(self, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
+        """Run a step and return whether it succeeded. Peer errors go to the state machine, and others propagate."""
         try:
             await step
         except SessionLostError as error:
-            self._decider.compare_anew(client.endpoint, error.detail)
+            self._state_machine.retry_peer(client.endpoint, error.detail)
             return False
         except PeerError as error:
-            self._decider.failed(client.endpoint, error.detail)
+            self._state_machine.failed(client.endpoint, error.detail)
             return False
         return True
 
 
-class _Travelling:
-    """Counts the rows of a page while they travel; those that are not known to have arrived do not stay counted."""
+class _InFlightCounter:
+    """Counts the rows of a page as they are sent. On exit, it retracts those that were not acknowledged."""
 
     def __init__(self, progress: RepairProgress) -> None:
         self._progress = progress
-        self._rows = self._arrived = 0
+        self._rows_sent = self._rows_acknowledged = 0
 
-    def __enter__(self) -> _Travelling:
+    def __enter__(self) -> _InFlightCounter:
         return self
 
-    def told(self, rows: int) -> None:
-        """So many have been sent so far; less again when a stream is repeated."""
-        self._progress.add_rows_moved(rows - self._rows)
-        self._rows = rows
+    def set_rows_sent(self, row_count: int) -> None:
+        """Set the number of rows sent so far. The number decreases when a stream is retried."""
+        self._progress.add_rows_moved(row_count - self._rows_sent)
+        self._rows_sent = row_count
 
-    def arrived(self, rows: int, won: int) -> None:
-        """So many have arrived, and so many of them were new there."""
-        self._progress.add_rows_applied(won)
-        self._arrived = rows
+    def acknowledge(self, row_count: int, rows_applied: int) -> None:
+        """Record how many rows the receiver acknowledged, and how many of those changed its store."""
+        self._progress.add_rows_applied(rows_applied)
+        self._rows_acknowledged = row_count
 
     def __exit__(self, *_error: object) -> None:
-        self.told(self._arrived)
+        self.set_rows_sent(self._rows_acknowledged)
 
 
-async def together(steps: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
-    """Do some steps at once. The first fault ends the others and is raised."""
+async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
+    """Run coroutines concurrently and return their results. The first error cancels the others and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(step) for step in steps]
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
     except BaseExceptionGroup as errors:
         raise errors.exceptions[0] from None
     return [task.result() for task in tasks]

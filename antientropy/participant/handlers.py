@@ -1,16 +1,17 @@
-"""The answering side of a repair: what peers ask of this node's replicas.
+"""The participant's side of a repair: handles the requests that peers send to this node's replicas.
 
-===========  ====================================================  ==================================
-a peer asks  for                                                   answered by
-===========  ====================================================  ==================================
-Compare      whether the root of a range is equal                  :mod:`antientropy.participant.validation`
-Locate       symbols of the sketch, hashes of the tree, digests    :class:`RowCalls`
-Fetch, Push  rows, in either direction                             :class:`RowCalls`
-Send         rows to be given to a third replica                   :class:`RowCalls`
-===========  ====================================================  ==================================
+===========  =====================================================  =========================================
+Request      Purpose                                                Handler
+===========  =====================================================  =========================================
+Compare      check whether the roots of a range are equal           :mod:`antientropy.participant.validation`
+Locate       get sketch symbols, tree hashes or row digests         :class:`RowHandlers`
+Measure      count rows for a preview                               :class:`RowHandlers`
+Fetch, Push  stream rows from or to this node                       :class:`RowHandlers`
+Send         stream rows to a third replica                         :class:`RowHandlers`
+===========  =====================================================  =========================================
 
-Work on stores runs in worker threads. Every request may arrive twice, or late. Nothing of a message is applied before
-all of it has been checked.
+Store operations run in worker threads. Any request may be duplicated or delayed. A message is validated in full before
+any part of it is applied.
 """
 
 from __future__ import annotations
@@ -33,136 +34,152 @@ from antientropy.core.diff.messages import LocateRequest
 from antientropy.core.rows import RowSums
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
-from antientropy.history import RepairedRange, recall_response
+from antientropy.history import RepairedRange, build_recall_response
 from antientropy.membership import Membership
 from antientropy.models import RepairStatistics
 from antientropy.participant.sessions import (
     Lease,
     LeaseTable,
-    ServedSession,
+    ParticipantSession,
     SessionRegistry,
-    lost_session,
-    shutting_down,
+    session_lost_error,
+    shutdown_error,
 )
 from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.rpc import codec
-from antientropy.rpc.client import PeerClient, Spend, unthrottled
+from antientropy.rpc.client import PeerClient, ThrottleFunction, no_throttle
 from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import LogLimiter, get_logger
 
-#: A transfer to another replica tells so often how far it is: its coordinator sees progress, and that this node lives.
-_TELL_SECONDS: Final = 1.0
+#: The interval between progress reports during a Send. They also show the coordinator that this node is alive.
+_PROGRESS_INTERVAL_SECONDS: Final = 1.0
 
 
-class RowCalls:
-    """Answers Locate, Fetch, Measure, Push and Send."""
+class RowHandlers:
+    """Handles Locate, Fetch, Measure, Push and Send requests."""
 
-    def __init__(self, node: SessionRegistry) -> None:
-        self._node = node
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
 
     async def locate(self, request: pb.LocateRequest) -> pb.LocateResponse:
-        """Answer one step of finding the difference, from the snapshot of the session."""
-        session = self._node.session(request.session)
-        body = await self._node.in_thread(_located, request.body, session.rows())
-        # Paid for with the next rows: an answer that waited for the throttle would miss its deadline.
-        session.owed_bytes += len(request.body) + len(body)
+        """Handle one step of the search for differences, using the session's snapshot."""
+        session = self._registry.get(request.session)
+        body = await self._registry.run_in_thread(_handle_locate, request.body, session.get_snapshot())
+        # Charge these bytes to the next rows, because waiting for the throttle now could miss the call's deadline.
+        session.deferred_bytes += len(request.body) + len(body)
         return pb.LocateResponse(body=body)
 
     async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
-        """Give the rows at some tokens, from the snapshot of the session."""
-        session = self._node.session(request.session)
+        """Yield the rows at the requested tokens from the session's snapshot."""
+        session = self._registry.get(request.session)
         tokens = codec.decode_tokens(request.tokens, session.token_range)
-        chunks = codec.encode_rows(session.rows().rows_at(tokens.tolist()))
-        while (chunk := await self._node.in_thread(next, chunks, None)) is not None:
-            await self._spend(session, chunk.message.ByteSize())
+        chunks = codec.encode_rows(session.get_snapshot().rows_at(tokens.tolist()))
+        while (chunk := await self._registry.run_in_thread(next, chunks, None)) is not None:
+            await self._wait_for_throttle(session, chunk.message.ByteSize())
             yield chunk.message
 
     async def measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
-        """Say how many the rows at some tokens are, and how large."""
-        session = self._node.session(request.session)
+        """Return the count and size of the rows at the requested tokens."""
+        session = self._registry.get(request.session)
         tokens = codec.decode_tokens(request.tokens, session.token_range)
-        return codec.encode_sums(await self._node.in_thread(RowSums.of, session.rows().rows_at(tokens.tolist())))
+        return codec.encode_sums(
+            await self._registry.run_in_thread(RowSums.of, session.get_snapshot().rows_at(tokens.tolist()))
+        )
 
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
-        """Take rows: each chunk is checked whole, then applied where its rows win, durable before the next is read.
+        """Apply a stream of rows to the store.
 
-        A chunk that is repeated changes nothing.
-        """
-        session: ServedSession | None = None
-        answer = pb.PushResponse()
-        async for request in requests:
-            if not isinstance(request, pb.PushRequest):
-                raise TypeError(f"the transport gave a {type(request).__name__} to Push")
-            if request.session and session is not None and request.session != session.name:
-                raise PeerMessageError("a stream of rows belongs to two sessions")
-            session = self._node.session(request.session if session is None else session.name)
-            rows = await self._node.in_thread(codec.decode_rows, request.rows, session.token_range)
-            await self._spend(session, request.ByteSize())
-            apply = partial(self._node.replicas[session.keyspace].store.apply, rows, from_repair=True)
-            answer.rows_applied += await self._node.in_thread(apply)
-            answer.rows_received += len(rows)
-        return answer
+        Each chunk is validated in full, its winning rows are applied, and the write is durable before the next chunk is
+        read. A duplicate chunk has no effect.
 
-    async def _spend(self, session: ServedSession, size: int) -> None:
-        """Wait for the throttle.
+        Returns:
+            The numbers of rows received and applied.
 
         Raises:
-            CallError: the session has ended meanwhile.
+            PeerMessageError: A chunk is invalid, or the stream names more than one session.
+            TypeError: The transport delivered a message of the wrong type.
         """
-        owed, session.owed_bytes = session.owed_bytes, 0
-        await self._node.spend(owed + size)
-        if session.closed:
-            raise lost_session()
+        session: ParticipantSession | None = None
+        response = pb.PushResponse()
+        async for request in requests:
+            if not isinstance(request, pb.PushRequest):
+                raise TypeError(f"expected a PushRequest from the transport, got {type(request).__name__}")
+            if request.session and session is not None and request.session != session.session_id:
+                raise PeerMessageError(
+                    f"the row stream switched from session {session.session_id:016x} to session {request.session:016x}"
+                )
+            session = self._registry.get(request.session if session is None else session.session_id)
+            rows = await self._registry.run_in_thread(codec.decode_rows, request.rows, session.token_range)
+            await self._wait_for_throttle(session, request.ByteSize())
+            apply = partial(self._registry.replicas[session.keyspace].store.apply, rows, from_repair=True)
+            response.rows_applied += await self._registry.run_in_thread(apply)
+            response.rows_received += len(rows)
+        return response
+
+    async def _wait_for_throttle(self, session: ParticipantSession, size_bytes: int) -> None:
+        """Wait until the throttle admits a message and the session's deferred bytes.
+
+        Raises:
+            CallError: The session was closed during the wait.
+        """  # noqa: DOC501 - the error factory returns a CallError
+        deferred_bytes, session.deferred_bytes = session.deferred_bytes, 0
+        await self._registry.throttle(deferred_bytes + size_bytes)
+        if session.is_closed:
+            raise session_lost_error()
 
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
-        """Give rows of the snapshot to another replica, and tell how far it is; the last answer is the result."""
-        session = self._node.session(request.session)
+        """Stream rows from the snapshot to another replica, yielding progress reports and finally the result."""
+        session = self._registry.get(request.session)
         tokens = codec.decode_tokens(request.tokens, session.token_range).tolist()
         target = codec.check_endpoint(request.target)
-        here = self._node.membership.local_endpoint
-        if target == here or not self._node.holds(session.keyspace, session.token_range, target):
-            raise PeerMessageError(f"{target} is no other replica of {session.token_range} of {session.keyspace}")
-        snapshot, statistics, sent = session.rows(), RepairStatistics(), [0]
+        local_endpoint = self._registry.membership.local_endpoint
+        if target == local_endpoint or not self._registry.holds_range(session.keyspace, session.token_range, target):
+            raise PeerMessageError(
+                f"invalid target {target}: it is not another replica of {session.token_range} in {session.keyspace}"
+            )
+        snapshot, statistics, sent_counts = session.get_snapshot(), RepairStatistics(), [0]
         client = PeerClient(
             target,
-            self._node.transport.calls(target),
+            self._registry.transport.connect(target),
             keyspace=session.keyspace,
             token_range=session.token_range,
-            session=session.name,
+            session=session.session_id,
             owner=session.owner,
-            config=self._node.config,
+            config=self._registry.config,
             statistics=statistics,
-            random=self._node.random,
-            alive=lambda: self._node.membership.is_alive(target) and not session.closed,
-            spend=self._node.spend,
-            executor=self._node.executor,
+            random=self._registry.random,
+            is_alive=lambda: self._registry.membership.is_alive(target) and not session.is_closed,
+            throttle=self._registry.throttle,
+            executor=self._registry.executor,
         )
         client.join_session()
-        pushing = asyncio.create_task(client.push(lambda: snapshot.rows_at(tokens), sent.append), name="repair send")
+        push_task = asyncio.create_task(
+            client.push(lambda: snapshot.rows_at(tokens), sent_counts.append), name="repair send"
+        )
         try:
-            pause = min(_TELL_SECONDS, self._node.config.rpc_timeout_seconds / 4)
-            while not (await asyncio.wait({pushing}, timeout=pause))[0]:
-                if session.closed:
-                    raise lost_session()
-                yield pb.SendResponse(rows_sent=sent[-1])
-            answer = pb.SendResponse()
+            interval_seconds = min(_PROGRESS_INTERVAL_SECONDS, self._registry.config.rpc_timeout_seconds / 4)
+            while not (await asyncio.wait({push_task}, timeout=interval_seconds))[0]:
+                if session.is_closed:
+                    raise session_lost_error()
+                yield pb.SendResponse(rows_sent=sent_counts[-1])
+            response = pb.SendResponse()
             try:
-                moved = pushing.result()
-                answer.rows_sent, answer.rows_applied = moved.sent, moved.applied
+                result = push_task.result()
+                response.rows_sent, response.rows_applied = result.rows_sent, result.rows_applied
             except PeerError as error:
-                answer.target_failure = error.detail
-            answer.row_bytes, answer.other_bytes = statistics.move_bytes, statistics.find_bytes
-            yield answer
+                response.target_failure = error.detail
+            response.row_bytes, response.other_bytes = statistics.move_bytes, statistics.find_bytes
+            yield response
         finally:
-            pushing.cancel()
-            await asyncio.gather(pushing, return_exceptions=True)
+            push_task.cancel()
+            await asyncio.gather(push_task, return_exceptions=True)
 
 
-def _located(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
-    """Answer a step of the locator. Runs in a worker thread."""
+def _handle_locate(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
+    """Decode a Locate request and return the encoded response. This runs in a worker thread."""
     request = LocateRequest.decode(body)
     return locator.answer(request, snapshot).encode(request)
 
@@ -171,20 +188,21 @@ logger = get_logger(__name__)
 
 
 class PeerService:
-    """Serves the replicas of a node to its peers: a :class:`~antientropy.rpc.transport.PeerAnswers`.
+    """The :class:`~antientropy.rpc.transport.PeerHandler` that serves the replicas of a node to its peers.
 
-    Give it to a transport (``antientropy.rpc.transport.register``), call :meth:`sweep` now and then, :meth:`stop` it.
+    Register it with a transport, call :meth:`close_expired_sessions` periodically, and call :meth:`stop` on shutdown.
 
     Args:
-        replicas: By keyspace.
-        membership: Who holds what.
-        config: Deadlines and limits.
-        transport: For rows that go to a third replica directly.
-        executor: For all work on stores.
-        random: Pauses between attempts.
-        spend: The throttle.
-        epoch_seconds: The wall clock.
-        repaired: The ranges of a keyspace that this node has repaired with all replicas.
+        replicas: The local replicas, by keyspace.
+        membership: The source of replica placement and liveness information.
+        config: The timeouts and limits.
+        transport: The transport for streaming rows directly to a third replica.
+        executor: The executor for all store operations.
+        random: The source of jitter for retries.
+        throttle: A function that waits until a message of the given size may be sent or stored.
+        clock: A function that returns the current time in seconds since the epoch.
+        get_repaired_ranges: A function that returns the ranges of a keyspace that this node has repaired with all of
+            their replicas.
     """
 
     def __init__(
@@ -196,140 +214,144 @@ class PeerService:
         transport: PeerTransport,
         executor: Executor,
         random: Random,
-        spend: Spend = unthrottled,
-        epoch_seconds: Callable[[], float] = time.time,
-        repaired: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
+        throttle: ThrottleFunction = no_throttle,
+        clock: Callable[[], float] = time.time,
+        get_repaired_ranges: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
     ) -> None:
-        self._repaired = repaired
-        self.marks: Final = {name: WatermarkStore(replica.store) for name, replica in replicas.items()}
-        """What each replica has promised about deletes, by keyspace; the coordinator of this node works with it too."""
-        self._node = SessionRegistry(
+        self._get_repaired_ranges = get_repaired_ranges
+        self.watermarks: Final = {name: WatermarkStore(replica.store) for name, replica in replicas.items()}
+        """The tombstone watermarks of each replica, by keyspace. This node's coordinator uses them too."""
+        self._registry = SessionRegistry(
             replicas=replicas,
-            marks=self.marks,
+            watermarks=self.watermarks,
             membership=membership,
             config=config,
             transport=transport,
             executor=executor,
             random=random,
-            spend=spend,
-            epoch_seconds=epoch_seconds,
+            throttle=throttle,
+            clock=clock,
             leases=LeaseTable(config.lease_seconds),
         )
-        self._comparisons = Validator(self._node)
-        self._rows = RowCalls(self._node)
-        self._refusals = LogLimiter()
+        self._validator = Validator(self._registry)
+        self._row_handlers = RowHandlers(self._registry)
+        self._log_limiter = LogLimiter()
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open here."""
-        return len(self._node.sessions)
+        """The number of sessions that are open on this node."""
+        return len(self._registry.sessions)
 
     @property
     def snapshot_count(self) -> int:
-        """Snapshots that are held for coordinators."""
-        return self._node.snapshot_count
+        """The number of snapshots that are held open for coordinators."""
+        return self._registry.snapshot_count
 
-    def purges_permitted(self, keyspace: str) -> list[tuple[TokenRange, int]]:
-        """Ranges, and up to which version coordinators have said that all their replicas are repaired."""
-        return list(self._node.purges.get(keyspace, {}).items())
+    def get_purge_permissions(self, keyspace: str) -> list[tuple[TokenRange, int]]:
+        """Return the ranges in which coordinators have permitted a purge, each with its purge version."""
+        return list(self._registry.purge_permissions.get(keyspace, {}).items())
 
-    # --- leases of the own sessions, for the coordinator of this node ---
+    # --- leases for sessions that this node coordinates ---
 
-    def hold(self, keyspace: str, token_range: TokenRange, session: int) -> Lease | None:
-        """Take or renew the lease that this node needs as a coordinator, or return the one that is in the way."""
-        now, owner = asyncio.get_running_loop().time(), self._node.membership.local_endpoint
-        return self._node.leases.acquire(keyspace, token_range, owner=owner, session=session, now=now)
+    def acquire_lease(self, keyspace: str, token_range: TokenRange, session_id: int) -> Lease | None:
+        """Acquire or renew the coordinator's lease on a range. Return the conflicting lease, or None on success."""
+        now, owner = asyncio.get_running_loop().time(), self._registry.membership.local_endpoint
+        return self._registry.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=now)
 
-    def keep(self, session: int) -> bool:
-        """Renew it; False: it is gone."""
-        return self._node.leases.renew(session, asyncio.get_running_loop().time())
+    def renew_lease(self, session_id: int) -> bool:
+        """Renew the coordinator's lease. Return False if it has expired or was taken over."""
+        return self._registry.leases.renew(session_id, asyncio.get_running_loop().time())
 
-    def release(self, session: int) -> None:
-        """Give it back."""
-        self._node.leases.release(session)
+    def release_lease(self, session_id: int) -> None:
+        """Release the coordinator's lease."""
+        self._registry.leases.release(session_id)
 
-    # --- life ---
+    # --- lifecycle ---
 
-    async def sweep(self) -> None:
-        """Close the sessions whose coordinator is silent. To be called a few times in ``lease_seconds``."""
-        await self._node.sweep()
+    async def close_expired_sessions(self) -> None:
+        """Close the sessions whose lease has expired. Call this several times per ``lease_seconds``."""
+        await self._registry.close_expired()
 
     async def stop(self) -> None:
-        """Close every session and refuse further calls. Idempotent."""
-        self._node.stopped = True
-        for session in list(self._node.sessions.values()):
-            await self._node.close(session)
+        """Close all sessions and reject further calls. This is idempotent."""
+        self._registry.is_stopped = True
+        for session in list(self._registry.sessions.values()):
+            await self._registry.close(session)
 
-    # --- calls ---
+    # --- request dispatch ---
 
     async def unary(self, method: str, request: Message, caller: str) -> Message:
-        """As the Protocol says."""
-        with self._answering(caller):
+        """Dispatch a unary request to its handler and return the response."""
+        with self._translate_errors(caller):
             match request:
                 case pb.CompareRequest():
-                    return await self._comparisons.compare(request)
+                    return await self._validator.compare(request)
                 case pb.LocateRequest():
-                    return await self._rows.locate(request)
+                    return await self._row_handlers.locate(request)
                 case pb.MeasureRequest():
-                    return await self._rows.measure(request)
+                    return await self._row_handlers.measure(request)
                 case pb.RecallRequest():
-                    return recall_response(self._repaired(request.keyspace))
+                    return build_recall_response(self._get_repaired_ranges(request.keyspace))
                 case pb.HeartbeatRequest():
-                    self._node.session(request.session)
+                    self._registry.get(request.session)
                     return pb.HeartbeatResponse()
                 case pb.CloseRequest():
-                    session = self._node.find(request.session)
+                    session = self._registry.find(request.session)
                     if session is not None:
-                        await self._node.close(session)
+                        await self._registry.close(session)
                     return pb.CloseResponse()
-            raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"{method} is not served")
+            raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
 
     async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
-        """As the Protocol says."""
-        with self._answering(caller):
+        """Dispatch a Fetch or Send request to its handler and yield the responses."""
+        with self._translate_errors(caller):
             stream: AsyncGenerator[Message, None]
             match request:
                 case pb.FetchRequest():
-                    stream = self._rows.fetch(request)
+                    stream = self._row_handlers.fetch(request)
                 case pb.SendRequest():
-                    stream = self._rows.send(request)
+                    stream = self._row_handlers.send(request)
                 case _:
-                    raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"{method} is not served")
+                    raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
             async with aclosing(stream):
-                async for answer in stream:
-                    yield answer
+                async for response in stream:
+                    yield response
 
     async def request_stream(self, method: str, requests: AsyncIterator[Message], caller: str) -> Message:
-        """As the Protocol says."""
-        with self._answering(caller):
+        """Dispatch a stream of Push requests to its handler and return the response."""
+        with self._translate_errors(caller):
             if method != "Push":
-                raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"{method} is not served")
-            return await self._rows.push(requests)
+                raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
+            return await self._row_handlers.push(requests)
 
     @contextmanager
-    def _answering(self, caller: str) -> Iterator[None]:
-        """Turns what can go wrong in a call into its status: one translation for all calls."""
+    def _translate_errors(self, caller: str) -> Iterator[None]:
+        """Log the errors of a handler and translate them into gRPC statuses. Reject all calls after shutdown."""
         try:
-            if self._node.stopped:
-                raise shutting_down()
+            if self._registry.is_stopped:
+                raise shutdown_error()
             yield
         except CallError as error:
-            self._log(caller, error)
+            self._log_rejection(caller, error)
             raise
         except PeerMessageError as error:
-            raise self._log(caller, CallError(grpc.StatusCode.INVALID_ARGUMENT, str(error))) from error
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.INVALID_ARGUMENT, str(error))) from error
         except StoreClosedError as error:
-            raise self._log(caller, lost_session()) from error
+            raise self._log_rejection(caller, session_lost_error()) from error
         except StoreFullError as error:
-            raise self._log(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
         except StoreError as error:
-            raise self._log(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
 
-    def _log(self, caller: str, error: CallError) -> CallError:
-        # A peer that is wrong repeats itself; texts of one reason differ in names and numbers, so the status counts.
-        held_back = self._refusals.acquire((caller.rpartition(":")[0] or caller, error.code))
-        if held_back is not None:
+    def _log_rejection(self, caller: str, error: CallError) -> CallError:
+        # A faulty peer repeats its error with varying names and numbers, so rate-limit by status and not by message.
+        suppressed_count = self._log_limiter.acquire((caller.rpartition(":")[0] or caller, error.code))
+        if suppressed_count is not None:
             logger.warning(
-                "repair call of %s refused: %s: %s (held_back=%d)", caller, error.code.name, error.detail, held_back
+                "rejected a repair call from %s: %s: %s (suppressed=%d)",
+                caller,
+                error.code.name,
+                error.detail,
+                suppressed_count,
             )
         return error

@@ -1,9 +1,9 @@
-"""Sessions that this node answers as a replica, with their leases and snapshots.
+"""The sessions in which this node participates as a replica, with their leases and snapshots.
 
-A session belongs to a coordinator and a range. It opens with a comparison of roots and is kept by every request of its
-coordinator, heartbeats included. When those stop, its lease ends, and :meth:`Serving.sweep` closes it: who was killed
-blocks nobody for longer than a lease lasts. The coordinator holds a lease of its own node, too, so that a range of a
-keyspace is repaired once at a time.
+A session belongs to one coordinator and one range. It is opened by a root comparison, and every request from its
+coordinator, including a heartbeat, renews its lease. If the requests stop, the lease expires and
+:meth:`SessionRegistry.close_expired` closes the session. A coordinator that crashes therefore blocks others for at most
+one lease period. The coordinator also takes a lease on its own node, so that a range is in only one repair at a time.
 """
 
 from __future__ import annotations
@@ -23,93 +23,105 @@ from antientropy.core.tokens import TokenRange, subtract
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.membership import Membership
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
-from antientropy.replica.watermarks import ReplicaMarks
-from antientropy.rpc.client import Spend
+from antientropy.replica.watermarks import WatermarkStore
+from antientropy.rpc.client import ThrottleFunction
 from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
-#: Bits of a session's name that are drawn: two coordinators that begin in the same 32 ms meet once in 2**27.
+#: The number of random bits in a session ID. Two sessions that start in the same tick collide once in 2**27 times.
 _RANDOM_BITS: Final = 27
-#: The rest counts 32 ms since the epoch, until the year 2109.
+#: The other bits count ticks of 2**5 = 32 ms since the epoch, which lasts until the year 2109.
 _TICK_BITS: Final = 5
 
 
-def new_session(epoch_seconds: float, random: Random) -> int:
-    """The name of a session that begins now: 64 bits, greater than those of earlier sessions of the same owner.
+def new_session_id(now: float, random: Random) -> int:
+    """Return a 64-bit ID for a session that starts now, greater than the IDs of the same owner's earlier sessions.
 
-    By that order a coordinator that was restarted takes its own leases over.
+    This ordering lets a restarted coordinator take over its own leases.
     """
-    ticks = int(epoch_seconds * 1000) >> _TICK_BITS
+    ticks = int(now * 1000) >> _TICK_BITS
     return (ticks << _RANDOM_BITS | random.getrandbits(_RANDOM_BITS)) & (2**64 - 1)
 
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The right of a session to repair a range."""
+    """The exclusive right of a session to repair a range."""
 
     keyspace: str
     token_range: TokenRange
     owner: str
-    """The coordinator's endpoint."""
+    """The endpoint of the coordinator."""
     session: int
     expires_at: float
-    """Seconds of the clock that the table is asked with."""
-    ends_at: float
-    """No renewal goes beyond it."""
+    """The expiry time in seconds, on the clock that callers pass to the lease table."""
+    renewable_until: float
+    """The time beyond which the lease cannot be renewed."""
 
 
 class LeaseTable:
-    """The leases of a node. Time is an argument; nothing here waits.
+    """The leases of one node. Callers pass in the current time, and no method blocks.
 
     Args:
-        lease_seconds: How long a lease lives without being renewed.
+        lease_seconds: How long a lease lasts if it is not renewed.
     """
 
     def __init__(self, lease_seconds: float) -> None:
         self.lease_seconds: Final = lease_seconds
         self._leases: dict[int, Lease] = {}
 
-    def acquire(self, keyspace: str, token_range: TokenRange, *, owner: str, session: int, now: float) -> Lease | None:
-        """Take or renew the lease of a session, or return the one that is in the way.
+    def acquire(
+        self, keyspace: str, token_range: TokenRange, *, owner: str, session_id: int, now: float
+    ) -> Lease | None:
+        """Acquire or renew the lease of a session.
 
-        A later session of the same owner takes over: its earlier ones are those of a coordinator that was restarted.
+        A newer session takes over the leases of its owner's older sessions, because those date from before a restart
+        of the coordinator.
+
+        Returns:
+            The conflicting lease, or None on success.
         """
-        self._leases = {name: held for name, held in self._leases.items() if held.expires_at > now}
-        own = self._leases.get(session)
-        ends_at = now + LEASE_AGE_SECONDS_MAX if own is None else own.ends_at
-        lease = Lease(keyspace, token_range, owner, session, min(now + self.lease_seconds, ends_at), ends_at)
-        in_the_way = [
-            held
-            for held in self._leases.values()
-            if held.keyspace == keyspace and held.token_range.intersection(token_range) is not None
+        self._leases = {
+            session_id: other_lease for session_id, other_lease in self._leases.items() if other_lease.expires_at > now
+        }
+        existing_lease = self._leases.get(session_id)
+        renewable_until = now + LEASE_AGE_SECONDS_MAX if existing_lease is None else existing_lease.renewable_until
+        lease = Lease(
+            keyspace, token_range, owner, session_id, min(now + self.lease_seconds, renewable_until), renewable_until
+        )
+        conflicts = [
+            other_lease
+            for other_lease in self._leases.values()
+            if other_lease.keyspace == keyspace and other_lease.token_range.intersection(token_range) is not None
         ]
-        denying = [held for held in in_the_way if held.owner != owner or held.session > session]
-        if own is not None and replace(own, expires_at=lease.expires_at) != lease:
-            # Two sessions of one name.
-            denying = [own]
-        if denying:
-            return denying[0]
-        for held in in_the_way:
-            del self._leases[held.session]
-        self._leases[session] = lease
+        blocking_leases = [
+            other_lease for other_lease in conflicts if other_lease.owner != owner or other_lease.session > session_id
+        ]
+        if existing_lease is not None and replace(existing_lease, expires_at=lease.expires_at) != lease:
+            # Two different sessions have the same ID.
+            blocking_leases = [existing_lease]
+        if blocking_leases:
+            return blocking_leases[0]
+        for other_lease in conflicts:
+            del self._leases[other_lease.session]
+        self._leases[session_id] = lease
         return None
 
-    def renew(self, session: int, now: float) -> bool:
-        """Keep a lease; False: there is none any more."""
-        if not self.holds(session, now):
+    def renew(self, session_id: int, now: float) -> bool:
+        """Renew the lease of a session. Return False if it has expired or does not exist."""
+        if not self.is_held(session_id, now):
             return False
-        lease = self._leases[session]
-        self._leases[session] = replace(lease, expires_at=min(now + self.lease_seconds, lease.ends_at))
+        lease = self._leases[session_id]
+        self._leases[session_id] = replace(lease, expires_at=min(now + self.lease_seconds, lease.renewable_until))
         return True
 
-    def release(self, session: int) -> None:
-        """Give a lease back, if there is one."""
-        self._leases.pop(session, None)
+    def release(self, session_id: int) -> None:
+        """Release the lease of a session, if it has one."""
+        self._leases.pop(session_id, None)
 
-    def holds(self, session: int, now: float) -> bool:
-        """Whether the session's lease is in force."""
-        lease = self._leases.get(session)
+    def is_held(self, session_id: int, now: float) -> bool:
+        """Return whether the session has an unexpired lease."""
+        lease = self._leases.get(session_id)
         return lease is not None and lease.expires_at > now
 
 
@@ -120,152 +132,154 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True, eq=False)
-class ServedSession:
-    """One session of a coordinator."""
+class ParticipantSession:
+    """The state of one session on a participant."""
 
-    name: int
+    session_id: int
     keyspace: str
     token_range: TokenRange
     owner: str
-    """The coordinator's endpoint."""
+    """The endpoint of the coordinator."""
     snapshot: ReplicaSnapshot | None = None
-    turn: int = -1
-    """Of the last comparison that was answered. One that is repeated gets the same answer."""
-    answer: pb.CompareResponse | None = None
-    hashes: int = 0
-    """Which hashes its coordinator speaks."""
-    owed_bytes: int = 0
-    """Of answers that the throttle has not been told of yet."""
-    closed: bool = False
-    comparing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    last_sequence: int = -1
+    """The sequence number of the last Compare request that was handled. A duplicate gets ``last_response`` again."""
+    last_response: pb.CompareResponse | None = None
+    hash_scheme: int = 0
+    """The hash function version and the epoch that the coordinator uses, encoded as one integer."""
+    deferred_bytes: int = 0
+    """The bytes of earlier calls that have not been charged to the throttle yet."""
+    is_closed: bool = False
+    compare_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def rows(self) -> ReplicaSnapshot:
-        """The snapshot.
+    def get_snapshot(self) -> ReplicaSnapshot:
+        """Return the snapshot of the session.
 
         Raises:
-            CallError: there is none.
-        """
+            CallError: The session has no snapshot.
+        """  # noqa: DOC501 - the error factory returns a CallError
         if self.snapshot is None:
-            raise lost_session()
+            raise session_lost_error()
         return self.snapshot
 
 
 @dataclass(slots=True, eq=False)
 class SessionRegistry:
-    """The answering side of one node. For its event loop."""
+    """The sessions of one node, and the dependencies that its request handlers share. Use it from the event loop."""
 
     replicas: Mapping[str, Replica]
-    marks: Mapping[str, ReplicaMarks]
+    watermarks: Mapping[str, WatermarkStore]
     membership: Membership
     config: RepairConfig
     transport: PeerTransport
     executor: Executor
     random: Random
-    spend: Spend
-    epoch_seconds: Callable[[], float]
+    throttle: ThrottleFunction
+    clock: Callable[[], float]
     leases: LeaseTable
-    """Also those that this node holds as a coordinator."""
-    sessions: dict[int, ServedSession] = field(default_factory=dict)
-    """Those that are open, by name."""
-    closed: OrderedDict[int, ServedSession] = field(default_factory=OrderedDict)
-    """The last ones that have closed, by name: late messages must not open them again."""
-    purges: dict[str, dict[TokenRange, int]] = field(default_factory=dict)
-    """By keyspace and range: all replicas have recorded that they are repaired up to this version."""
-    stopped: bool = False
+    """All leases on this node, including those that it holds as a coordinator."""
+    sessions: dict[int, ParticipantSession] = field(default_factory=dict)
+    """The open sessions, by ID."""
+    closed_sessions: OrderedDict[int, ParticipantSession] = field(default_factory=OrderedDict)
+    """The most recently closed sessions, by ID. They are kept so that a delayed message cannot reopen them."""
+    purge_permissions: dict[str, dict[TokenRange, int]] = field(default_factory=dict)
+    """The repaired watermark that all replicas have recorded, by keyspace and range."""
+    is_stopped: bool = False
 
-    async def in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
-        """Run work on a store in a worker thread.
+    async def run_in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+        """Return the result of a store operation, which runs in a worker thread.
 
         Raises:
-            CallError: the node is shutting down.
-        """
-        if self.stopped:
-            raise shutting_down()
+            CallError: The node is shutting down.
+        """  # noqa: DOC501 - the error factory returns a CallError
+        if self.is_stopped:
+            raise shutdown_error()
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
 
-    def holds(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
-        """Whether this node, and ``endpoint`` with it, holds every token of a range."""
-        held = [part for part in self.membership.ranges(keyspace) if not endpoint or endpoint in part.replicas]
-        return not subtract(token_range, [part.token_range for part in held])
+    def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
+        """Return whether this node holds every token of a range, and ``endpoint`` does too if it is given."""
+        local_ranges = [part for part in self.membership.ranges(keyspace) if not endpoint or endpoint in part.replicas]
+        return not subtract(token_range, [part.token_range for part in local_ranges])
 
     # --- sessions ---
 
     @property
     def snapshot_count(self) -> int:
-        """Sessions that hold a snapshot."""
+        """The number of sessions that hold a snapshot."""
         return sum(session.snapshot is not None for session in self.sessions.values())
 
-    def open(self, keyspace: str, token_range: TokenRange, owner: str, name: int) -> ServedSession | Lease:
-        """Open a session, or return the lease that is in the way; :meth:`sweep` closes what it supersedes."""
-        in_the_way = self.leases.acquire(keyspace, token_range, owner=owner, session=name, now=_now())
-        if in_the_way is not None:
-            return in_the_way
-        turn = self.closed[name].turn if name in self.closed else -1
-        return self.sessions.setdefault(name, ServedSession(name, keyspace, token_range, owner, turn=turn))
+    def open(self, keyspace: str, token_range: TokenRange, owner: str, session_id: int) -> ParticipantSession | Lease:
+        """Open a session, or return the conflicting lease. :meth:`close_expired` closes the sessions it supersedes."""
+        conflict = self.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=_now())
+        if conflict is not None:
+            return conflict
+        last_sequence = self.closed_sessions[session_id].last_sequence if session_id in self.closed_sessions else -1
+        return self.sessions.setdefault(
+            session_id, ParticipantSession(session_id, keyspace, token_range, owner, last_sequence=last_sequence)
+        )
 
-    def find(self, name: int) -> ServedSession | None:
-        """The open session of that name, its lease renewed."""
-        return self.sessions.get(name) if self.leases.renew(name, _now()) else None
+    def find(self, session_id: int) -> ParticipantSession | None:
+        """Renew the lease of an open session and return the session, or return None if it is not open."""
+        return self.sessions.get(session_id) if self.leases.renew(session_id, _now()) else None
 
-    def session(self, name: int) -> ServedSession:
-        """As :meth:`find`.
+    def get(self, session_id: int) -> ParticipantSession:
+        """Return an open session after renewing its lease.
 
         Raises:
-            CallError: it is not open.
-        """
-        session = self.find(name)
+            CallError: The session is not open.
+        """  # noqa: DOC501 - the error factory returns a CallError
+        session = self.find(session_id)
         if session is None:
-            raise lost_session()
+            raise session_lost_error()
         return session
 
-    async def close(self, session: ServedSession) -> None:
-        """Give snapshot and lease back, also when the caller is cancelled meanwhile. Idempotent."""
-        if session.closed:
+    async def close(self, session: ParticipantSession) -> None:
+        """Release a session's snapshot and lease, even if the caller is cancelled meanwhile. This is idempotent."""
+        if session.is_closed:
             return
-        session.closed = True
-        self.closed[session.name] = session
-        self.closed.move_to_end(session.name)
-        if len(self.closed) > FINISHED_SESSIONS_MAX:
-            self.closed.popitem(last=False)
-        if self.sessions.get(session.name) is session:
-            del self.sessions[session.name]
-            self.leases.release(session.name)
-        await self.drop_snapshot(session)
+        session.is_closed = True
+        self.closed_sessions[session.session_id] = session
+        self.closed_sessions.move_to_end(session.session_id)
+        if len(self.closed_sessions) > FINISHED_SESSIONS_MAX:
+            self.closed_sessions.popitem(last=False)
+        if self.sessions.get(session.session_id) is session:
+            del self.sessions[session.session_id]
+            self.leases.release(session.session_id)
+        await self.close_snapshot(session)
 
-    async def drop_snapshot(self, session: ServedSession) -> None:
-        """Close the snapshot; the session stays."""
+    async def close_snapshot(self, session: ParticipantSession) -> None:
+        """Close the snapshot of a session, but keep the session open."""
         snapshot, session.snapshot = session.snapshot, None
         if snapshot is not None:
             await close_in_thread(self.executor, snapshot.close)
 
-    async def sweep(self) -> None:
+    async def close_expired(self) -> None:
         """Close the sessions whose lease has expired or was taken over."""
         for session in list(self.sessions.values()):
-            if not self.leases.holds(session.name, _now()):
+            if not self.leases.is_held(session.session_id, _now()):
                 logger.warning(
-                    "repair session %016x of %s closed: its coordinator was silent for %g s, or has begun another one",
-                    session.name,
+                    "closed repair session %016x: its coordinator %s sent nothing for %g s or started a newer session",
+                    session.session_id,
                     session.owner,
                     self.leases.lease_seconds,
                 )
                 await self.close(session)
 
 
-def lost_session() -> CallError:
-    """The answer to messages of a session that is not open."""
+def session_lost_error() -> CallError:
+    """Return the error for a request whose session is not open."""
     return CallError(
         grpc.StatusCode.ABORTED,
-        "unknown repair session: it was closed, its coordinator was silent for too long, or this node was restarted",
+        "unknown repair session: it was closed, its lease expired, or this node was restarted",
     )
 
 
-def late_message() -> CallError:
-    """The answer to messages that a session has left behind."""
-    return CallError(grpc.StatusCode.ABORTED, "late message of a repair session that has gone on since")
+def late_request_error() -> CallError:
+    """Return the error for a delayed request that a later request of its session has superseded."""
+    return CallError(grpc.StatusCode.ABORTED, "late request: the repair session has already handled a newer one")
 
 
-def shutting_down() -> CallError:
-    """The answer to calls when the node stops."""
+def shutdown_error() -> CallError:
+    """Return the error for a request that arrives while the node is shutting down."""
     return CallError(grpc.StatusCode.UNAVAILABLE, "this node is shutting down")
 
 

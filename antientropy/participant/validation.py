@@ -1,7 +1,8 @@
-"""Answers comparisons of roots. With them sessions open, are renewed, and close.
+"""Handles Compare requests, which compare root hashes and also open, renew and close sessions.
 
-In this order: the lease, what the session records about deletes (the fence before anything is looked at), the roots,
-and only if those differ a snapshot. An equal pair opens nothing and reads no rows.
+A request is processed in this order: acquire the lease, update the tombstone watermarks (the write fence is raised
+before any rows are read), compare the roots, and open a snapshot only if they differ. If the replicas are in sync,
+nothing stays open and no rows are read.
 """
 
 from __future__ import annotations
@@ -15,13 +16,18 @@ import grpc
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core import hashing
-from antientropy.core import tombstones
+from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import PeerMessageError, TooLongAwayError
+from antientropy.errors import PeerMessageError, StaleReplicaError
 from antientropy.limits import SERVED_SESSIONS_MAX
-from antientropy.participant.sessions import Lease, ServedSession, SessionRegistry, late_message, lost_session
+from antientropy.participant.sessions import (
+    Lease,
+    ParticipantSession,
+    SessionRegistry,
+    late_request_error,
+    session_lost_error,
+)
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_not_stale
 from antientropy.rpc import codec
@@ -31,35 +37,35 @@ from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: A comparison waits so long for an index that is being made: a small one is there by then, and far below deadlines.
+#: How long a comparison waits for an index build. This is enough for a small index and far below the RPC deadline.
 _INDEX_WAIT_SECONDS: Final = 1.0
 
 
-class _Refused(Exception):  # noqa: N818 - no error: an answer
-    """The comparison is not made; ``refusal`` is the answer."""
+class _Rejected(Exception):  # noqa: N818 - this becomes a normal response, not an error status
+    """Aborts a comparison and carries the rejection to send in the response."""
 
-    def __init__(self, kind: pb.Refusal.Kind.ValueType, detail: str, holder: str = "") -> None:
-        self.refusal: Final = pb.Refusal(kind=kind, detail=detail, holder=holder)
+    def __init__(self, kind: pb.Rejection.Kind.ValueType, detail: str, holder: str = "") -> None:
+        self.rejection: Final = pb.Rejection(kind=kind, detail=detail, holder=holder)
         super().__init__(detail)
 
 
 class Validator:
-    """Answers Compare."""
+    """Handles Compare requests."""
 
-    def __init__(self, node: SessionRegistry) -> None:
-        self._node = node
-        self._opening_snapshots = 0
-        self._rebuilding: dict[Replica, Future[None]] = {}
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
+        self._pending_snapshot_count = 0
+        self._rebuilds: dict[Replica, Future[None]] = {}
 
     async def compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
-        """Compare roots; open, renew or close the session of the request."""
-        replica = self._node.replicas.get(request.keyspace)
+        """Compare the roots, and open, renew or close the session of the request."""
+        replica = self._registry.replicas.get(request.keyspace)
         try:
             if replica is not None and not replica.is_ready:
                 await self._wait_for_index(replica, request.keyspace)
             return await self._compare(request)
-        except _Refused as refused:
-            return pb.CompareResponse(refusal=refused.refusal)
+        except _Rejected as rejected:
+            return pb.CompareResponse(rejection=rejected.rejection)
 
     async def _wait_for_index(self, replica: Replica, keyspace: str) -> None:
         """Wait briefly for the replica's index, and reject the request if it is still being built.
@@ -68,7 +74,7 @@ class Validator:
 
         Raises:
             StoreError: The rows cannot be read. The next request retries the build.
-            _Refused: The index is not ready yet.
+            _Rejected: The index is not ready yet.
         """
         index_build = asyncio.wrap_future(replica.open_in_background())
         try:
@@ -76,254 +82,295 @@ class Validator:
                 return index_build.result()
         finally:
             index_build.cancel()
-        raise _Refused(
-            pb.Refusal.KIND_NOT_READY,
-            f"{self._node.membership.local_endpoint} is making its index of {keyspace}, "
-            f"{int(replica.build_progress * 100)}% done; repair again when it is ready",
+        raise _Rejected(
+            pb.Rejection.KIND_NOT_READY,
+            f"{self._registry.membership.local_endpoint} is building its index for {keyspace}, "
+            f"{int(replica.build_progress * 100)}% done; retry when it is ready",
         )
 
     async def _compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
         if not request.session:
             if request.open != pb.CompareRequest.OPEN_NONE:
-                raise PeerMessageError("a session is to be opened, but has no name")
-            keyspace, token_range = self._place(request)
-            floors = await self._node.in_thread(self._floors, keyspace, token_range, request)
-            replica = self._node.replicas[keyspace]
-            return await self._compare_roots(replica, token_range, request, floors, request.hashes)
-        known = self._node.find(request.session)
-        if known is None and request.session in self._node.closed:
-            before = self._node.closed[request.session]
-            if request.turn <= before.turn:
-                return _repeated(request, before)
-        session = await self._open(request) if known is None else known
-        if request.keyspace and (request.keyspace, codec.range_of(request)) != (session.keyspace, session.token_range):
-            raise PeerMessageError(f"session {session.name:016x} is of another keyspace or range")
-        async with session.comparing:
-            if request.turn <= session.turn:
-                return _repeated(request, session)
-            if session.closed:
-                # Its first caller had gone, and this is the repetition: as if it had come a moment later.
+                raise PeerMessageError("cannot open a session without a session ID")
+            keyspace, token_range = self._resolve_range(request)
+            purge_watermarks = await self._registry.run_in_thread(
+                self._merge_purge_watermarks, keyspace, token_range, request
+            )
+            replica = self._registry.replicas[keyspace]
+            return await self._compare_roots(replica, token_range, request, purge_watermarks, request.hash_scheme)
+        open_session = self._registry.find(request.session)
+        if open_session is None and request.session in self._registry.closed_sessions:
+            closed_session = self._registry.closed_sessions[request.session]
+            if request.sequence <= closed_session.last_sequence:
+                return _replay_response(request, closed_session)
+        session = await self._open_session(request) if open_session is None else open_session
+        if request.keyspace and (request.keyspace, codec.read_range(request)) != (
+            session.keyspace,
+            session.token_range,
+        ):
+            raise PeerMessageError(f"session {session.session_id:016x} belongs to a different keyspace or range")
+        async with session.compare_lock:
+            if request.sequence <= session.last_sequence:
+                return _replay_response(request, session)
+            if session.is_closed:
+                # This is a retry, and the session closed when the original call was abandoned. Treat it as a new call.
                 return await self._compare(request)
-            keeps = known is not None  # whatever fails
+            keep_open = open_session is not None  # If an error occurs, only a session that was already open stays open.
             try:
-                answer = await self._compare_in(session, request)
-                session.turn, session.answer = request.turn, answer
-                keeps = _keeps(request, answer)
-            except _Refused:
-                keeps = False
+                response = await self._compare_in_session(session, request)
+                session.last_sequence, session.last_response = request.sequence, response
+                keep_open = _should_keep_open(request, response)
+            except _Rejected:
+                keep_open = False
                 raise
             else:
-                return answer
+                return response
             finally:
-                if not keeps:
-                    await self._node.close(session)
+                if not keep_open:
+                    await self._registry.close(session)
 
-    async def _open(self, request: pb.CompareRequest) -> ServedSession:
-        """A session for a request that names all of it."""
+    async def _open_session(self, request: pb.CompareRequest) -> ParticipantSession:
+        """Open a session for a request, which must include the keyspace, the range and the owner."""
         if not request.keyspace:
-            raise lost_session()
-        keyspace, token_range = self._place(request)
-        owner = self._owner(request, keyspace, token_range)
-        if len(self._node.sessions) >= SERVED_SESSIONS_MAX:
-            raise _Refused(pb.Refusal.KIND_BUSY, f"{SERVED_SESSIONS_MAX} repair sessions are open here; try later")
-        session = self._node.open(keyspace, token_range, owner, request.session)
-        await self._node.sweep()
+            raise session_lost_error()
+        keyspace, token_range = self._resolve_range(request)
+        owner = self._resolve_owner(request, keyspace, token_range)
+        if len(self._registry.sessions) >= SERVED_SESSIONS_MAX:
+            raise _Rejected(
+                pb.Rejection.KIND_BUSY,
+                f"the limit of {SERVED_SESSIONS_MAX} open repair sessions is reached; retry later",
+            )
+        session = self._registry.open(keyspace, token_range, owner, request.session)
+        await self._registry.close_expired()
         if isinstance(session, Lease):
-            raise _Refused(
-                pb.Refusal.KIND_LEASED,
+            raise _Rejected(
+                pb.Rejection.KIND_LEASED,
                 f"{token_range} of {keyspace} is being repaired by {session.owner} (session {session.session:016x})",
                 session.owner,
             )
         return session
 
-    def _owner(self, request: pb.CompareRequest, keyspace: str, token_range: TokenRange) -> str:
-        """The coordinator: by name, or by its place among the replicas that both sides see alike."""
-        if not request.owner_place:
+    def _resolve_owner(self, request: pb.CompareRequest, keyspace: str, token_range: TokenRange) -> str:
+        """Return the coordinator's endpoint, which is sent either in full or as a position in the replica list."""
+        if not request.owner_position:
             return codec.check_endpoint(request.owner)
-        if not request.replicas:
-            raise PeerMessageError("an owner by its place among replicas that are not told")
-        self._check_ring(keyspace, token_range, request.replicas)
-        held = next(
+        if not request.replicas_hash:
+            raise PeerMessageError("the request has an owner position but no replica set hash")
+        self._check_ring(keyspace, token_range, request.replicas_hash)
+        replicas = next(
             part.replicas
-            for part in self._node.membership.ranges(keyspace)
+            for part in self._registry.membership.ranges(keyspace)
             if part.token_range.intersection(token_range) is not None
         )
-        if request.owner_place > len(held):
-            raise PeerMessageError(f"an owner at place {request.owner_place} of {len(held)} replicas")
-        return sorted(held)[request.owner_place - 1]
+        if request.owner_position > len(replicas):
+            raise PeerMessageError(
+                f"invalid owner position {request.owner_position}: the range has {len(replicas)} replicas"
+            )
+        return sorted(replicas)[request.owner_position - 1]
 
-    def _place(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
-        """Keyspace and range of a request: served here, and held by this node as a whole."""
-        keyspace, token_range = codec.check_keyspace(request.keyspace), codec.range_of(request)
-        if keyspace not in self._node.replicas:
-            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served here")
+    def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
+        """Return the keyspace and the range of a request, after checking that this node holds all of the range."""
+        keyspace, token_range = codec.check_keyspace(request.keyspace), codec.read_range(request)
+        if keyspace not in self._registry.replicas:
+            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
         self._check_ring(keyspace, token_range)
         return keyspace, token_range
 
-    def _check_ring(self, keyspace: str, token_range: TokenRange, replicas: int = 0) -> None:
-        """Refuse a range that this node does not hold, or that the coordinator believes on other replicas."""
-        node = self._node
-        if not node.holds(keyspace, token_range):
-            detail = f"{node.membership.local_endpoint} does not hold all of {token_range} of {keyspace}"
-        elif replicas and any(
-            codec.hash_of_replicas(held.replicas) != replicas
-            for held in node.membership.ranges(keyspace)
-            if held.token_range.intersection(token_range) is not None
+    def _check_ring(self, keyspace: str, token_range: TokenRange, replicas_hash: int = 0) -> None:
+        """Reject a range that this node does not hold, or for which the coordinator sees different replicas."""
+        registry = self._registry
+        if not registry.holds_range(keyspace, token_range):
+            detail = f"{registry.membership.local_endpoint} does not hold all of {token_range} in {keyspace}"
+        elif replicas_hash and any(
+            codec.hash_replicas(local_range.replicas) != replicas_hash
+            for local_range in registry.membership.ranges(keyspace)
+            if local_range.token_range.intersection(token_range) is not None
         ):
-            detail = f"{node.membership.local_endpoint} sees other replicas of {token_range} of {keyspace}"
+            detail = f"{registry.membership.local_endpoint} sees different replicas for {token_range} in {keyspace}"
         else:
             return
-        detail += ": the ring has changed, so repair again when it has settled"
-        raise _Refused(pb.Refusal.KIND_NOT_A_REPLICA, detail)
+        detail += ": the ring has changed; run the repair again when the ring is stable"
+        raise _Rejected(pb.Rejection.KIND_NOT_A_REPLICA, detail)
 
-    async def _compare_in(self, session: ServedSession, request: pb.CompareRequest) -> pb.CompareResponse:
-        """One comparison of a session: what it records first, then roots, then, if they differ, a new snapshot."""
-        node, keyspace, token_range = self._node, session.keyspace, session.token_range
-        self._check_ring(keyspace, token_range, request.replicas)
-        theirs = self._checked(session, request)
-        recorded = await self._record(session, request)
-        await node.drop_snapshot(session)
-        session.hashes = request.hashes or session.hashes
-        floors = await node.in_thread(self._floors, keyspace, token_range, request)
-        replica = node.replicas[keyspace]
-        answer = await self._compare_roots(replica, token_range, request, floors, session.hashes)
-        answer.repaired_version = recorded
-        if answer.hashes or answer.equal or request.open == pb.CompareRequest.OPEN_NONE:
-            return answer
-        snapshot = await self._open_snapshot(session, replica, floors)
-        # What was purged before the snapshot was opened is gone from it: floors must be no less.
-        has_purged = not np.array_equal(await node.in_thread(self._floors, keyspace, token_range, request), floors)
-        if has_purged or snapshot.root == theirs or snapshot.epoch != codec.decode_hashes(session.hashes)[1]:
-            # Something has changed since the roots were compared.
-            return await self._compare_in(session, request)
+    async def _compare_in_session(self, session: ParticipantSession, request: pb.CompareRequest) -> pb.CompareResponse:
+        """Update the watermarks, compare the roots, and open a new snapshot for the session if they differ."""
+        registry, keyspace, token_range = self._registry, session.keyspace, session.token_range
+        self._check_ring(keyspace, token_range, request.replicas_hash)
+        remote_root = self._validate_request(session, request)
+        repaired_version = await self._update_watermarks(session, request)
+        await registry.close_snapshot(session)
+        session.hash_scheme = request.hash_scheme or session.hash_scheme
+        purge_watermarks = await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request)
+        replica = registry.replicas[keyspace]
+        response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
+        response.repaired_version = repaired_version
+        if response.hash_scheme or response.equal or request.open == pb.CompareRequest.OPEN_NONE:
+            return response
+        snapshot = await self._open_snapshot(session, replica, purge_watermarks)
+        # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
+        has_purged = not np.array_equal(
+            await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request), purge_watermarks
+        )
+        if (
+            has_purged
+            or snapshot.root == remote_root
+            or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
+        ):
+            # The replica has changed since the roots were compared, so start over.
+            return await self._compare_in_session(session, request)
         if not request.forced:
             try:
-                local = node.membership.local_endpoint
-                await node.in_thread(check_not_stale, node.marks[keyspace], snapshot, floors, local, node.config)
-            except TooLongAwayError as error:
-                raise _Refused(pb.Refusal.KIND_TOO_LONG_AWAY, str(error)) from None
-        answer.rows_more = snapshot.root.count - request.row_count
-        return answer
+                local_endpoint = registry.membership.local_endpoint
+                await registry.run_in_thread(
+                    check_not_stale,
+                    registry.watermarks[keyspace],
+                    snapshot,
+                    purge_watermarks,
+                    local_endpoint,
+                    registry.config,
+                )
+            except StaleReplicaError as error:
+                raise _Rejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
+        response.row_count_delta = snapshot.root.count - request.row_count
+        return response
 
-    def _checked(self, session: ServedSession, request: pb.CompareRequest) -> Root:
-        """All that can be wrong with a request, before any of it is recorded. Returns the coordinator's root."""
-        floors = codec.decode_floors(request.floors, session.token_range)
+    def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
+        """Validate a request in full before any of it is recorded, and return the coordinator's root."""
+        purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
         if request.repaired_version:
-            self._check_past(int(floors.max()))
-        _, epoch = codec.decode_hashes(request.hashes or session.hashes)
-        codec.check_epoch(epoch, self._node.replicas[session.keyspace].epoch)
+            self._check_not_in_future(int(purge_watermarks.max()))
+        _, epoch = codec.decode_hash_scheme(request.hash_scheme or session.hash_scheme)
+        codec.check_epoch(epoch, self._registry.replicas[session.keyspace].epoch)
         for version in (request.repaired_version, request.purge_version):
             if version:
-                self._past_version(version)
-        return codec.root_of(request.root_digest, request.row_count)
+                self._decode_past_version(version)
+        return codec.decode_root(request.root_digest, request.row_count)
 
-    async def _record(self, session: ServedSession, request: pb.CompareRequest) -> bytes:
-        """Fence, confirmation and permission of a request. Returns what answers the confirmation."""
-        marks = self._node.marks[session.keyspace]
+    async def _update_watermarks(self, session: ParticipantSession, request: pb.CompareRequest) -> bytes:
+        """Apply a request's purge permission, write fence and confirmation.
+
+        Returns:
+            The encoded repaired watermark if the request confirms a session, and empty bytes otherwise.
+        """
+        watermark_store = self._registry.watermarks[session.keyspace]
         if request.purge_version:
-            permitted = self._node.purges.setdefault(session.keyspace, {})
-            permitted[session.token_range] = self._past_version(request.purge_version)
+            permissions = self._registry.purge_permissions.setdefault(session.keyspace, {})
+            permissions[session.token_range] = self._decode_past_version(request.purge_version)
         if request.repaired_version:
-            as_of = self._past_version(request.repaired_version)
-            told = codec.decode_floors(request.floors, session.token_range)
-            await self._node.in_thread(marks.raise_fence, session.name, session.token_range, as_of, told)
+            fence_version = self._decode_past_version(request.repaired_version)
+            remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
+            await self._registry.run_in_thread(
+                watermark_store.raise_fence, session.session_id, session.token_range, fence_version, remote_watermarks
+            )
         if not request.confirmed_session:
             return b""
-        held = [part.token_range for part in self._node.membership.ranges(session.keyspace)]
-        floors = codec.decode_floors(request.floors, session.token_range)
-        await self._node.in_thread(marks.confirm, request.confirmed_session, held, floors)
-        return codec.encode_version(await self._node.in_thread(marks.read_repaired_version, session.token_range))
+        local_ranges = [part.token_range for part in self._registry.membership.ranges(session.keyspace)]
+        purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
+        await self._registry.run_in_thread(
+            watermark_store.confirm, request.confirmed_session, local_ranges, purge_watermarks
+        )
+        return codec.encode_version(
+            await self._registry.run_in_thread(watermark_store.read_repaired_version, session.token_range)
+        )
 
-    def _past_version(self, data: bytes) -> int:
-        """A version of the past: a fence in the future would keep the application's own writes out."""
+    def _decode_past_version(self, data: bytes) -> int:
+        """Decode a version and check that it is in the past. A future write fence would block application writes."""
         version = codec.decode_version(data)
-        self._check_past(version)
+        self._check_not_in_future(version)
         return version
 
-    def _check_past(self, version: int) -> None:
-        version_at = self._node.config.version_at
+    def _check_not_in_future(self, version: int) -> None:
+        version_at = self._registry.config.version_at
         if version_at is None:
-            raise PeerMessageError("versions tell no time here, so nothing is recorded; set version_at on every node")
-        if version > version_at(self._node.epoch_seconds()):
-            raise PeerMessageError(f"version {version} lies in the future of this node; look at the clocks of both")
+            raise PeerMessageError("cannot record watermarks because version_at is not set; set it on every node")
+        if version > version_at(self._registry.clock()):
+            raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
 
-    def _floors(self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest) -> NDArray[np.uint64]:
-        """The greatest floors of both sides."""
+    def _merge_purge_watermarks(
+        self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest
+    ) -> NDArray[np.uint64]:
+        """Return the higher of the local and the coordinator's purge watermark for each bucket."""
         if request.forced:
-            return codec.NO_FLOORS
-        theirs = codec.decode_floors(request.floors, token_range)
-        own = self._node.marks[keyspace].read().floors
-        return tombstones.merged(theirs, np.where(tombstones.buckets_touched(token_range), own, np.uint64(0)))
+            return codec.NO_PURGE_WATERMARKS
+        remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, token_range)
+        local_watermarks = self._registry.watermarks[keyspace].read().floors
+        return tombstones.merged(
+            remote_watermarks, np.where(tombstones.overlapping_buckets(token_range), local_watermarks, np.uint64(0))
+        )
 
     async def _compare_roots(
         self,
         replica: Replica,
         token_range: TokenRange,
         request: pb.CompareRequest,
-        floors: NDArray[np.uint64],
-        hashes: int,
+        purge_watermarks: NDArray[np.uint64],
+        hash_scheme: int,
     ) -> pb.CompareResponse:
-        theirs = codec.root_of(request.root_digest, request.row_count)
-        hash_version, epoch = codec.decode_hashes(hashes)
+        remote_root = codec.decode_root(request.root_digest, request.row_count)
+        hash_version, epoch = codec.decode_hash_scheme(hash_scheme)
         if hash_version != hashing.HASH_VERSION:
-            raise _Refused(
-                pb.Refusal.KIND_HASH_VERSION,
-                f"hash version {hash_version} is not spoken by {self._node.membership.local_endpoint} (but "
-                f"{hashing.HASH_VERSION}); run one release on all replicas",
+            raise _Rejected(
+                pb.Rejection.KIND_HASH_VERSION,
+                f"hash version {hash_version} is not supported by {self._registry.membership.local_endpoint}, "
+                f"which uses version {hashing.HASH_VERSION}; run the same release on all replicas",
             )
-        ours = await self._node.in_thread(replica.root, token_range, floors)
-        own = replica.epoch
-        if epoch != own:
-            self._follow_epoch(replica, epoch, own)
-            # That of before, although the hashes of few rows may be ready by now: nothing was compared.
-            return pb.CompareResponse(hashes=codec.encode_hashes(hashing.HASH_VERSION, own))
-        equal = ours == theirs
-        answer = pb.CompareResponse(equal=equal, rows_more=0 if equal else ours.count - theirs.count)
-        # Those of an equal replica count as well: a third one may hold what was deleted there and purged.
-        encoded = codec.encode_floors(floors, token_range)
-        if encoded != request.floors:
-            answer.floors = encoded
-        return answer
+        local_root = await self._registry.run_in_thread(replica.root, token_range, purge_watermarks)
+        local_epoch = replica.epoch
+        if epoch != local_epoch:
+            self._adopt_epoch(replica, epoch, local_epoch)
+            # Report the old epoch even if a small index has already been rebuilt, because nothing was compared.
+            return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, local_epoch))
+        is_equal = local_root == remote_root
+        response = pb.CompareResponse(
+            equal=is_equal, row_count_delta=0 if is_equal else local_root.count - remote_root.count
+        )
+        # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
+        encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, token_range)
+        if encoded_watermarks != request.purge_watermarks:
+            response.purge_watermarks = encoded_watermarks
+        return response
 
-    def _follow_epoch(self, replica: Replica, epoch: int, own: int) -> None:
-        """Make the hashes anew in the epoch of a peer that is ahead; it asks again."""
-        codec.check_epoch(epoch, own)
-        before = self._rebuilding.get(replica)
-        if epoch > own and (before is None or before.done()):
-            logger.info("hashes are made anew in epoch %d, which a peer uses; that of before was %d", epoch, own)
-            self._rebuilding[replica] = replica.rebuild(epoch)
+    def _adopt_epoch(self, replica: Replica, epoch: int, local_epoch: int) -> None:
+        """Start rebuilding the index if the peer's hash epoch is newer. The peer will retry its comparison."""
+        codec.check_epoch(epoch, local_epoch)
+        previous_rebuild = self._rebuilds.get(replica)
+        if epoch > local_epoch and (previous_rebuild is None or previous_rebuild.done()):
+            logger.info("rebuilding the index for hash epoch %d to match a peer (was %d)", epoch, local_epoch)
+            self._rebuilds[replica] = replica.rebuild(epoch)
 
     async def _open_snapshot(
-        self, session: ServedSession, replica: Replica, floors: NDArray[np.uint64]
+        self, session: ParticipantSession, replica: Replica, purge_watermarks: NDArray[np.uint64]
     ) -> ReplicaSnapshot:
-        node = self._node
-        if node.snapshot_count + self._opening_snapshots >= node.config.sessions_max:
-            raise _Refused(
-                pb.Refusal.KIND_BUSY,
-                f"{node.config.sessions_max} repair sessions are open at {node.membership.local_endpoint}; "
-                "try again when one has ended",
+        registry = self._registry
+        if registry.snapshot_count + self._pending_snapshot_count >= registry.config.sessions_max:
+            raise _Rejected(
+                pb.Rejection.KIND_BUSY,
+                f"{registry.config.sessions_max} repair sessions are already open on "
+                f"{registry.membership.local_endpoint}; retry when one has finished",
             )
-        self._opening_snapshots += 1
+        self._pending_snapshot_count += 1
         try:
-            snapshot = await open_in_thread(node.executor, partial(replica.snapshot, session.token_range, floors))
+            snapshot = await open_in_thread(
+                registry.executor, partial(replica.snapshot, session.token_range, purge_watermarks)
+            )
         finally:
-            self._opening_snapshots -= 1
-        if session.closed or node.stopped:
-            await close_in_thread(node.executor, snapshot.close)
-            raise lost_session()
+            self._pending_snapshot_count -= 1
+        if session.is_closed or registry.is_stopped:
+            await close_in_thread(registry.executor, snapshot.close)
+            raise session_lost_error()
         session.snapshot = snapshot
         return snapshot
 
 
-def _repeated(request: pb.CompareRequest, session: ServedSession) -> pb.CompareResponse:
-    """The answer that was given before; a comparison that came too late has none."""
-    if request.turn < session.turn or session.answer is None:
-        raise late_message()
-    return session.answer
+def _replay_response(request: pb.CompareRequest, session: ParticipantSession) -> pb.CompareResponse:
+    """Return the cached response for a duplicate request, or raise an error for an outdated one."""
+    if request.sequence < session.last_sequence or session.last_response is None:
+        raise late_request_error()
+    return session.last_response
 
 
-def _keeps(request: pb.CompareRequest, answer: pb.CompareResponse) -> bool:
-    """Whether the session is open after this answer."""
-    if answer.hashes or request.open == pb.CompareRequest.OPEN_NONE:
+def _should_keep_open(request: pb.CompareRequest, response: pb.CompareResponse) -> bool:
+    """Return whether the session stays open after this response."""
+    if response.hash_scheme or request.open == pb.CompareRequest.OPEN_NONE:
         return False
-    return request.open == pb.CompareRequest.OPEN_ALWAYS or not answer.equal
+    return request.open == pb.CompareRequest.OPEN_ALWAYS or not response.equal

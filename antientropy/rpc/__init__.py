@@ -1,1 +1,1 @@
-"""Carries repair requests between nodes: the client, the codec, the gRPC transport and the throttle."""
+"""The RPC layer of repair: the client, the codec, the gRPC transport and the throttle."""

@@ -1,9 +1,9 @@
-"""The asking side of the peer protocol: typed calls to one replica, each with a deadline, repeated, checked, counted.
+"""The client side of the peer protocol: typed calls to one replica, with deadlines, retries, validation and accounting.
 
-Every request may be repeated: the answering side answers a repeated one as it did before. So a call that was cut off or
-not answered in time is made again, after a pause that doubles and is drawn (full jitter would be as good; half of it
-fixed keeps the least pause), a bounded number of times. Everything that can go wrong with a peer leaves here as
-:class:`~antientropy.errors.PeerError`.
+Every request is idempotent, because the participant gives a duplicate the same response as the original. A call that is
+interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Full
+jitter would work as well, but keeping half of the delay fixed guarantees a minimum delay. Every failure of a peer is
+raised as :class:`~antientropy.errors.PeerError`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig
-from antientropy.core.diff.messages import LocateAnswer, LocateRequest
+from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
@@ -31,71 +31,77 @@ from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.models import RepairStatistics
 from antientropy.replica.indexed import in_thread
 from antientropy.rpc import codec
-from antientropy.rpc.codec import CallTrace, Moved, OpenSession, Refusal, RootsAnswer
-from antientropy.rpc.transport import CallError, PeerCalls
+from antientropy.rpc.codec import CallTrace, CompareResult, OpenSession, Rejection, TransferResult
+from antientropy.rpc.transport import CallError, PeerConnection
 from antientropy.v1 import repair_pb2 as pb
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 Result = TypeVar("Result")
 
-#: Called with the size of a message before it is sent or its rows are stored, see ``Throttle.spend``.
-Spend = Callable[[int], Awaitable[None]]
+#: A function that waits until a message of the given size may be sent or stored. See ``Throttle.acquire``.
+ThrottleFunction = Callable[[int], Awaitable[None]]
 
-#: Told how many rows of a transfer have travelled so far; less again when it is repeated.
-Progress = Callable[[int], None]
+#: A callback that receives the number of rows sent so far in a transfer. The number decreases when a retry starts.
+ProgressCallback = Callable[[int], None]
 
-_REPEATABLE: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
+_RETRYABLE_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
 
 
-def _nobody(rows: int) -> None:
-    """Nobody wants to know."""
+def _ignore_progress(rows: int) -> None:
+    """Discard a progress report."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """How often and how late a call is repeated that was cut off or not answered in time."""
+    """The attempt limit and backoff for calls that are interrupted or time out."""
 
     attempts_max: int = 4
-    """With deadlines of 10 s: 40 s, after which a peer is as good as dead."""
-    first_seconds: float = 0.1
-    """The first pause; each further one is twice as long ..."""
-    pause_seconds_max: float = 2.0
-    """... up to this: the rhythm of heartbeats."""
+    """The maximum number of attempts. With a 10 s deadline they take 40 s, after which the peer is presumed dead."""
+    initial_delay_seconds: float = 0.1
+    """The delay before the first retry. It doubles with each further retry."""
+    delay_seconds_max: float = 2.0
+    """The upper limit of the delay, which matches the default heartbeat interval."""
 
-    def pause_seconds(self, attempt: int, random: Random) -> float:
-        """The pause after attempt 0, 1, ...: between half and all of the doubled first one."""
-        whole: float = min(self.pause_seconds_max, self.first_seconds * 2**attempt)
-        return whole * (0.5 + 0.5 * random.random())
-
-
-class _CutOffError(PeerError):
-    """A call that may be made again."""
+    def compute_delay(self, attempt: int, random: Random) -> float:
+        """Return the delay after the zero-based ``attempt``: a random 50% to 100% of the exponential backoff."""
+        backoff_seconds: float = min(self.delay_seconds_max, self.initial_delay_seconds * 2**attempt)
+        return backoff_seconds * (0.5 + 0.5 * random.random())
 
 
-async def unthrottled(_size: int) -> None:
-    """Spend nothing."""
+class _RetryableError(PeerError):
+    """A call was interrupted or timed out, and may be retried."""
+
+
+async def no_throttle(_size_bytes: int) -> None:
+    """Return immediately. This stands in for the throttle when there is none."""
 
 
 class PeerClient:
-    """Calls to one peer about one range of one keyspace, under one session. Counts into ``statistics``.
+    """A client for one session with one peer, which covers one range of one keyspace.
 
     Args:
-        endpoint: The peer.
-        calls: Where its calls go: ``transport.calls(endpoint)``.
-        session: Of :func:`antientropy.participant.sessions.new_session`; another one for each range, the same one for all peers.
-        owner: The coordinator's endpoint.
-        statistics: Its ``find_bytes``, ``move_bytes`` and ``requests`` are counted here; may be shared by clients.
-        random: For the pauses between attempts.
-        alive: False: the failure detector holds the peer for dead; its calls are not repeated any more.
-        spend: The throttle.
-        trace: Told of every request.
-        executor: Where rows are encoded and decoded; None: the loop's own worker threads.
+        endpoint: The ``host:port`` of the peer.
+        connection: The connection to the peer.
+        keyspace: The keyspace of the session.
+        token_range: The range of the session.
+        session: The session ID. It is unique to each range, and the same for all peers of that range.
+        owner: The endpoint of the coordinator.
+        config: The timeouts to use.
+        statistics: The object whose ``find_bytes``, ``move_bytes`` and ``requests`` this client increments. Several
+            clients may share it.
+        random: The source of jitter for retries.
+        retry: The retry policy. If None, the defaults are used.
+        is_alive: A function that returns False once the failure detector considers the peer down. Calls are not
+            retried after that.
+        throttle: A function that waits until a message of the given size may be sent.
+        trace: A callback that is invoked after every request.
+        executor: The executor that encodes and decodes rows. If None, the event loop's default executor is used.
     """
 
     def __init__(
         self,
         endpoint: str,
-        calls: PeerCalls,
+        connection: PeerConnection,
         *,
         keyspace: str,
         token_range: TokenRange,
@@ -105,16 +111,16 @@ class PeerClient:
         statistics: RepairStatistics,
         random: Random,
         retry: RetryPolicy | None = None,
-        alive: Callable[[], bool] = lambda: True,
-        spend: Spend = unthrottled,
+        is_alive: Callable[[], bool] = lambda: True,
+        throttle: ThrottleFunction = no_throttle,
         trace: Callable[[CallTrace], None] = lambda _trace: None,
         executor: Executor | None = None,
     ) -> None:
         self.endpoint: Final = endpoint
         self.session: Final = session
-        self.requests = 0
-        """Requests to this peer so far: of a pair whose requests wait for each other, its round trips."""
-        self._calls = calls
+        self.request_count = 0
+        """The number of requests sent to this peer. They are sequential, so this is also the number of round trips."""
+        self._connection = connection
         self._keyspace = keyspace
         self._range = token_range
         self._owner = owner
@@ -122,26 +128,26 @@ class PeerClient:
         self._statistics = statistics
         self._random = random
         self._retry = RetryPolicy() if retry is None else retry
-        self._alive = alive
-        self._spend = spend
-        self._owed_bytes = 0
-        """Of answers that have come: nobody knew their size before, so what follows pays for them."""
+        self._is_alive = is_alive
+        self._throttle = throttle
+        self._deferred_bytes = 0
+        """The bytes of responses that are charged to the next message, because their size was not known in advance."""
         self._trace = trace
         self._executor = executor
-        self._open = False
-        self._to_close = False
+        self._is_open = False
+        self._needs_close = False
         self._epoch = 0
-        self._turn = 0
+        self._sequence = 0
 
     @property
-    def session_open(self) -> bool:
-        """Whether the peer holds a lease, and most often a snapshot, for this client."""
-        return self._open
+    def is_session_open(self) -> bool:
+        """Whether the peer holds a lease, and usually also a snapshot, for this client."""
+        return self._is_open
 
     async def compare(
         self,
         root: Root,
-        floors: NDArray[np.uint64] | None = None,
+        purge_watermarks: NDArray[np.uint64] | None = None,
         *,
         epoch: int = 0,
         open_session: OpenSession = OpenSession.IF_UNEQUAL,
@@ -150,384 +156,431 @@ class PeerClient:
         purge_version: int = 0,
         forced: bool = False,
         replicas: Sequence[str] = (),
-    ) -> RootsAnswer:
-        """Compare the own root with the peer's, and open, renew or close the session there. One round trip.
+    ) -> CompareResult:
+        """Compare the local root with the peer's in one round trip, and open, renew or close the session on the peer.
 
-        Also the verification: with the session open, the peer compares what it holds now. The last three arguments are
-        told only while the session is not open; their rules are those of ``core/deletes.py``.
+        This call also verifies a repair: if the session is open, the peer compares its current rows. The arguments
+        ``repaired_version``, ``confirmed_session``, ``purge_version`` and ``replicas`` are sent only while the session
+        is not open. :mod:`antientropy.core.tombstones` explains their rules.
 
         Args:
-            root: Of the range, its tombstones below ``floors`` left out.
-            floors: Shape (256,), by bucket; None: all 0.
-            epoch: The seed epoch that ``root`` was made with.
-            open_session: See :class:`OpenSession`.
-            repaired_version: What the session counts for if it is complete. The peer closes the past below it, durably,
-                before it looks at its rows, and remembers that it takes part.
-            confirmed_session: An earlier session of this range (its name) that was complete: recorded durably if the
-                peer took part in it since its last start.
-            purge_version: Every replica has recorded that it is repaired up to here.
-            replicas: Endpoints of all replicas of the range, the own one too: told with ``repaired_version``, and
-                refused (NOT_A_REPLICA) by a peer that sees another ring. Empty: not compared.
-            forced: Also with a replica that was away for too long; no tombstone is left out on either side.
+            root: The local root of the range, excluding tombstones below ``purge_watermarks``.
+            purge_watermarks: The purge watermark of each bucket, with shape (256,). None means all zeros.
+            epoch: The hash epoch of ``root``.
+            open_session: The condition under which the peer opens the session or keeps it open.
+            repaired_version: The version up to which the range counts as repaired if the session completes. Before the
+                peer reads its rows, it durably raises its write fence to this version and notes its participation.
+            confirmed_session: The ID of an earlier session for this range that completed. The peer durably records it
+                as repaired if it participated in that session and has not restarted since.
+            purge_version: The repaired watermark that every replica has recorded.
+            forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
+            replicas: The endpoints of all replicas of the range, including this node. They are sent along with
+                ``repaired_version``, and a peer that sees a different ring rejects the request with NOT_A_REPLICA. If
+                empty, the ring is not checked.
+
+        Returns:
+            The result of the comparison. A rejection is part of the result and is not raised as an error.
 
         Raises:
-            PeerError: the peer failed or broke the protocol. A refusal is no error, but in the answer.
+            PeerError: The peer failed or violated the protocol.
         """
-        bounds = codec.NO_FLOORS if floors is None else floors
+        watermarks = codec.NO_PURGE_WATERMARKS if purge_watermarks is None else purge_watermarks
         request = pb.CompareRequest(
             open=open_session.value,
             root_digest=root.digest if root.count else b"",
             row_count=root.count,
-            floors=codec.encode_floors(bounds, self._range),
+            purge_watermarks=codec.encode_purge_watermarks(watermarks, self._range),
             forced=forced,
         )
-        if not self._open or epoch != self._epoch:
-            request.hashes, self._epoch = codec.encode_hashes(HASH_VERSION, epoch), epoch
-        if not self._open:
+        if not self._is_open or epoch != self._epoch:
+            request.hash_scheme, self._epoch = codec.encode_hash_scheme(HASH_VERSION, epoch), epoch
+        if not self._is_open:
             request.keyspace, request.owner = self._keyspace, self._owner
-            codec.put_range(request, self._range)
+            codec.write_range(request, self._range)
             request.repaired_version = codec.encode_version(repaired_version)
             request.confirmed_session = confirmed_session
             request.purge_version = codec.encode_version(purge_version)
             if repaired_version and replicas:
-                request.replicas = codec.hash_of_replicas(replicas)
+                request.replicas_hash = codec.hash_replicas(replicas)
                 if self._owner in replicas:
-                    request.owner, request.owner_place = "", 1 + sorted(replicas).index(self._owner)
-        if self._open or open_session is not OpenSession.NEVER:
-            request.session, request.turn = self.session, self._turn
-            self._turn += 1
-            # Until the answer is known, the peer may have opened it.
-            self._to_close = True
-        answer = await self._unary("Compare", request, pb.CompareResponse)
-        with self._peer_errors():
-            result = self._roots_answer(answer, root, bounds, epoch)
-        wanted = open_session is OpenSession.ALWAYS or (open_session is OpenSession.IF_UNEQUAL and not result.equal)
-        self._open = self._to_close = wanted and result.refusal is None and result.epoch == epoch
+                    request.owner, request.owner_position = "", 1 + sorted(replicas).index(self._owner)
+        if self._is_open or open_session is not OpenSession.NEVER:
+            request.session, request.sequence = self.session, self._sequence
+            self._sequence += 1
+            # If the response is lost, the peer may still have opened the session.
+            self._needs_close = True
+        response = await self._call_unary("Compare", request, pb.CompareResponse)
+        with self._translate_errors():
+            result = self._parse_compare_response(response, root, watermarks, epoch)
+        should_be_open = open_session is OpenSession.ALWAYS or (
+            open_session is OpenSession.IF_UNEQUAL and not result.equal
+        )
+        self._is_open = self._needs_close = should_be_open and result.rejection is None and result.epoch == epoch
         return result
 
-    def _roots_answer(
-        self, answer: pb.CompareResponse, root: Root, floors: NDArray[np.uint64], epoch: int
-    ) -> RootsAnswer:
-        if answer.HasField("refusal"):
-            return RootsAnswer(False, 0, floors, epoch, refusal=Refusal.of(answer.refusal))
-        recorded = codec.decode_version(answer.repaired_version)
-        theirs = np.maximum(floors, codec.decode_floors(answer.floors, self._range))
-        if answer.equal:
-            return RootsAnswer(True, root.count, theirs, epoch, recorded)
-        if answer.hashes:
-            told = codec.decode_hashes(answer.hashes)[1]
-            codec.check_epoch(told, epoch)
-            if told == epoch:
-                # The session has ended there, so it must not pass for one that is open.
-                raise PeerMessageError(f"hashes of another epoch than {epoch}, which is also {told}")
-            return RootsAnswer(False, 0, theirs, told, recorded)
-        count = root.count + answer.rows_more
+    def _parse_compare_response(
+        self, response: pb.CompareResponse, root: Root, purge_watermarks: NDArray[np.uint64], epoch: int
+    ) -> CompareResult:
+        if response.HasField("rejection"):
+            return CompareResult(
+                False, 0, purge_watermarks, epoch, rejection=Rejection.from_message(response.rejection)
+            )
+        repaired_version = codec.decode_version(response.repaired_version)
+        merged_watermarks = np.maximum(
+            purge_watermarks, codec.decode_purge_watermarks(response.purge_watermarks, self._range)
+        )
+        if response.equal:
+            return CompareResult(True, root.count, merged_watermarks, epoch, repaired_version)
+        if response.hash_scheme:
+            peer_epoch = codec.decode_hash_scheme(response.hash_scheme)[1]
+            codec.check_epoch(peer_epoch, epoch)
+            if peer_epoch == epoch:
+                # The peer has closed the session, so this response must not be mistaken for one that leaves it open.
+                raise PeerMessageError(f"the response reports a hash epoch mismatch, but both epochs are {epoch}")
+            return CompareResult(False, 0, merged_watermarks, peer_epoch, repaired_version)
+        count = root.count + response.row_count_delta
         if count < 0:
-            raise PeerMessageError(f"a replica of {count} rows")
-        return RootsAnswer(False, count, theirs, epoch, recorded)
+            raise PeerMessageError(f"invalid row count: expected at least 0, got {count}")
+        return CompareResult(False, count, merged_watermarks, epoch, repaired_version)
 
-    async def locate(self, request: LocateRequest) -> LocateAnswer:
-        """One step of the locator (:class:`antientropy.core.diff.locator.Locator`), on the snapshot of the session.
+    async def locate(self, request: LocateRequest) -> LocateReply:
+        """Run one step of the search for differences against the peer's snapshot.
+
+        Returns:
+            The decoded response, to be fed to the :class:`~antientropy.core.diff.locator.Locator`.
 
         Raises:
-            PeerError: the peer failed or broke the protocol.
+            PeerError: The peer failed or violated the protocol.
         """
         message = pb.LocateRequest(session=self.session, body=request.encode())
-        answer = await self._paid("Locate", message, pb.LocateResponse)
-        return await in_thread(self._executor, self._located, answer.body, request)
+        response = await self._call_throttled("Locate", message, pb.LocateResponse)
+        return await in_thread(self._executor, self._decode_locate_response, response.body, request)
 
-    def _located(self, body: bytes, request: LocateRequest) -> LocateAnswer:
-        """Decode and check. Runs in a worker thread: an answer may be a mebibyte."""
-        with self._peer_errors():
-            return LocateAnswer.decode(body, request)
+    def _decode_locate_response(self, body: bytes, request: LocateRequest) -> LocateReply:
+        """Decode and validate a response. This runs in a worker thread, because the response can be 1 MiB long."""
+        with self._translate_errors():
+            return LocateReply.decode(body, request)
 
     async def fetch(self, tokens: NDArray[np.uint64]) -> AsyncGenerator[list[Row], None]:
-        """The rows at some tokens (strictly ascending), chunk by chunk, each checked whole against its digest.
+        """Fetch the rows at ``tokens``, which must be strictly ascending.
 
-        What is cut off is asked for again, but what has arrived; no row is given twice.
+        If the stream is interrupted, only the missing rows are requested again. No row is yielded twice.
+
+        Yields:
+            Chunks of rows, each verified against its digest.
         """
-        wanted = frozenset(tokens.tolist())
-        keys: set[bytes] = set()
-        whole: set[int] = set()
+        requested_tokens = frozenset(tokens.tolist())
+        seen_keys: set[bytes] = set()
+        completed_tokens: set[int] = set()
         attempt = 0
         while True:
-            left = np.array([token for token in tokens.tolist() if token not in whole], np.uint64)
-            request = pb.FetchRequest(session=self.session, tokens=codec.encode_tokens(left))
+            remaining_tokens = np.array(
+                [token for token in tokens.tolist() if token not in completed_tokens], np.uint64
+            )
+            request = pb.FetchRequest(session=self.session, tokens=codec.encode_tokens(remaining_tokens))
             try:
-                async with aclosing(self._chunks("Fetch", request, attempt)) as messages:
+                async with aclosing(self._stream_responses("Fetch", request, attempt)) as messages:
                     async for message in messages:
-                        arrived = await in_thread(self._executor, self._rows_of, _typed(message, pb.RowColumns), wanted)
-                        rows = [row for row in arrived if row.key not in keys]
+                        chunk_rows = await in_thread(
+                            self._executor, self._decode_chunk, _expect_type(message, pb.RowColumns), requested_tokens
+                        )
+                        rows = [row for row in chunk_rows if row.key not in seen_keys]
                         if not rows:
                             continue
-                        keys.update(row.key for row in rows)
-                        # The last token may have more rows in the next chunk.
-                        whole.update(row.token for row in rows if row.token != rows[-1].token)
+                        seen_keys.update(row.key for row in rows)
+                        # The last token is not complete yet, because the next chunk may contain more of its rows.
+                        completed_tokens.update(row.token for row in rows if row.token != rows[-1].token)
                         attempt = 0
-                        await self._pay(message.ByteSize())
+                        await self._wait_for_throttle(message.ByteSize())
                         yield rows
-            except _CutOffError as error:
-                attempt = await self._pause(error, attempt)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
             else:
                 return
 
-    def _rows_of(self, message: pb.RowColumns, wanted: frozenset[int]) -> list[Row]:
-        """Decode and check a chunk of rows. Runs in a worker thread."""
-        with self._peer_errors():
+    def _decode_chunk(self, message: pb.RowColumns, requested_tokens: frozenset[int]) -> list[Row]:
+        """Decode and validate a chunk of rows. This runs in a worker thread."""
+        with self._translate_errors():
             rows = codec.decode_rows(message, self._range)
-            if any(row.token not in wanted for row in rows):
-                raise PeerMessageError("rows that were not asked for")
+            if any(row.token not in requested_tokens for row in rows):
+                raise PeerMessageError("the response contains rows that were not requested")
             return rows
 
     async def measure(self, tokens: NDArray[np.uint64]) -> RowSums:
-        """What the rows at some tokens (strictly ascending) come to; they are read there and do not travel.
+        """Return the count and size of the peer's rows at ``tokens`` (strictly ascending), without fetching them.
 
         Raises:
-            PeerError: the peer failed or broke the protocol.
+            PeerError: The peer failed or violated the protocol.
         """
         request = pb.MeasureRequest(session=self.session, tokens=codec.encode_tokens(tokens))
-        answer = await self._paid("Measure", request, pb.MeasureResponse)
-        with self._peer_errors():
-            return codec.decode_sums(answer)
+        response = await self._call_throttled("Measure", request, pb.MeasureResponse)
+        with self._translate_errors():
+            return codec.decode_sums(response)
 
-    async def push(self, rows: Callable[[], Iterator[Row]], told: Progress = _nobody) -> Moved:
-        """Give rows of the range, in the order of tokens; durable there when this returns.
+    async def push(
+        self, make_rows: Callable[[], Iterator[Row]], on_progress: ProgressCallback = _ignore_progress
+    ) -> TransferResult:
+        """Stream rows of the range to the peer, in token order. They are durable on the peer when this returns.
 
-        The session must be open there (``OpenSession.ALWAYS`` where the peer is equal).
+        The session must be open on the peer. Use ``OpenSession.ALWAYS`` to open it on a peer that is in sync.
 
         Args:
-            rows: Makes the iterator, once for each attempt; it is iterated in worker threads.
-            told: How far it is.
-        """
-        furthest = attempt = 0
+            make_rows: A function that creates the row iterator. It is called once per attempt, and the iterator is
+                consumed in worker threads.
+            on_progress: A callback that receives the number of rows sent so far.
 
-        def sent(count: int) -> None:
-            nonlocal furthest, attempt
-            if count > furthest:
-                furthest, attempt = count, 0
-            told(count)
+        Returns:
+            The numbers of rows sent and applied.
+        """
+        most_rows_sent = attempt = 0
+
+        def track_progress(count: int) -> None:
+            nonlocal most_rows_sent, attempt
+            if count > most_rows_sent:
+                most_rows_sent, attempt = count, 0
+            on_progress(count)
 
         while True:
             try:
-                return await self._push_once(rows, attempt, sent)
-            except _CutOffError as error:
-                attempt = await self._pause(error, attempt)
+                return await self._push_once(make_rows, attempt, track_progress)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
 
-    async def _push_once(self, rows: Callable[[], Iterator[Row]], attempt: int, told: Progress) -> Moved:
-        chunks = codec.encode_rows(rows())
-        begun = asyncio.get_running_loop().time()
-        sent = row_bytes = find_bytes = 0
+    async def _push_once(
+        self, make_rows: Callable[[], Iterator[Row]], attempt: int, on_progress: ProgressCallback
+    ) -> TransferResult:
+        chunks = codec.encode_rows(make_rows())
+        started_at = asyncio.get_running_loop().time()
+        rows_sent = row_bytes = find_bytes = 0
         chunk = await in_thread(self._executor, next, chunks, None)
         if chunk is None:
-            return Moved(0, 0)
+            return TransferResult(0, 0)
 
-        async def requests() -> AsyncIterator[Message]:
-            nonlocal chunk, sent, row_bytes, find_bytes
+        async def generate_requests() -> AsyncIterator[Message]:
+            nonlocal chunk, rows_sent, row_bytes, find_bytes
             while chunk is not None:
-                request = pb.PushRequest(session=0 if sent else self.session, rows=chunk.message)
-                await self._pay(request.ByteSize())
+                request = pb.PushRequest(session=0 if rows_sent else self.session, rows=chunk.message)
+                await self._wait_for_throttle(request.ByteSize())
                 yield request
-                sent += chunk.row_count
+                rows_sent += chunk.row_count
                 row_bytes += chunk.row_bytes
                 find_bytes += request.ByteSize() - chunk.row_bytes
-                self._spent(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
-                told(sent)
+                self._count_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
+                on_progress(rows_sent)
                 chunk = await in_thread(self._executor, next, chunks, None)
 
         try:
-            with self._peer_errors():
-                # What does not get on is ended below.
+            with self._translate_errors():
+                # The deadline can be this long because a stalled stream is detected separately, below.
                 seconds = self._config.repair_seconds_max
-                pushing = self._calls.request_stream("Push", requests(), seconds, seconds)
-                answer = _typed(await self._patiently(pushing, lambda: sent), pb.PushResponse)
-                find_bytes += answer.ByteSize()
-                self._spent(answer.ByteSize(), 0)
-                if answer.rows_received != sent or answer.rows_applied > sent:
-                    raise PeerMessageError(f"{answer.rows_received} of {sent} rows acknowledged")
+                push_call = self._connection.request_stream("Push", generate_requests(), seconds, seconds)
+                response = _expect_type(await self._wait_with_heartbeats(push_call, lambda: rows_sent), pb.PushResponse)
+                find_bytes += response.ByteSize()
+                self._count_bytes(response.ByteSize(), 0)
+                if response.rows_received != rows_sent or response.rows_applied > rows_sent:
+                    raise PeerMessageError(
+                        f"invalid acknowledgment: {rows_sent} rows were sent, but the peer reports "
+                        f"{response.rows_received} received and {response.rows_applied} applied"
+                    )
         finally:
-            self._count("Push", begun, find_bytes, row_bytes, attempt)
-        return Moved(sent, answer.rows_applied, row_bytes)
+            self._count_request("Push", started_at, find_bytes, row_bytes, attempt)
+        return TransferResult(rows_sent, response.rows_applied, row_bytes)
 
-    async def send_rows(self, target: str, tokens: NDArray[np.uint64], told: Progress = _nobody) -> Moved:
-        """Let the peer give its rows at some tokens (strictly ascending) to another replica of the range itself.
+    async def send_rows(
+        self, target: str, tokens: NDArray[np.uint64], on_progress: ProgressCallback = _ignore_progress
+    ) -> TransferResult:
+        """Ask the peer to stream its rows at ``tokens`` (strictly ascending) directly to the replica ``target``.
 
-        The target must have the session open too (``OpenSession.ALWAYS`` where it is equal). What travelled between
-        the two is counted here; ``told`` how far it is.
+        The session must also be open on the target. Use ``OpenSession.ALWAYS`` to open it on a target that is in sync.
+        The traffic between the two peers is added to this client's statistics, and reported to ``on_progress``.
+
+        Returns:
+            The numbers of rows sent and applied.
 
         Raises:
-            PeerError: its ``endpoint`` tells who failed: this peer, or the target.
+            PeerError: This peer or the target failed. The error's ``endpoint`` identifies which.
         """
         request = pb.SendRequest(session=self.session, target=target, tokens=codec.encode_tokens(tokens))
-        answer = pb.SendResponse()
-        furthest = attempt = 0
+        response = pb.SendResponse()
+        most_rows_sent = attempt = 0
         while True:
             try:
-                async with aclosing(self._chunks("Send", request, attempt)) as messages:
+                async with aclosing(self._stream_responses("Send", request, attempt)) as messages:
                     async for message in messages:
-                        answer = _typed(message, pb.SendResponse)
-                        if answer.rows_sent > furthest:
-                            furthest, attempt = answer.rows_sent, 0
-                        told(answer.rows_sent)
+                        response = _expect_type(message, pb.SendResponse)
+                        if response.rows_sent > most_rows_sent:
+                            most_rows_sent, attempt = response.rows_sent, 0
+                        on_progress(response.rows_sent)
                 break
-            except _CutOffError as error:
-                attempt = await self._pause(error, attempt)
-        if answer.rows_applied > answer.rows_sent:
-            raise PeerError(self.endpoint, "broke the protocol: more rows applied than sent")
-        self._statistics.find_bytes += answer.other_bytes
-        self._statistics.move_bytes += answer.row_bytes
-        if answer.target_failure:
-            raise PeerError(target, f"did not take rows of {self.endpoint}: {answer.target_failure}")
-        return Moved(answer.rows_sent, answer.rows_applied, answer.row_bytes)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+        if response.rows_applied > response.rows_sent:
+            raise PeerError(self.endpoint, "violated the protocol: it reports more rows applied than sent")
+        self._statistics.find_bytes += response.other_bytes
+        self._statistics.move_bytes += response.row_bytes
+        if response.target_failure:
+            raise PeerError(target, f"did not accept rows from {self.endpoint}: {response.target_failure}")
+        return TransferResult(response.rows_sent, response.rows_applied, response.row_bytes)
 
     async def heartbeat(self) -> None:
-        """Keep session and lease.
+        """Renew the lease on the peer if the session is open.
 
         Raises:
-            SessionLostError: there is none any more.
+            SessionLostError: The peer no longer has the session.
         """
-        if self._open:
-            await self._unary("Heartbeat", pb.HeartbeatRequest(session=self.session), pb.HeartbeatResponse)
+        if self._is_open:
+            await self._call_unary("Heartbeat", pb.HeartbeatRequest(session=self.session), pb.HeartbeatResponse)
 
     def join_session(self) -> None:
-        """Use a session that somebody else has opened: to give rows to a replica on behalf of its coordinator."""
-        self._open = True
+        """Treat the session as open, to stream rows to a replica on behalf of the coordinator that opened it."""
+        self._is_open = True
 
     async def close_session(self) -> None:
-        """Give the peer's snapshot and lease back, if there are any. After it the client may compare again."""
-        if not self._to_close:
+        """Release the snapshot and the lease on the peer, if any. The client can compare again afterward."""
+        if not self._needs_close:
             return
-        self._open = self._to_close = False
-        await self._unary("Close", pb.CloseRequest(session=self.session), pb.CloseResponse)
+        self._is_open = self._needs_close = False
+        await self._call_unary("Close", pb.CloseRequest(session=self.session), pb.CloseResponse)
 
-    async def _paid(self, method: str, request: Message, kind: type[Answer]) -> Answer:
-        """A request that looks for differences."""
-        await self._pay(request.ByteSize())
-        answer = await self._unary(method, request, kind)
-        self._owed_bytes += answer.ByteSize()
-        return answer
+    async def _call_throttled(self, method: str, request: Message, response_type: type[Response]) -> Response:
+        """Make a unary call whose request and response both count toward the bandwidth limit."""
+        await self._wait_for_throttle(request.ByteSize())
+        response = await self._call_unary(method, request, response_type)
+        self._deferred_bytes += response.ByteSize()
+        return response
 
-    async def _pay(self, size: int) -> None:
-        owed, self._owed_bytes = self._owed_bytes, 0
-        await self._spend(owed + size)
+    async def _wait_for_throttle(self, size_bytes: int) -> None:
+        deferred_bytes, self._deferred_bytes = self._deferred_bytes, 0
+        await self._throttle(deferred_bytes + size_bytes)
 
-    async def _unary(self, method: str, request: Message, kind: type[Answer]) -> Answer:
+    async def _call_unary(self, method: str, request: Message, response_type: type[Response]) -> Response:
         attempt = 0
         while True:
-            begun = asyncio.get_running_loop().time()
+            started_at = asyncio.get_running_loop().time()
             find_bytes = request.ByteSize()
             try:
-                with self._peer_errors():
-                    answer = await self._calls.unary(method, request, self._config.rpc_timeout_seconds)
-                    find_bytes += answer.ByteSize()
-                    return _typed(answer, kind)
-            except _CutOffError as error:
-                attempt = await self._pause(error, attempt)
+                with self._translate_errors():
+                    response = await self._connection.unary(method, request, self._config.rpc_timeout_seconds)
+                    find_bytes += response.ByteSize()
+                    return _expect_type(response, response_type)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
             finally:
-                self._spent(find_bytes, 0)
-                self._count(method, begun, find_bytes, 0, attempt)
+                self._count_bytes(find_bytes, 0)
+                self._count_request(method, started_at, find_bytes, 0, attempt)
 
-    async def _chunks(self, method: str, request: Message, attempt: int) -> AsyncGenerator[Message, None]:
-        """The answers to one request, counted."""
-        begun = asyncio.get_running_loop().time()
+    async def _stream_responses(self, method: str, request: Message, attempt: int) -> AsyncGenerator[Message, None]:
+        """Send one request and yield its responses, adding their sizes to the statistics."""
+        started_at = asyncio.get_running_loop().time()
         find_bytes, row_bytes = request.ByteSize(), 0
-        self._spent(find_bytes, 0)
+        self._count_bytes(find_bytes, 0)
         seconds = self._config.repair_seconds_max
-        # Send tells by itself that it gets on.
-        patient = method == "Fetch"
-        stream = self._calls.response_stream(
-            method, request, seconds, seconds if patient else self._config.rpc_timeout_seconds
+        # Send reports its progress periodically, so only Fetch needs heartbeats to tell a slow peer from a dead one.
+        needs_heartbeats = method == "Fetch"
+        stream = self._connection.response_stream(
+            method, request, seconds, seconds if needs_heartbeats else self._config.rpc_timeout_seconds
         )
         try:
-            with self._peer_errors():
+            with self._translate_errors():
                 while True:
-                    coming = anext(stream, None)
-                    message = await (self._patiently(coming) if patient else coming)
+                    next_message = anext(stream, None)
+                    message = await (self._wait_with_heartbeats(next_message) if needs_heartbeats else next_message)
                     if message is None:
                         return
-                    carried = len(message.content) if isinstance(message, pb.RowColumns) else 0
-                    row_bytes += carried
-                    find_bytes += message.ByteSize() - carried
-                    self._spent(message.ByteSize() - carried, carried)
+                    payload_bytes = len(message.content) if isinstance(message, pb.RowColumns) else 0
+                    row_bytes += payload_bytes
+                    find_bytes += message.ByteSize() - payload_bytes
+                    self._count_bytes(message.ByteSize() - payload_bytes, payload_bytes)
                     yield message
         finally:
             await stream.aclose()
-            self._count(method, begun, find_bytes, row_bytes, attempt)
+            self._count_request(method, started_at, find_bytes, row_bytes, attempt)
 
-    def _spent(self, find_bytes: int, row_bytes: int) -> None:
-        """At once, so that a long stream is seen to move."""
+    def _count_bytes(self, find_bytes: int, row_bytes: int) -> None:
+        """Add bytes to the statistics immediately, so that a long stream shows progress."""
         self._statistics.find_bytes += find_bytes
         self._statistics.move_bytes += row_bytes
 
-    def _count(self, method: str, begun: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
-        self.requests += 1
+    def _count_request(self, method: str, started_at: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
+        self.request_count += 1
         self._statistics.requests += 1
-        seconds = asyncio.get_running_loop().time() - begun
+        seconds = asyncio.get_running_loop().time() - started_at
         self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, seconds, attempt + 1))
 
-    async def _patiently(self, step: Awaitable[Result], moved: Callable[[], int] = lambda: 0) -> Result:
-        """Wait for a step of a stream of rows: a slow disk, or a throttle, is no dead peer.
+    async def _wait_with_heartbeats(
+        self, step: Awaitable[Result], get_rows_sent: Callable[[], int] = lambda: 0
+    ) -> Result:
+        """Wait for a step of a row stream, using heartbeats to distinguish a slow or throttled peer from a dead one.
 
-        ``moved``: how far this side is.
+        Args:
+            step: The operation to wait for.
+            get_rows_sent: A function that returns how many rows this side has sent. Any change counts as progress.
+
+        Returns:
+            The result of ``step``.
 
         Raises:
-            CallError: the peer is dead or out of reach, or nothing has moved for ``not_ready_wait_seconds``.
+            CallError: The peer is down or unreachable, or there was no progress for ``not_ready_wait_seconds``.
         """
         clock = asyncio.get_running_loop().time
-        waiting = asyncio.ensure_future(step)
-        seen, since = moved(), clock()
+        task = asyncio.ensure_future(step)
+        last_rows_sent, last_progress_at = get_rows_sent(), clock()
         try:
-            while not (await asyncio.wait({waiting}, timeout=self._config.rpc_timeout_seconds / 2))[0]:
-                if moved() != seen:
-                    seen, since = moved(), clock()
-                if not self._alive() or clock() - since >= self._config.not_ready_wait_seconds:
-                    detail = f"nothing for {clock() - since:.3g} s in a stream of rows"
+            while not (await asyncio.wait({task}, timeout=self._config.rpc_timeout_seconds / 2))[0]:
+                if get_rows_sent() != last_rows_sent:
+                    last_rows_sent, last_progress_at = get_rows_sent(), clock()
+                if not self._is_alive() or clock() - last_progress_at >= self._config.not_ready_wait_seconds:
+                    detail = f"the row stream made no progress for {clock() - last_progress_at:.3g} s"
                     raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, detail)
-                beat = pb.HeartbeatRequest(session=self.session)
-                await self._calls.unary("Heartbeat", beat, self._config.rpc_timeout_seconds)
-            return waiting.result()
+                heartbeat = pb.HeartbeatRequest(session=self.session)
+                await self._connection.unary("Heartbeat", heartbeat, self._config.rpc_timeout_seconds)
+            return task.result()
         finally:
-            waiting.cancel()
-            await asyncio.gather(waiting, return_exceptions=True)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
-    async def _pause(self, error: _CutOffError, attempt: int) -> int:
-        """Wait before the next attempt, and return its number.
+    async def _back_off(self, error: _RetryableError, attempt: int) -> int:
+        """Sleep before a retry.
+
+        Returns:
+            The number of the next attempt.
 
         Raises:
-            PeerError: there is none.
+            PeerError: No attempts are left, or the peer is down.
         """
-        if attempt + 1 >= self._retry.attempts_max or not self._alive():
+        if attempt + 1 >= self._retry.attempts_max or not self._is_alive():
             raise PeerError(self.endpoint, error.detail) from error
-        await asyncio.sleep(self._retry.pause_seconds(attempt, self._random))
+        await asyncio.sleep(self._retry.compute_delay(attempt, self._random))
         return attempt + 1
 
     @contextmanager
-    def _peer_errors(self) -> Iterator[None]:
-        """One translation for all that can go wrong with a peer."""
+    def _translate_errors(self) -> Iterator[None]:
+        """Translate failed calls and invalid messages into :class:`PeerError` and its subclasses."""
         try:
             yield
         except CallError as error:
-            if error.code in _REPEATABLE:
-                raise _CutOffError(self.endpoint, _reason(error)) from error
+            if error.code in _RETRYABLE_CODES:
+                raise _RetryableError(self.endpoint, _describe_call_error(error)) from error
             if error.code is grpc.StatusCode.ABORTED:
-                self._open = self._to_close = False
+                self._is_open = self._needs_close = False
                 raise SessionLostError(self.endpoint, f"lost the session: {error.detail}") from error
-            raise PeerError(self.endpoint, _reason(error)) from error
+            raise PeerError(self.endpoint, _describe_call_error(error)) from error
         except PeerMessageError as error:
-            raise PeerError(self.endpoint, f"broke the protocol: {error}") from error
+            raise PeerError(self.endpoint, f"violated the protocol: {error}") from error
 
 
-def _reason(error: CallError) -> str:
+def _describe_call_error(error: CallError) -> str:
     if error.code is grpc.StatusCode.UNAVAILABLE:
         return "cannot be reached"
     if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return f"did not answer in time: {error.detail}"
+        return f"did not respond in time: {error.detail}"
     if error.code is grpc.StatusCode.UNIMPLEMENTED:
-        return "serves no repair"
-    return f"refused ({error.code.name}): {error.detail}"
+        return "does not run the repair service"
+    return f"rejected the request ({error.code.name}): {error.detail}"
 
 
-def _typed(message: Message, kind: type[Answer]) -> Answer:
-    """The transport parses each method's own type."""
-    if not isinstance(message, kind):
-        raise TypeError(f"the transport gave a {type(message).__name__} where a {kind.__name__} belongs")
+def _expect_type(message: Message, response_type: type[Response]) -> Response:
+    """Narrow a response to the type that the transport parses for its method."""
+    if not isinstance(message, response_type):
+        raise TypeError(f"expected a {response_type.__name__} from the transport, got {type(message).__name__}")
     return message

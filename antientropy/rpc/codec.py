@@ -1,4 +1,7 @@
-"""Protobuf <-> numpy and rows, and all validation of what a peer sends. A message is good as a whole or refused."""
+"""Converts between protobuf messages and rows or numpy arrays, and validates everything that a peer sends.
+
+A message is either accepted in full or rejected with :class:`~antientropy.errors.PeerMessageError`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.sketch import encode_column
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, covering
-from antientropy.errors import PeerMessageError, RowRefusedError
+from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
     CHUNK_ROWS_MAX,
@@ -30,62 +33,67 @@ from antientropy.limits import (
 from antientropy.stores.base import check_row
 from antientropy.v1 import repair_pb2 as pb
 
-#: Stands where a packed column has its widths: one version for all buckets follows.
-_UNIFORM: Final = 255
-#: Bits of a hash over the endpoints of a range's replicas: three bytes of a varint.
+#: A marker that replaces the header byte of a packed column when one version applies to all buckets.
+_UNIFORM_MARKER: Final = 255
+#: The mask for the hash of a replica set. 21 bits fit into a three-byte varint.
 _REPLICAS_MASK: Final = 2**21 - 1
-#: Which rows of a chunk are tombstones: none (0), all, or some.
-_ALL: Final = 1
-_MIXED: Final = 2
-#: Versions of the hash functions that one number of the wire can tell apart, beside the epoch.
-_HASH_VERSIONS: Final = 16
-#: Two counts differ by a signed 64-bit number.
+#: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
+_ALL_TOMBSTONES: Final = 1
+_SOME_TOMBSTONES: Final = 2
+#: The number of hash function versions that can be encoded together with the epoch in one integer.
+_HASH_VERSION_COUNT: Final = 16
+#: The maximum row count, which ensures that the difference of two counts fits into a signed 64-bit integer.
 _ROWS_MAX: Final = 2**63 - 1
-#: No tombstone is left out.
-NO_FLOORS: Final[NDArray[np.uint64]] = np.zeros(BUCKETS, np.uint64)
-NO_FLOORS.setflags(write=False)
-#: A host name of 253 bytes, a colon and a port.
+#: Purge watermarks of zero for all buckets, with which no tombstone is excluded.
+NO_PURGE_WATERMARKS: Final[NDArray[np.uint64]] = np.zeros(BUCKETS, np.uint64)
+NO_PURGE_WATERMARKS.setflags(write=False)
+#: The maximum length of an endpoint: a 253-byte host name, a colon and a port.
 ENDPOINT_BYTES_MAX: Final = 260
-#: Bytes of a row in a chunk besides key and value, at most: two lengths, version, a bit.
+#: The maximum size of a row in a chunk, excluding its key and value: two lengths, a version and a tombstone flag.
 _ROW_OVERHEAD_BYTES: Final = 4 + 4 + 8 + 1
-#: Headers of columns and fields of a chunk, and of the message around it.
+#: The space reserved for the column and field headers of a chunk and for the message that encloses it.
 _CHUNK_OVERHEAD_BYTES: Final = 512
 
 # --- packed columns ---
 
 
 def pack_column(values: NDArray[np.uint64]) -> bytes:
-    """Unsigned integers as one byte of widths, the least of them, and what each has more than that.
+    """Encode unsigned integers as a header byte, their minimum, and each value's offset from that minimum.
 
-    One value is 1 byte and its own bytes; equal values take no more than one of them.
+    A single value takes one byte plus its own significant bytes. Any number of equal values takes the same space.
+
+    Returns:
+        The packed column, in the format that ``repair.proto`` describes.
     """
     if not len(values):
         return b"\0"
     base = int(values.min())
     base_bytes = (base.bit_length() + 7) // 8
     width = (int(values.max() - values.min()).bit_length() + 7) // 8
-    head = bytes([base_bytes << 4 | width]) + base.to_bytes(base_bytes, "little")
+    header = bytes([base_bytes << 4 | width]) + base.to_bytes(base_bytes, "little")
     if not width:
-        return head
-    return head + encode_column(values - np.uint64(base), width)
+        return header
+    return header + encode_column(values - np.uint64(base), width)
 
 
 def unpack_column(data: bytes, count: int, start: int = 0) -> tuple[NDArray[np.uint64], int]:
-    """The inverse: ``count`` values from ``data[start:]``, and where they end."""
+    """Decode a packed column of ``count`` values at offset ``start``, and return the values and the end offset."""
     if start >= len(data):
-        raise PeerMessageError("a packed column is missing")
+        raise PeerMessageError(f"missing packed column: the data ends before offset {start}")
     base_bytes, width = data[start] >> 4, data[start] & 15
     first = start + 1 + base_bytes
     end = first + width * count
     if base_bytes > 8 or width > 8 or end > len(data):
-        raise PeerMessageError(f"a packed column of {count} entries of {width} bytes is cut short or too wide")
+        raise PeerMessageError(
+            f"invalid packed column of {count} {width}-byte entries: truncated, or wider than 8 bytes"
+        )
     base = int.from_bytes(data[start + 1 : first], "little")
-    wide = np.zeros((count, 8), np.uint8)
+    padded_entries = np.zeros((count, 8), np.uint8)
     if width:
-        wide[:, :width] = np.frombuffer(data, np.uint8, width * count, first).reshape(count, width)
-    values = wide.view("<u8").reshape(count).astype(np.uint64) + np.uint64(base)
+        padded_entries[:, :width] = np.frombuffer(data, np.uint8, width * count, first).reshape(count, width)
+    values = padded_entries.view("<u8").reshape(count).astype(np.uint64) + np.uint64(base)
     if bool((values < np.uint64(base)).any()):
-        raise PeerMessageError("an entry of a packed column is beyond 64 bits")
+        raise PeerMessageError("invalid packed column: an entry exceeds 64 bits")
     return values, end
 
 
@@ -93,103 +101,109 @@ def unpack_column(data: bytes, count: int, start: int = 0) -> tuple[NDArray[np.u
 
 
 def check_keyspace(keyspace: str) -> str:
-    """A keyspace name of a sensible length."""
+    """Validate the length of a keyspace name and return the name."""
     if not 0 < len(keyspace.encode()) <= KEYSPACE_BYTES_MAX:
-        raise PeerMessageError(f"keyspace name: 1 to {KEYSPACE_BYTES_MAX} bytes are allowed")
+        raise PeerMessageError(
+            f"invalid keyspace name: expected 1 to {KEYSPACE_BYTES_MAX} bytes, got {len(keyspace.encode())}"
+        )
     return keyspace
 
 
 def check_endpoint(endpoint: str) -> str:
-    """An endpoint of a sensible length."""
+    """Validate the length of an endpoint and return the endpoint."""
     if not 0 < len(endpoint.encode()) <= ENDPOINT_BYTES_MAX:
-        raise PeerMessageError(f"endpoint: 1 to {ENDPOINT_BYTES_MAX} bytes are allowed")
+        raise PeerMessageError(
+            f"invalid endpoint: expected 1 to {ENDPOINT_BYTES_MAX} bytes, got {len(endpoint.encode())}"
+        )
     return endpoint
 
 
-def put_range(request: pb.CompareRequest | pb.RepairedRange, token_range: TokenRange) -> None:
-    """Both ends, inclusive; the full range takes no bytes."""
+def write_range(request: pb.CompareRequest | pb.RepairedRange, token_range: TokenRange) -> None:
+    """Write the inclusive bounds of a range into a message. The full range encodes to zero bytes."""
     request.first_token, request.tokens_after = token_range.first, TOKEN_MAX - token_range.last
 
 
-def range_of(request: pb.CompareRequest | pb.RepairedRange) -> TokenRange:
-    """The inverse."""
+def read_range(request: pb.CompareRequest | pb.RepairedRange) -> TokenRange:
+    """Return the token range of a message."""
     first, last = request.first_token, TOKEN_MAX - request.tokens_after
     if first > last:
-        raise PeerMessageError(f"token range {first} to {last} is empty")
+        raise PeerMessageError(f"invalid token range {first} to {last}: the range is empty")
     return TokenRange(first, last)
 
 
-def root_of(digest: bytes, count: int) -> Root:
-    """A root: 16 bytes and a count; no rows have no digest."""
+def decode_root(digest: bytes, count: int) -> Root:
+    """Return the root for a 16-byte digest and a row count. If the count is 0, the digest must be empty."""
     if not count:
         if digest:
-            raise PeerMessageError("root digest of no rows is not empty")
+            raise PeerMessageError(f"invalid root digest: expected no bytes for an empty range, got {len(digest)}")
         return Root(hashing.EMPTY_DIGEST, 0)
     if len(digest) != hashing.DIGEST_BYTES:
-        raise PeerMessageError(f"root digest of {len(digest)} bytes; {hashing.DIGEST_BYTES} are needed")
+        raise PeerMessageError(f"invalid root digest: expected {hashing.DIGEST_BYTES} bytes, got {len(digest)}")
     if count > _ROWS_MAX:
-        raise PeerMessageError(f"a replica of {count} rows")
+        raise PeerMessageError(f"invalid row count: expected at most {_ROWS_MAX}, got {count}")
     return Root(digest, count)
 
 
-def encode_floors(floors: NDArray[np.uint64], token_range: TokenRange) -> bytes:
-    """The floors of the buckets of a range; nothing when all are 0."""
+def encode_purge_watermarks(watermarks: NDArray[np.uint64], token_range: TokenRange) -> bytes:
+    """Encode the purge watermarks of the buckets that a range covers. The result is empty if all of them are 0."""
     first, last = covering(token_range, BUCKET_LEVEL)
-    covered = floors[first : last + 1]
-    if not covered.any():
+    range_watermarks = watermarks[first : last + 1]
+    if not range_watermarks.any():
         return b""
-    if bool((covered == covered[0]).all()):
-        return bytes([_UNIFORM]) + encode_version(int(covered[0]))
-    return pack_column(covered)
+    if bool((range_watermarks == range_watermarks[0]).all()):
+        return bytes([_UNIFORM_MARKER]) + encode_version(int(range_watermarks[0]))
+    return pack_column(range_watermarks)
 
 
-def decode_floors(data: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
-    """The inverse, shape (256,): 0 outside of the range."""
-    floors = NO_FLOORS.copy()
+def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
+    """Decode purge watermarks into an array of shape (256,), with 0 for the buckets outside the range."""
+    watermarks = NO_PURGE_WATERMARKS.copy()
     first, last = covering(token_range, BUCKET_LEVEL)
-    if data.startswith(bytes([_UNIFORM])):
-        floors[first : last + 1] = decode_version(data[1:])
+    if data.startswith(bytes([_UNIFORM_MARKER])):
+        watermarks[first : last + 1] = decode_version(data[1:])
     elif data:
-        floors[first : last + 1], end = unpack_column(data, last + 1 - first)
+        watermarks[first : last + 1], end = unpack_column(data, last + 1 - first)
         if end != len(data):
-            raise PeerMessageError(f"{len(data) - end} bytes follow the floors")
-    return floors
+            raise PeerMessageError(f"invalid purge watermarks: {len(data) - end} trailing bytes")
+    return watermarks
 
 
 def encode_version(version: int) -> bytes:
-    """A version in 8 bytes, big-endian, without the zeros at its end: those that stand for whole seconds are short."""
+    """Encode a version as 8 big-endian bytes without trailing zeros, which keeps whole-second versions short."""
     return version.to_bytes(8, "big").rstrip(b"\0")
 
 
 def decode_version(data: bytes) -> int:
-    """The inverse."""
+    """Decode a version that :func:`encode_version` produced."""
     if len(data) > 8 or data.endswith(b"\0"):
-        raise PeerMessageError(f"a version of {len(data)} bytes, or with zeros at its end")
+        raise PeerMessageError(f"invalid version of {len(data)} bytes: expected at most 8, without trailing zeros")
     return int.from_bytes(data.ljust(8, b"\0"), "big")
 
 
-def encode_hashes(hash_version: int, epoch: int) -> int:
-    """Which hashes are spoken, as one number."""
-    return epoch * _HASH_VERSIONS + hash_version
+def encode_hash_scheme(hash_version: int, epoch: int) -> int:
+    """Combine the hash function version and the hash epoch into one integer."""
+    return epoch * _HASH_VERSION_COUNT + hash_version
 
 
-def decode_hashes(hashes: int) -> tuple[int, int]:
-    """The inverse: version of the functions, and seed epoch."""
-    return hashes % _HASH_VERSIONS, hashes // _HASH_VERSIONS
+def decode_hash_scheme(hash_scheme: int) -> tuple[int, int]:
+    """Split a hash scheme into the hash function version and the hash epoch."""
+    return hash_scheme % _HASH_VERSION_COUNT, hash_scheme // _HASH_VERSION_COUNT
 
 
-def check_epoch(theirs: int, own: int) -> None:
-    """Refuse hashes that nobody needs: to make them anew costs a scan.
+def check_epoch(peer_epoch: int, local_epoch: int) -> None:
+    """Reject an implausible hash epoch, because adopting an epoch costs a scan of all rows.
 
     Raises:
-        PeerMessageError: the seed epoch is too far ahead.
+        PeerMessageError: The peer's epoch is too far ahead of the local one.
     """
-    if theirs > own + EPOCH_STEP_MAX:
-        raise PeerMessageError(f"hash epoch {theirs} is beyond the one here, {own}, by more than {EPOCH_STEP_MAX}")
+    if peer_epoch > local_epoch + EPOCH_STEP_MAX:
+        raise PeerMessageError(
+            f"hash epoch {peer_epoch} is more than {EPOCH_STEP_MAX} ahead of the local epoch {local_epoch}"
+        )
 
 
-def hash_of_replicas(endpoints: Iterable[str]) -> int:
-    """A set of replicas as a small number, never 0."""
+def hash_replicas(endpoints: Iterable[str]) -> int:
+    """Return a nonzero 21-bit hash of a set of replicas."""
     return (hashing.token_of(",".join(sorted(endpoints)).encode()) & _REPLICAS_MASK) or 1
 
 
@@ -197,19 +211,21 @@ def hash_of_replicas(endpoints: Iterable[str]) -> int:
 
 
 def encode_tokens(tokens: NDArray[np.uint64]) -> bytes:
-    """A column of tokens."""
+    """Encode tokens as 8 little-endian bytes each."""
     return tokens.astype("<u8").tobytes()
 
 
 def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
-    """Tokens of a request: strictly ascending, within the session's range, not too many, at least one."""
+    """Decode the tokens of a request, and check their number, their order and that they are in ``token_range``."""
     if len(tokens) % 8 or not 0 < len(tokens) // 8 <= TOKENS_PER_REQUEST_MAX:
-        raise PeerMessageError(f"{len(tokens)} bytes of tokens: 1 to {TOKENS_PER_REQUEST_MAX} times 8 are allowed")
+        raise PeerMessageError(
+            f"invalid tokens: expected 1 to {TOKENS_PER_REQUEST_MAX} tokens of 8 bytes each, got {len(tokens)} bytes"
+        )
     column = np.frombuffer(tokens, "<u8").astype(np.uint64)
     if not bool((column[1:] > column[:-1]).all()):
         raise PeerMessageError("tokens are not strictly ascending")
     if not (token_range.contains(int(column[0])) and token_range.contains(int(column[-1]))):
-        raise PeerMessageError(f"tokens lie outside of the session's range {token_range}")
+        raise PeerMessageError(f"tokens are outside the session's range {token_range}")
     return column
 
 
@@ -217,237 +233,248 @@ def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
 
 
 @dataclass(frozen=True, slots=True)
-class RowsMessage:
-    """A chunk of rows, ready to travel."""
+class EncodedChunk:
+    """An encoded chunk of rows, with its row count and payload size."""
 
     message: pb.RowColumns
     row_count: int
     row_bytes: int
-    """Keys and values."""
+    """The total size of the keys and values."""
 
 
-def encode_rows(rows: Iterable[Row]) -> Iterator[RowsMessage]:
-    """Rows as messages of less than 1 MiB."""
+def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
+    """Encode rows as a sequence of messages, each smaller than 1 MiB."""
     batch: list[Row] = []
     size = _CHUNK_OVERHEAD_BYTES
     for row in rows:
         row_bytes = len(row.key) + len(row.value) + _ROW_OVERHEAD_BYTES
         if batch and (size + row_bytes > CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_SENT_MAX):
-            yield _rows_message(batch)
+            yield _encode_chunk(batch)
             batch, size = [], _CHUNK_OVERHEAD_BYTES
         batch.append(row)
         size += row_bytes
     if batch:
-        yield _rows_message(batch)
+        yield _encode_chunk(batch)
 
 
-def _rows_message(rows: list[Row]) -> RowsMessage:
-    deleted = np.array([row.deleted for row in rows], np.bool_)
-    kind = _MIXED if deleted.any() and not deleted.all() else int(deleted[0])
+def _encode_chunk(rows: list[Row]) -> EncodedChunk:
+    tombstone_flags = np.array([row.deleted for row in rows], np.bool_)
+    tombstone_mode = (
+        _SOME_TOMBSTONES if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
+    )
     columns = (
-        varint(len(rows) << 2 | kind),
+        varint(len(rows) << 2 | tombstone_mode),
         pack_column(np.array([len(row.key) for row in rows], np.uint64)),
         pack_column(np.array([len(row.value) for row in rows], np.uint64)),
         pack_column(np.array([row.version for row in rows], np.uint64)),
-        np.packbits(deleted, bitorder="little").tobytes() if kind == _MIXED else b"",
-        _combined([row.digest for row in rows]),
+        np.packbits(tombstone_flags, bitorder="little").tobytes() if tombstone_mode == _SOME_TOMBSTONES else b"",
+        _xor_digests([row.digest for row in rows]),
     )
     content = b"".join([row.key for row in rows]) + b"".join([row.value for row in rows])
-    return RowsMessage(pb.RowColumns(columns=b"".join(columns), content=content), len(rows), len(content))
+    return EncodedChunk(pb.RowColumns(columns=b"".join(columns), content=content), len(rows), len(content))
 
 
-def _combined(digests: list[bytes]) -> bytes:
-    """XOR of digests."""
+def _xor_digests(digests: list[bytes]) -> bytes:
+    """Return the XOR of ``digests``."""
     return hashing.digest_bytes(np.bitwise_xor.reduce(hashing.digest_columns(b"".join(digests)), axis=0))
 
 
-def decode_rows(message: pb.RowColumns, within: TokenRange) -> list[Row]:
-    """The rows of a chunk: checked as a whole against the digest it came with, the range, and the limits of a store.
+def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
+    """Decode a chunk of rows, and validate it against its digest, the token range and the limits of a store.
+
+    Returns:
+        The rows, in token order.
 
     Raises:
-        PeerMessageError: anything is wrong with any of them.
+        PeerMessageError: The chunk or any of its rows is invalid.
     """
     data = message.columns
-    head, start = _unpack_head(data)
-    count, kind = head >> 2, head & 3
-    if not 0 < count <= CHUNK_ROWS_MAX or kind > _MIXED or message.ByteSize() > CHUNK_BYTES_MAX:
+    header, start = _unpack_header(data)
+    count, tombstone_mode = header >> 2, header & 3
+    if not 0 < count <= CHUNK_ROWS_MAX or tombstone_mode > _SOME_TOMBSTONES or message.ByteSize() > CHUNK_BYTES_MAX:
         raise PeerMessageError(
-            f"a chunk of {count} rows in {message.ByteSize()} bytes: 1 to {CHUNK_ROWS_MAX} rows in at most "
-            f"{CHUNK_BYTES_MAX} bytes are allowed"
+            f"invalid chunk: expected 1 to {CHUNK_ROWS_MAX} rows in at most {CHUNK_BYTES_MAX} bytes and a known "
+            f"tombstone mode, got {count} rows in {message.ByteSize()} bytes and mode {tombstone_mode}"
         )
     key_lengths, end = unpack_column(data, count, start)
     value_lengths, end = unpack_column(data, count, end)
     versions, end = unpack_column(data, count, end)
-    deleted, end = _unpack_flags(data, count, kind, end)
+    tombstone_flags, end = _unpack_flags(data, count, tombstone_mode, end)
     if len(data) - end != hashing.DIGEST_BYTES:
-        raise PeerMessageError(f"{len(data) - end} bytes where the digest of {count} rows belongs")
-    # Compared one by one first: a sum of absurd lengths could come out right beyond 64 bits.
+        raise PeerMessageError(f"invalid chunk digest: expected {hashing.DIGEST_BYTES} bytes, got {len(data) - end}")
+    # Check the individual lengths first, because a sum of huge lengths could overflow to the expected size.
     size = len(message.content)
     if max(int(key_lengths.max()), int(value_lengths.max())) > size or size != int(
         key_lengths.sum() + value_lengths.sum()
     ):
-        raise PeerMessageError("keys and values are longer or shorter than their lengths say")
+        raise PeerMessageError(f"invalid chunk: the key and value lengths do not add up to its {size} content bytes")
     ends = np.cumsum(np.concatenate((key_lengths, value_lengths)).astype(np.int64)).tolist()
-    rows = _cut(message.content, [0, *ends], versions.tolist(), deleted.tolist())
-    _check_rows(rows, within)
-    if _combined([row.digest for row in rows]) != data[end:]:
+    rows = _split_rows(message.content, [0, *ends], versions.tolist(), tombstone_flags.tolist())
+    _check_rows(rows, token_range)
+    if _xor_digests([row.digest for row in rows]) != data[end:]:
         raise PeerMessageError(f"a chunk of {count} rows does not match its digest")
     return rows
 
 
 def encode_sums(sums: RowSums) -> pb.MeasureResponse:
-    """What some rows come to."""
+    """Encode the totals of some rows as the response to a Measure request."""
     return pb.MeasureResponse(
         rows=sums.rows, row_bytes=sums.row_bytes, tombstones=sums.tombstones, first_keys=sums.first_keys
     )
 
 
 def decode_sums(message: pb.MeasureResponse) -> RowSums:
-    """The inverse."""
+    """Decode and validate the response to a Measure request."""
     keys = tuple(message.first_keys)
     if len(keys) != min(message.rows, PREVIEW_KEYS_MAX) or not all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
-        raise PeerMessageError(f"{len(keys)} first keys of {message.rows} rows, or one of a length that no key has")
+        raise PeerMessageError(
+            f"invalid first keys: expected {min(message.rows, PREVIEW_KEYS_MAX)} keys of 1 to {KEY_BYTES_MAX} bytes "
+            f"each, got {len(keys)} keys of up to {max(map(len, keys), default=0)} bytes"
+        )
     if message.tombstones > message.rows or message.row_bytes < message.rows:
-        raise PeerMessageError(f"{message.tombstones} tombstones, {message.row_bytes} bytes in {message.rows} rows")
+        raise PeerMessageError(
+            f"inconsistent totals: {message.tombstones} tombstones and {message.row_bytes} bytes in {message.rows} rows"
+        )
     return RowSums(message.rows, message.row_bytes, message.tombstones, keys)
 
 
-def _unpack_head(data: bytes) -> tuple[int, int]:
-    """The number at the start of a chunk, and where it ends."""
+def _unpack_header(data: bytes) -> tuple[int, int]:
+    """Decode the varint at the start of a chunk, and return its value and its end offset."""
     number = 0
-    for at, byte in enumerate(data[:3]):
-        number |= (byte & 0x7F) << 7 * at
+    for index, byte in enumerate(data[:3]):
+        number |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
-            return number, at + 1
-    raise PeerMessageError("the number of rows in a chunk is cut short or absurd")
+            return number, index + 1
+    raise PeerMessageError("invalid chunk: the row count is truncated or too large")
 
 
-def _unpack_flags(data: bytes, count: int, kind: int, start: int) -> tuple[NDArray[np.bool_], int]:
-    """Which of the rows are tombstones, and where that ends."""
-    if kind != _MIXED:
-        return np.full(count, kind == _ALL), start
+def _unpack_flags(data: bytes, count: int, tombstone_mode: int, start: int) -> tuple[NDArray[np.bool_], int]:
+    """Decode the tombstone flags of a chunk, and return them and their end offset."""
+    if tombstone_mode != _SOME_TOMBSTONES:
+        return np.full(count, tombstone_mode == _ALL_TOMBSTONES), start
     end = start + (count + 7) // 8
     if end > len(data):
-        raise PeerMessageError("the flags of a chunk of rows are cut short")
+        raise PeerMessageError("invalid chunk: the tombstone flags are truncated")
     bits = np.frombuffer(data, np.uint8, end - start, start)
     return np.unpackbits(bits, count=count, bitorder="little").astype(np.bool_), end
 
 
-def _cut(content: bytes, bounds: list[int], versions: list[int], deleted: list[bool]) -> list[Row]:
-    """Rows from all keys followed by all values. ``bounds``: 2n + 1 offsets."""
+def _split_rows(content: bytes, offsets: list[int], versions: list[int], tombstone_flags: list[bool]) -> list[Row]:
+    """Split ``content`` (n keys followed by n values) into rows, at the 2n + 1 offsets in ``bounds``."""
     count = len(versions)
     return [
         Row(
-            content[bounds[at] : bounds[at + 1]],
-            versions[at],
-            content[bounds[count + at] : bounds[count + at + 1]],
-            deleted[at],
+            content[offsets[index] : offsets[index + 1]],
+            versions[index],
+            content[offsets[count + index] : offsets[count + index + 1]],
+            tombstone_flags[index],
         )
-        for at in range(count)
+        for index in range(count)
     ]
 
 
-def _check_rows(rows: list[Row], within: TokenRange) -> None:
-    """Limits of a store, order of tokens, no key twice, none outside of the range."""
-    before = within.first
+def _check_rows(rows: list[Row], token_range: TokenRange) -> None:
+    """Check that the rows respect the store limits, have unique keys, are in token order and are in the range."""
+    previous_token = token_range.first
     try:
         for row in rows:
             check_row(row)
             token = row.token
-            if not before <= token <= within.last:
-                raise PeerMessageError(f"the row at token {token} is out of order, or outside of the range {within}")
-            before = token
-    except RowRefusedError as error:
+            if not previous_token <= token <= token_range.last:
+                raise PeerMessageError(f"the row at token {token} is out of order or outside the range {token_range}")
+            previous_token = token
+    except RowRejectedError as error:
         raise PeerMessageError(str(error)) from error
     if len({row.key for row in rows}) != len(rows):
-        raise PeerMessageError("a chunk has two rows of one key")
+        raise PeerMessageError("invalid chunk: it contains a duplicate key")
 
 
 class OpenSession(Enum):
-    """What a comparison does with the session."""
+    """The condition under which a comparison leaves the session open on the peer."""
 
     NEVER = pb.CompareRequest.OPEN_NONE
-    """Only compare; a session that is open closes, also when unequal."""
+    """Only compare. An open session is closed, even if the roots differ."""
     IF_UNEQUAL = pb.CompareRequest.OPEN_IF_UNEQUAL
-    """Open or renew it when unequal; equal: it closes, or is not opened."""
+    """Open or renew the session if the roots differ, and close it if they are equal."""
     ALWAYS = pb.CompareRequest.OPEN_ALWAYS
-    """Also when equal: to push rows that other replicas have. No snapshot is opened for that."""
+    """Open the session even if the roots are equal, to receive rows from other replicas. That needs no snapshot."""
 
 
-class RefusalKind(Enum):
-    """Why a replica does not take part now."""
+class RejectionKind(Enum):
+    """The reason why a replica cannot participate in a session."""
 
-    LEASED = pb.Refusal.KIND_LEASED
-    """Another session repairs an overlapping range: both back off for a random time."""
-    BUSY = pb.Refusal.KIND_BUSY
-    """As many sessions as allowed are open there."""
-    HASH_VERSION = pb.Refusal.KIND_HASH_VERSION
-    TOO_LONG_AWAY = pb.Refusal.KIND_TOO_LONG_AWAY
-    """One of the two was away for longer than tombstones were kept; ``detail`` tells the way out."""
-    NOT_READY = pb.Refusal.KIND_NOT_READY
-    """Its index is being built."""
-    NOT_A_REPLICA = pb.Refusal.KIND_NOT_A_REPLICA
-    """It does not hold all of the range: the ring has changed."""
+    LEASED = pb.Rejection.KIND_LEASED
+    """Another session holds an overlapping range. The coordinator retries after a random delay."""
+    BUSY = pb.Rejection.KIND_BUSY
+    """The replica already has the maximum number of open sessions."""
+    HASH_VERSION = pb.Rejection.KIND_HASH_VERSION
+    """The two sides use different versions of the hash functions."""
+    STALE_REPLICA = pb.Rejection.KIND_STALE_REPLICA
+    """The replica was down for longer than tombstones were kept. ``detail`` explains how to recover."""
+    NOT_READY = pb.Rejection.KIND_NOT_READY
+    """The replica is still building its index."""
+    NOT_A_REPLICA = pb.Rejection.KIND_NOT_A_REPLICA
+    """The peer does not hold the whole range or sees different replicas, because the ring has changed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """A refusal as it was told."""
+class Rejection:
+    """A peer's rejection of a Compare request."""
 
-    kind: RefusalKind
+    kind: RejectionKind
     detail: str
-    """One line for people."""
+    """A human-readable, one-line explanation."""
     holder: str = ""
-    """LEASED: the coordinator that holds the lease."""
+    """The endpoint of the coordinator that holds the lease, if ``kind`` is LEASED."""
 
     @classmethod
-    def of(cls, message: pb.Refusal) -> Refusal:
-        """As a peer sent it.
+    def from_message(cls, message: pb.Rejection) -> Rejection:
+        """Return the rejection that a protobuf message describes.
 
         Raises:
-            PeerMessageError: of no known kind.
+            PeerMessageError: The kind of rejection is unknown.
         """
         try:
-            kind = RefusalKind(message.kind)
+            kind = RejectionKind(message.kind)
         except ValueError as error:
-            raise PeerMessageError(f"refusal of unknown kind {message.kind}") from error
+            raise PeerMessageError(f"unknown rejection kind {message.kind}") from error
         return cls(kind, message.detail, message.holder)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class RootsAnswer:
-    """What a peer said to the coordinator's root."""
+class CompareResult:
+    """The result of comparing the coordinator's root with a peer's."""
 
     equal: bool
-    """The range is equal there; if a repaired version was given, it has been recorded durably."""
+    """Whether the roots are equal. If the request had a repaired version, the peer has durably recorded it."""
     root_count: int
-    """Rows of the range there; the own number when equal."""
-    floors: NDArray[np.uint64]
-    """Shape (256,): the greatest floors of both sides, which the peer's root and snapshot use. Where they are greater
-    than those that were given, the coordinator's snapshot must be opened with these."""
+    """The number of rows that the peer has in the range."""
+    purge_watermarks: NDArray[np.uint64]
+    """The higher of both sides' purge watermarks, with shape (256,). The peer's root and snapshot use these. If they
+    exceed the ones in the request, the coordinator must use them for its snapshot too."""
     epoch: int
-    """The peer's seed epoch. If it is another one than the own, nothing was compared: the lesser side rebuilds (the
-    peer has begun to if it is the lesser one), then compare again."""
+    """The peer's hash epoch. If it differs from the local one, nothing was compared. The side with the lower epoch
+    must rebuild its index before the next comparison. If that is the peer, it has already started."""
     repaired_version: int = 0
-    """Answers ``confirmed_session``: up to which version all buckets of the range are recorded as repaired there."""
-    refusal: Refusal | None = None
-    """Set: nothing was compared, no session is open."""
+    """The peer's lowest repaired watermark in the range, in reply to ``confirmed_session``."""
+    rejection: Rejection | None = None
+    """The peer's rejection, if any. In that case, nothing was compared and no session is open."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
-    """Rows that travelled."""
+class TransferResult:
+    """The result of streaming rows to a replica."""
 
-    sent: int
-    applied: int
-    """Those that won over what their receiver held."""
+    rows_sent: int
+    rows_applied: int
+    """The number of rows that superseded what the receiver had stored."""
     row_bytes: int = 0
-    """Keys and values."""
+    """The total size of the keys and values."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallTrace:
-    """One request that was answered, for ``--trace``."""
+    """The size and duration of one request, as reported by ``--trace``."""
 
     endpoint: str
     method: str

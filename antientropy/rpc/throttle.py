@@ -1,8 +1,8 @@
-"""Holds repair back to a limit of bytes per second.
+"""Limits the bandwidth that repair uses.
 
-Every message of a repair is paid for with :meth:`Throttle.spend` before it is sent, or before its rows are stored. The
-application's own writes need no limit: rows of a repair are written in short transactions that give way to them, see
-:mod:`antientropy.stores.write_lock`.
+Repair messages pass through :meth:`Throttle.acquire` before they are sent or before their rows are stored. The
+application's own writes are not throttled. They do not need protection either, because repair writes its rows in short
+transactions that yield to them (see :mod:`antientropy.stores.write_lock`).
 """
 
 from __future__ import annotations
@@ -15,71 +15,98 @@ from typing import Final
 from antientropy.errors import RepairRequestError
 from antientropy.metrics import RepairMetrics
 
-#: Another limit holds within this time for those who wait, too.
-LOOK_SECONDS: Final = 1.0
-#: So much of the limit may pass at once; most timers are late by a millisecond.
+#: The longest that a waiting caller sleeps before it checks whether the limit has changed.
+POLL_SECONDS: Final = 1.0
+#: The allowed burst, in seconds of traffic at the limit. It compensates for timers that fire a millisecond late.
 BURST_SECONDS: Final = 0.1
-#: Sums of floats do not come out even.
+#: Waits shorter than this are floating-point rounding errors and are skipped.
 _WAIT_SECONDS_MIN: Final = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class ThrottleStatus:
-    """As ``nodetool repair_admin throttle`` shows it."""
+    """The state of the throttle, as shown by ``nodetool repair_admin throttle``."""
 
     bytes_per_second: float | None
-    """None: no limit."""
+    """The current limit, or None if there is no limit."""
 
 
 class Throttle:
-    """One for a node, shared by all its repairs. For one event loop; not thread-safe.
+    """A bandwidth limiter that all repairs of a node share.
+
+    Use it from a single event loop. It is not thread-safe.
 
     Args:
-        bytes_per_second: The limit; None: there is none.
-        metrics: Counts what passes, and how long that waits.
+        bytes_per_second: The limit, or None for no limit.
+        metrics: The metrics that count the throttled bytes and the time spent waiting.
+
+    Raises:
+        RepairRequestError: The limit is not a finite number greater than 0.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import Throttle
+        >>> throttle = Throttle(bytes_per_second=1_000_000)
+        >>> asyncio.run(throttle.acquire(4096))
+        >>> throttle.set_limit(2_000_000)
+        >>> throttle.status().bytes_per_second
+        2000000
     """
 
     def __init__(self, bytes_per_second: float | None = None, *, metrics: RepairMetrics | None = None) -> None:
-        self.update(bytes_per_second)
+        self.set_limit(bytes_per_second)
         self._metrics = RepairMetrics() if metrics is None else metrics
-        self._line = asyncio.Lock()
-        self._unpaid_bytes = 0.0
-        """What has passed and is not covered by the limit yet."""
-        self._paid_at = 0.0
+        self._lock = asyncio.Lock()
+        self._backlog_bytes = 0.0
+        """The bytes that have been let through and that the elapsed time does not yet cover."""
+        self._updated_at = 0.0
 
-    def update(self, bytes_per_second: float | None) -> None:
-        """Set another limit, also for those who wait; None: no limit.
+    def set_limit(self, bytes_per_second: float | None) -> None:
+        """Change the limit. The change also applies to callers that are already waiting.
+
+        Args:
+            bytes_per_second: The new limit, or None for no limit.
 
         Raises:
-            RepairRequestError: it is not above 0; nothing has changed.
+            RepairRequestError: The limit is not a finite number greater than 0. The old limit stays in effect.
         """
         if bytes_per_second is not None and not (math.isfinite(bytes_per_second) and bytes_per_second > 0):
-            raise RepairRequestError(f"bytes_per_second is {bytes_per_second:g}; a number above 0 is needed")
+            raise RepairRequestError(
+                f"bytes_per_second must be a finite number greater than 0, got {bytes_per_second:g}"
+            )
         self._limit = bytes_per_second
 
     def status(self) -> ThrottleStatus:
-        """Tell the limit."""
+        """Return the state of the throttle.
+
+        Returns:
+            A status object with the current limit.
+        """
         return ThrottleStatus(self._limit)
 
-    async def spend(self, size: int) -> None:
-        """Wait until a message of ``size`` bytes may pass. Who comes first passes first."""
-        async with self._line:
-            begun = self._now()
-            while (wait := self._wait_seconds()) > _WAIT_SECONDS_MIN:  # noqa: ASYNC110 - it waits for the time
-                await asyncio.sleep(min(wait, LOOK_SECONDS))
-            self._unpaid_bytes += size
-        self._metrics.increment("antientropy_throttled_bytes_total", size)
-        self._metrics.increment("antientropy_throttle_wait_seconds_total", self._now() - begun)
+    async def acquire(self, size_bytes: int) -> None:
+        """Wait until a message may be sent. Callers are served in FIFO order.
 
-    def _wait_seconds(self) -> float:
-        """How much longer the next message has to wait."""
+        Args:
+            size_bytes: The size of the message.
+        """
+        async with self._lock:
+            started_at = self._now()
+            while (wait_seconds := self._compute_wait_seconds()) > _WAIT_SECONDS_MIN:  # noqa: ASYNC110 - waits for time, not an event
+                await asyncio.sleep(min(wait_seconds, POLL_SECONDS))
+            self._backlog_bytes += size_bytes
+        self._metrics.increment("antientropy_throttled_bytes_total", size_bytes)
+        self._metrics.increment("antientropy_throttle_wait_seconds_total", self._now() - started_at)
+
+    def _compute_wait_seconds(self) -> float:
+        """Credit the time since the last call, and return how much longer the next message must wait."""
         now = self._now()
-        elapsed, self._paid_at = now - self._paid_at, now
+        elapsed, self._updated_at = now - self._updated_at, now
         if self._limit is None:
-            self._unpaid_bytes = 0.0
+            self._backlog_bytes = 0.0
             return 0.0
-        self._unpaid_bytes = max(0.0, self._unpaid_bytes - elapsed * self._limit)
-        return self._unpaid_bytes / self._limit - BURST_SECONDS
+        self._backlog_bytes = max(0.0, self._backlog_bytes - elapsed * self._limit)
+        return self._backlog_bytes / self._limit - BURST_SECONDS
 
     @staticmethod
     def _now() -> float:

@@ -1,10 +1,11 @@
-"""Calls between replicas: by method name with a deadline, on both sides; over gRPC, or in memory with the same bytes.
+"""The transport interface for calls between replicas, and its gRPC implementation.
 
-A transport carries whole messages of ``repair.proto`` and the status of a call; it knows nothing of sessions. The
-asking side sees a :class:`PeerCalls` per endpoint, the answering side is a :class:`PeerAnswers`.
+A transport carries the messages of ``repair.proto`` and the status of each call. It has no knowledge of sessions. The
+client uses one :class:`PeerConnection` per endpoint and calls methods by name, with a deadline. The server implements
+:class:`PeerHandler`.
 
-A message of a stream is written when HTTP/2 has room for it: a slow receiver slows the sender, and no more than a
-window and one message of a stream are under way.
+Streams rely on HTTP/2 flow control. A slow receiver slows down the sender, and at most one window plus one message of
+each stream is in flight.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import Channels
 from peerkit.tls.credentials import Tls
 
-#: The service of ``repair.proto``.
+#: The full name of the gRPC service in ``repair.proto``.
 SERVICE_NAME: Final = "antientropy.v1.RepairPeerService"
 
 
-class Shape(Enum):
-    """Which side of a call is a stream."""
+class MethodKind(Enum):
+    """The kind of an RPC method: unary, or streaming in one direction."""
 
     UNARY = "unary"
     RESPONSE_STREAM = "response stream"
@@ -40,42 +41,42 @@ class Shape(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """A method of the service."""
+    """The name, kind and message types of one RPC method."""
 
     name: str
-    shape: Shape
+    kind: MethodKind
     request_type: type[Message]
     response_type: type[Message]
 
     @property
     def path(self) -> str:
-        """As gRPC names it."""
+        """The gRPC path of the method."""
         return f"/{SERVICE_NAME}/{self.name}"
 
 
-#: All methods by name.
+#: The methods of the service, by name.
 METHODS: Final[Mapping[str, Method]] = MappingProxyType(
     {
         method.name: method
         for method in (
-            Method("Compare", Shape.UNARY, pb.CompareRequest, pb.CompareResponse),
-            Method("Locate", Shape.UNARY, pb.LocateRequest, pb.LocateResponse),
-            Method("Fetch", Shape.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
-            Method("Push", Shape.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
-            Method("Send", Shape.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
-            Method("Measure", Shape.UNARY, pb.MeasureRequest, pb.MeasureResponse),
-            Method("Recall", Shape.UNARY, pb.RecallRequest, pb.RecallResponse),
-            Method("Heartbeat", Shape.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
-            Method("Close", Shape.UNARY, pb.CloseRequest, pb.CloseResponse),
+            Method("Compare", MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
+            Method("Locate", MethodKind.UNARY, pb.LocateRequest, pb.LocateResponse),
+            Method("Fetch", MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
+            Method("Push", MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
+            Method("Send", MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
+            Method("Measure", MethodKind.UNARY, pb.MeasureRequest, pb.MeasureResponse),
+            Method("Recall", MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
+            Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
+            Method("Close", MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
         )
     }
 )
 
 
 class CallError(AntiEntropyError):
-    """A call ended without an answer, or was refused: ``code`` says how, ``detail`` is one line for people.
+    """A call failed with the gRPC status ``code`` and the human-readable message ``detail``.
 
-    UNAVAILABLE and DEADLINE_EXCEEDED may be repeated; ABORTED says that the session is gone.
+    Calls that fail with UNAVAILABLE or DEADLINE_EXCEEDED can be retried. ABORTED means that the session was lost.
     """
 
     def __init__(self, code: grpc.StatusCode, detail: str) -> None:
@@ -84,100 +85,103 @@ class CallError(AntiEntropyError):
         super().__init__(f"{code.name}: {detail}")
 
 
-class PeerCalls(Protocol):
-    """Calls to one peer. Each ends by its deadline, whatever the peer does."""
+class PeerConnection(Protocol):
+    """A client connection to one peer. Every call finishes by its deadline, regardless of how the peer behaves."""
 
     @property
     def endpoint(self) -> str:
-        """The peer: host:port."""
+        """The ``host:port`` of the peer."""
         ...
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
-        """One request, one answer.
+        """Send one request and return the response.
 
         Raises:
-            CallError: no answer in time, or a status.
+            CallError: The call timed out or failed with an error status.
         """
         ...
 
     def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
     ) -> AsyncGenerator[Message, None]:
-        """One request, many answers; close the generator to cancel the call.
+        """Send one request and return a generator of responses. Closing the generator cancels the call.
 
-        ``timeout_seconds`` bounds the call, ``message_timeout_seconds`` each wait for a message.
+        ``timeout_seconds`` limits the whole call, and ``message_timeout_seconds`` limits the wait for each message.
 
         Raises:
-            CallError: as for :meth:`unary`.
+            CallError: The call timed out or failed with an error status.
         """
         ...
 
     async def request_stream(
         self, method: str, requests: AsyncIterable[Message], timeout_seconds: float, message_timeout_seconds: float
     ) -> Message:
-        """Many requests, one answer. ``requests`` is asked for the next message when the peer has room for it.
+        """Send a stream of requests and return the response.
+
+        The next message is read from ``requests`` only when the peer can accept it. If ``requests`` raises an
+        exception, the call is cancelled and the exception propagates.
 
         Raises:
-            CallError: as for :meth:`unary`; what ``requests`` raises is raised here, and the call is cancelled.
+            CallError: The call timed out or failed with an error status.
         """
         ...
 
 
 class PeerTransport(Protocol):
-    """All peers of a node."""
+    """A source of connections to the peers of a node."""
 
-    def calls(self, endpoint: str) -> PeerCalls:
-        """Calls to the peer at ``endpoint``. Connects when the first is made."""
+    def connect(self, endpoint: str) -> PeerConnection:
+        """Return a connection to the peer at ``endpoint``. It is established on the first call."""
         ...
 
     async def close(self) -> None:
-        """Give connections back. Idempotent."""
+        """Close all connections. This is idempotent."""
         ...
 
 
-class PeerAnswers(Protocol):
-    """The answering side. ``caller`` names who asks, for the log.
+class PeerHandler(Protocol):
+    """The server side of the transport.
 
-    Every method raises CallError for what is answered with a status.
+    ``caller`` identifies the client in log messages. A method raises :class:`CallError` to return an error status.
     """
 
     async def unary(self, method: str, request: Message, caller: str) -> Message:
-        """One request, one answer."""
+        """Handle one request and return the response."""
         ...
 
     def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
-        """One request, many answers; closed when the caller cancels."""
+        """Handle one request and return a generator of responses, which is closed if the client cancels."""
         ...
 
     async def request_stream(self, method: str, requests: AsyncIterator[Message], caller: str) -> Message:
-        """Many requests, one answer."""
+        """Handle a stream of requests and return the response."""
         ...
 
 
 _NO_DETAIL: Final = "no reason was given"
-#: What grpcio makes of the status of a peer that ends a stream of requests early, if a message is sent just then
-#: (https://github.com/grpc/grpc/issues/36066). Whoever asks again hears the reason.
-_STATUS_LOST: Final = "Internal error from Core"
+#: The message that grpcio reports instead of the real status if the peer ends a request stream while a message is being
+#: sent (https://github.com/grpc/grpc/issues/36066). A retry receives the real status.
+_LOST_STATUS_DETAIL: Final = "Internal error from Core"
 
 
-def register(server: grpc.aio.Server, answers: PeerAnswers) -> None:
-    """Serve ``answers`` on a server that has not started."""
-    handlers = {method.name: _handler(method, answers) for method in METHODS.values()}
+def register(server: grpc.aio.Server, handler: PeerHandler) -> None:
+    """Register ``handler`` on a gRPC server that has not been started yet."""
+    handlers = {method.name: _make_rpc_handler(method, handler) for method in METHODS.values()}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE_NAME, handlers),))
 
 
-def _handler(method: Method, answers: PeerAnswers) -> grpc.RpcMethodHandler[Any, Any]:
+def _make_rpc_handler(method: Method, handler: PeerHandler) -> grpc.RpcMethodHandler[Any, Any]:
     async def unary(request: Message, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            return await answers.unary(method.name, request, context.peer())
+            return await handler.unary(method.name, request, context.peer())
         except CallError as error:
             await context.abort(error.code, error.detail)
 
     async def response_stream(request: Message, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
-        stream = answers.response_stream(method.name, request, context.peer())
+        stream = handler.response_stream(method.name, request, context.peer())
         try:
-            async for answer in stream:
-                yield answer
+            async for response in stream:
+                yield response
         except CallError as error:
             await context.abort(error.code, error.detail)
         finally:
@@ -185,19 +189,19 @@ def _handler(method: Method, answers: PeerAnswers) -> grpc.RpcMethodHandler[Any,
 
     async def request_stream(requests: AsyncIterator[Message], context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            return await answers.request_stream(method.name, requests, context.peer())
+            return await handler.request_stream(method.name, requests, context.peer())
         except CallError as error:
             await context.abort(error.code, error.detail)
 
-    make, behaviour = {
-        Shape.UNARY: (grpc.unary_unary_rpc_method_handler, unary),
-        Shape.RESPONSE_STREAM: (grpc.unary_stream_rpc_method_handler, response_stream),
-        Shape.REQUEST_STREAM: (grpc.stream_unary_rpc_method_handler, request_stream),
-    }[method.shape]
+    make_handler, behavior = {
+        MethodKind.UNARY: (grpc.unary_unary_rpc_method_handler, unary),
+        MethodKind.RESPONSE_STREAM: (grpc.unary_stream_rpc_method_handler, response_stream),
+        MethodKind.REQUEST_STREAM: (grpc.stream_unary_rpc_method_handler, request_stream),
+    }[method.kind]
     return cast(
         "grpc.RpcMethodHandler[Any, Any]",
-        cast("Callable[..., Any]", make)(
-            behaviour,
+        cast("Callable[..., Any]", make_handler)(
+            behavior,
             request_deserializer=method.request_type.FromString,
             response_serializer=method.response_type.SerializeToString,
         ),
@@ -205,26 +209,26 @@ def _handler(method: Method, answers: PeerAnswers) -> grpc.RpcMethodHandler[Any,
 
 
 class GrpcTransport:
-    """Calls over gRPC. It connects when the first is made.
+    """A :class:`PeerTransport` that uses gRPC and connects lazily.
 
     Args:
-        tls: For encrypted connections.
+        tls: The TLS credentials, or None to use plaintext.
     """
 
     def __init__(self, tls: Tls | None = None) -> None:
         self._channels = Channels(tls)
 
-    def calls(self, endpoint: str) -> GrpcCalls:
-        """Calls to the peer at ``endpoint``, over one channel however often this is asked."""
-        return GrpcCalls(endpoint, self._channels)
+    def connect(self, endpoint: str) -> GrpcConnection:
+        """Return a connection to the peer at ``endpoint``. All connections to one peer share a channel."""
+        return GrpcConnection(endpoint, self._channels)
 
     async def close(self) -> None:
-        """Close all channels. Idempotent."""
+        """Close all channels. This is idempotent."""
         await self._channels.close()
 
 
-class GrpcCalls:
-    """Calls to one peer."""
+class GrpcConnection:
+    """A :class:`PeerConnection` that uses gRPC."""
 
     def __init__(self, endpoint: str, channels: Channels) -> None:
         self._endpoint = endpoint
@@ -232,25 +236,25 @@ class GrpcCalls:
 
     @property
     def endpoint(self) -> str:
-        """The peer."""
+        """The ``host:port`` of the peer."""
         return self._endpoint
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
-        """As the Protocol says."""
-        with _call_errors():
-            channel = await self._channels.to(self._endpoint)
-            call = self._make(method, channel.unary_unary)(request, timeout=timeout_seconds)
-            # Whoever gives up leaves the call to its deadline: grpc.aio leaks those that are cancelled
+        """Send one request and return the response."""
+        with _translate_errors():
+            channel = await self._channels.get(self._endpoint)
+            call = self._make_stub(method, channel.unary_unary)(request, timeout=timeout_seconds)
+            # If the caller is cancelled, let the call run until its deadline, because grpc.aio leaks cancelled calls
             # (https://github.com/grpc/grpc/issues/43360).
             return cast("Message", await asyncio.shield(call))
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
     ) -> AsyncGenerator[Message, None]:
-        """As the Protocol says."""
-        with _call_errors(message_timeout_seconds):
-            channel = await self._channels.to(self._endpoint)
-            call = self._make(method, channel.unary_stream)(request, timeout=timeout_seconds)
+        """Send one request and yield the responses."""
+        with _translate_errors(message_timeout_seconds):
+            channel = await self._channels.get(self._endpoint)
+            call = self._make_stub(method, channel.unary_stream)(request, timeout=timeout_seconds)
             try:
                 while True:
                     async with asyncio.timeout(message_timeout_seconds):
@@ -264,10 +268,10 @@ class GrpcCalls:
     async def request_stream(
         self, method: str, requests: AsyncIterable[Message], timeout_seconds: float, message_timeout_seconds: float
     ) -> Message:
-        """As the Protocol says."""
-        with _call_errors(message_timeout_seconds):
-            channel = await self._channels.to(self._endpoint)
-            call = self._make(method, channel.stream_unary)(timeout=timeout_seconds)
+        """Send a stream of requests and return the response."""
+        with _translate_errors(message_timeout_seconds):
+            channel = await self._channels.get(self._endpoint)
+            call = self._make_stub(method, channel.stream_unary)(timeout=timeout_seconds)
             try:
                 async for request in requests:
                     async with asyncio.timeout(message_timeout_seconds):
@@ -276,36 +280,36 @@ class GrpcCalls:
                     await call.done_writing()
                     return cast("Message", await call)
             except asyncio.InvalidStateError:
-                # The peer ended the call while messages were on their way: its status is the reason.
+                # The peer ended the call while messages were still being sent. Awaiting the call raises its status.
                 await call
                 raise
             finally:
                 call.cancel()
 
-    def _make(self, method: str, kind: Callable[..., Any]) -> Callable[..., Any]:
+    def _make_stub(self, method: str, make_callable: Callable[..., Any]) -> Callable[..., Any]:
         spec = METHODS[method]
-        made = kind(
+        stub = make_callable(
             spec.path,
             request_serializer=spec.request_type.SerializeToString,
             response_deserializer=spec.response_type.FromString,
         )
-        return cast("Callable[..., Any]", made)
+        return cast("Callable[..., Any]", stub)
 
 
 @contextmanager
-def _call_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
-    """GRPC's errors as those of the seam."""
+def _translate_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
+    """Translate gRPC errors and message timeouts into :class:`CallError`."""
     try:
         yield
     except grpc.aio.AioRpcError as error:
         code, detail = error.code(), error.details() or _NO_DETAIL
-        if code is grpc.StatusCode.INTERNAL and detail == _STATUS_LOST:
-            code, detail = grpc.StatusCode.UNAVAILABLE, "the peer ended the call while messages were on their way"
+        if code is grpc.StatusCode.INTERNAL and detail == _LOST_STATUS_DETAIL:
+            code, detail = grpc.StatusCode.UNAVAILABLE, "the peer ended the call while messages were still being sent"
         raise CallError(code, detail) from error
     except TimeoutError as error:
         raise CallError(
-            grpc.StatusCode.DEADLINE_EXCEEDED, f"nothing for {message_timeout_seconds:g} s in a stream"
+            grpc.StatusCode.DEADLINE_EXCEEDED, f"the stream made no progress for {message_timeout_seconds:g} s"
         ) from error
     except grpc.aio.UsageError as error:
-        # The channel was closed under the call.
+        # The channel was closed while the call was in progress.
         raise CallError(grpc.StatusCode.UNAVAILABLE, str(error)) from error

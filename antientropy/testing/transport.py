@@ -1,4 +1,4 @@
-"""A repair transport over the in-memory network, which carries the same bytes as gRPC."""
+"""A repair transport for tests that sends the same bytes as gRPC over the in-memory network."""
 
 from __future__ import annotations
 
@@ -10,58 +10,60 @@ from typing import Final
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from antientropy.rpc.transport import METHODS, CallError, PeerAnswers, Shape
+from antientropy.rpc.transport import METHODS, CallError, MethodKind, PeerHandler
 from peerkit.rpc.fake_network import MemoryNetwork
 
-#: The name of repair on the network.
-SERVICE: Final = "repair"
-#: gRPC's default limit of a message that is received.
+#: The name under which the repair service is registered on the in-memory network.
+SERVICE_NAME: Final = "repair"
+#: The maximum size of a received message, which matches gRPC's default.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
-def serve(network: MemoryNetwork, endpoint: str, answers: PeerAnswers) -> None:
-    """Answer from now on what other replicas ask of ``endpoint``."""
+def serve(network: MemoryNetwork, endpoint: str, handler: PeerHandler) -> None:
+    """Register ``handler`` to handle the repair calls that other replicas send to ``endpoint``."""
 
-    async def call(method: str, data: bytes, source: str) -> bytes:
-        with _errors_as_status():
-            answer = await answers.unary(method, _parsed(METHODS[method].request_type, data), source)
-        return answer.SerializeToString()
+    async def handle_call(method: str, data: bytes, source: str) -> bytes:
+        with _translate_errors():
+            response = await handler.unary(method, _parse_message(METHODS[method].request_type, data), source)
+        return response.SerializeToString()
 
-    async def stream(method: str, requests: AsyncGenerator[bytes, None], source: str) -> AsyncGenerator[bytes, None]:
-        with _errors_as_status():
-            async with aclosing(_messages(METHODS[method].request_type, requests)) as messages:
-                if METHODS[method].shape is Shape.REQUEST_STREAM:
-                    yield (await answers.request_stream(method, messages, source)).SerializeToString()
+    async def handle_stream(
+        method: str, requests: AsyncGenerator[bytes, None], source: str
+    ) -> AsyncGenerator[bytes, None]:
+        with _translate_errors():
+            async with aclosing(_parse_stream(METHODS[method].request_type, requests)) as messages:
+                if METHODS[method].kind is MethodKind.REQUEST_STREAM:
+                    yield (await handler.request_stream(method, messages, source)).SerializeToString()
                     return
-                async with aclosing(answers.response_stream(method, await anext(messages), source)) as answering:
-                    async for answer in answering:
-                        yield answer.SerializeToString()
+                async with aclosing(handler.response_stream(method, await anext(messages), source)) as responses:
+                    async for response in responses:
+                        yield response.SerializeToString()
 
-    network.serve(endpoint, SERVICE, call, stream)
+    network.serve(endpoint, SERVICE_NAME, handle_call, handle_stream)
 
 
 class MemoryTransport:
-    """A :class:`~antientropy.rpc.transport.PeerTransport` over a :class:`~peerkit.rpc.fake_network.MemoryNetwork`.
+    """A :class:`~antientropy.rpc.transport.PeerTransport` that uses the in-memory network.
 
     Args:
-        network: Of all replicas.
-        source: The endpoint that calls the others.
+        network: The network that all replicas share.
+        source: The endpoint of the calling node.
     """
 
     def __init__(self, network: MemoryNetwork, source: str) -> None:
         self._network = network
         self._source = source
 
-    def calls(self, endpoint: str) -> MemoryCalls:
-        """Calls to the peer at ``endpoint``."""
-        return MemoryCalls(self._network, self._source, endpoint)
+    def connect(self, endpoint: str) -> MemoryConnection:
+        """Return a connection to the peer at ``endpoint``."""
+        return MemoryConnection(self._network, self._source, endpoint)
 
     async def close(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because this transport holds no resources."""
 
 
-class MemoryCalls:
-    """Calls from one replica to another."""
+class MemoryConnection:
+    """A :class:`~antientropy.rpc.transport.PeerConnection` that uses the in-memory network."""
 
     def __init__(self, network: MemoryNetwork, source: str, endpoint: str) -> None:
         self._network = network
@@ -70,70 +72,79 @@ class MemoryCalls:
 
     @property
     def endpoint(self) -> str:
-        """The peer."""
+        """The ``host:port`` of the peer."""
         return self._endpoint
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
-        """As the Protocol says."""
+        """Send one request and return the response."""
         data = request.SerializeToString()
-        async with _deadline(timeout_seconds):
-            answer = await self._network.call(self._source, self._endpoint, SERVICE, method, data)
-        return _parsed(METHODS[method].response_type, answer)
+        async with _enforce_deadline(timeout_seconds):
+            response = await self._network.call(self._source, self._endpoint, SERVICE_NAME, method, data)
+        return _parse_message(METHODS[method].response_type, response)
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
     ) -> AsyncGenerator[Message, None]:
-        """As the Protocol says."""
+        """Send one request and yield the responses."""
 
         async def requests() -> AsyncGenerator[bytes, None]:
             yield request.SerializeToString()
 
-        time = asyncio.get_running_loop().time
-        until = time() + timeout_seconds
-        async with aclosing(self._stream(method, requests())) as answers:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_seconds
+        async with aclosing(self._stream(method, requests())) as responses:
             while True:
-                async with _deadline(min(message_timeout_seconds, until - time())):
-                    answer = await anext(answers, None)
-                if answer is None:
+                async with _enforce_deadline(min(message_timeout_seconds, deadline - clock())):
+                    response = await anext(responses, None)
+                if response is None:
                     return
-                yield _parsed(METHODS[method].response_type, answer)
+                yield _parse_message(METHODS[method].response_type, response)
 
     async def request_stream(
         self, method: str, requests: AsyncIterable[Message], timeout_seconds: float, message_timeout_seconds: float
     ) -> Message:
-        """As the Protocol says."""
-        patience = asyncio.timeout(message_timeout_seconds)
+        """Send a stream of requests and return the response."""
+        message_timeout = asyncio.timeout(message_timeout_seconds)
 
-        async def encoded() -> AsyncGenerator[bytes, None]:
+        async def encode_requests() -> AsyncGenerator[bytes, None]:
             async for request in requests:
-                patience.reschedule(asyncio.get_running_loop().time() + message_timeout_seconds)
+                message_timeout.reschedule(asyncio.get_running_loop().time() + message_timeout_seconds)
                 yield request.SerializeToString()
 
-        async with _deadline(timeout_seconds), patience, aclosing(self._stream(method, encoded())) as answers:
-            answer = await anext(answers)
-        return _parsed(METHODS[method].response_type, answer)
+        async with (
+            _enforce_deadline(timeout_seconds),
+            message_timeout,
+            aclosing(self._stream(method, encode_requests())) as responses,
+        ):
+            response = await anext(responses)
+        return _parse_message(METHODS[method].response_type, response)
 
     def _stream(self, method: str, requests: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        return self._network.stream(self._source, self._endpoint, SERVICE, method, requests)
+        return self._network.stream(self._source, self._endpoint, SERVICE_NAME, method, requests)
 
 
-def _parsed(kind: type[Message], data: bytes) -> Message:
+def _parse_message(message_type: type[Message], data: bytes) -> Message:
     if len(data) > MESSAGE_BYTES_MAX:
-        raise CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, f"a message of {len(data)} bytes is too large")
+        raise CallError(
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            f"message too large: expected at most {MESSAGE_BYTES_MAX} bytes, got {len(data)}",
+        )
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError as error:
-        raise CallError(grpc.StatusCode.INVALID_ARGUMENT, "not the protobuf message of this method") from error
+        raise CallError(
+            grpc.StatusCode.INVALID_ARGUMENT, f"the message is not a valid {message_type.__name__}"
+        ) from error
 
 
-async def _messages(kind: type[Message], requests: AsyncIterable[bytes]) -> AsyncGenerator[Message, None]:
+async def _parse_stream(message_type: type[Message], requests: AsyncIterable[bytes]) -> AsyncGenerator[Message, None]:
     async for data in requests:
-        yield _parsed(kind, data)
+        yield _parse_message(message_type, data)
 
 
 @contextmanager
-def _errors_as_status() -> Iterator[None]:
-    """Whatever a server raises becomes a status, as gRPC does it."""
+def _translate_errors() -> Iterator[None]:
+    """Convert any exception from a handler into an error status, as gRPC does."""
     try:
         yield
     except CallError:
@@ -143,12 +154,12 @@ def _errors_as_status() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _deadline(seconds: float) -> AsyncIterator[None]:
-    """A limit of time, and the errors of the network, as a status."""
+async def _enforce_deadline(seconds: float) -> AsyncIterator[None]:
+    """Apply a timeout, and convert timeouts and connection errors into :class:`CallError`."""
     try:
         async with asyncio.timeout(seconds):
             yield
     except TimeoutError as error:
-        raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, f"no answer within {seconds:g} s") from error
+        raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, f"no response within {seconds:g} s") from error
     except ConnectionError as error:
         raise CallError(grpc.StatusCode.UNAVAILABLE, str(error)) from error

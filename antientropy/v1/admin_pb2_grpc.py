@@ -90,69 +90,72 @@ class RepairAdminServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def DescribeReplica(self, request, context):
-        """What this node's replica of a keyspace holds.
+        """Describes this node's replica of a keyspace.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Repairs with this node as the coordinator; the last update has a final state. Cancelling the call ends the repair.
+        """Runs a repair with this node as the coordinator. The last update has a final state. Cancelling the call cancels the
+        repair.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRepairs(self, request, context):
-        """Repairs that are under way.
+        """Lists the running repairs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListHistory(self, request, context):
-        """Repairs that have ended, the last one first.
+        """Lists the finished repairs, most recent first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelRepairs(self, request, context):
-        """Ends repairs. Rows that were moved stay, and the next repair finds only what still differs.
+        """Cancels repairs. Rows that were already streamed are kept, and the next repair finds only what still differs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SummarizeRepairs(self, request, context):
-        """How long ago each range was repaired.
+        """Reports when each range was last repaired.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetThrottle(self, request, context):
-        """The limits that repair keeps on this node. Setting them acts at once, on repairs under way too, until a restart.
+        """Returns the bandwidth limit for repair on this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetThrottle(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Changes the bandwidth limit until the next restart. The change applies immediately, also to running repairs.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSchedule(self, request, context):
-        """The automatic repair of this node. A pause lasts until it is resumed or the node is restarted.
+        """Returns the repair schedule of this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PauseSchedule(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Pauses or resumes scheduled repairs. A restart of the node also ends a pause.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')

@@ -85,64 +85,64 @@ class RepairPeerServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Compare(self, request, context):
-        """Are two replicas of a range equal? Opens a session on a snapshot of the answering one if they are not, renews it
-        when it is open, closes it when they are.
+        """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
+        the participant. If they are equal, it closes the session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """One step of finding the difference: symbols of sketches, hashes of nodes, tokens and versions.
+        """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """The rows at some tokens, in the order of tokens.
+        """Returns the rows at the given tokens, in token order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Push(self, request_iterator, context):
-        """Rows for the answering replica; a chunk is checked whole, then applied where its rows win.
+        """Streams rows to the participant, which validates each chunk in full and then applies the rows that win.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Send(self, request, context):
-        """Rows that the answering replica gives to a third one itself. While that takes long, it tells how many have gone.
+        """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Measure(self, request, context):
-        """What the rows at some tokens come to: a preview sizes them where they are.
+        """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Recall(self, request, context):
-        """Which complete repairs the answering node has coordinated: each node records its own only.
+        """Returns the complete repairs that the node has coordinated. Each node records only its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Heartbeat(self, request, context):
-        """Keeps session and lease.
+        """Renews the lease of a session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Close(self, request, context):
-        """Gives snapshot and lease back. An unknown session is no error.
+        """Releases the snapshot and the lease of a session. An unknown session is not an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,25 +67,25 @@ async def repaired(stub: Any, request: pb.RepairRequest) -> list[pb.RepairUpdate
 
 
 def test_every_mode_and_state_has_its_number() -> None:
-    modes = {admin.filled(pb.RepairInfo(), repair_info(mode=mode)).mode for mode in RepairMode}
-    states = {admin.filled(pb.RepairInfo(), repair_info(state=state)).state for state in RepairState}
+    modes = {admin.encode_report(pb.RepairInfo(), repair_info(mode=mode)).mode for mode in RepairMode}
+    states = {admin.encode_report(pb.RepairInfo(), repair_info(state=state)).state for state in RepairState}
     assert modes == set(pb.RepairMode.values()) - {pb.REPAIR_MODE_UNSPECIFIED}
     assert states == set(pb.RepairState.values()) - {pb.REPAIR_STATE_UNSPECIFIED}
 
 
-RANGES = [pb.TokenRange(first=n, last=n) for n in range(admin.ASKED_RANGES_MAX + 1)]
+RANGES = [pb.TokenRange(first=n, last=n) for n in range(admin.REQUEST_RANGES_MAX + 1)]
 
 
 @pytest.mark.parametrize(
     ("request_", "reason"),
     [
-        (pb.RepairRequest(token_ranges=[pb.TokenRange(first=9, last=3)]), "token range 9 to 3 ends before it begins"),
-        (pb.RepairRequest(token_ranges=RANGES), "1025 token ranges: at most 1024"),
-        (pb.RepairRequest(peers=["a"] * 65), "65 names of a replica: at most 64"),
-        (pb.RepairRequest(peers=[""]), "the name of a replica is empty"),
-        (pb.RepairRequest(datacenters=["d" * 301]), "the name of a data centre is empty, not printable or over 300"),
-        (pb.RepairRequest(datacenters=["dc\n1"]), "not printable"),
-        (pb.RepairRequest(mode=99), "repair mode number 99 is not known"),  # type: ignore[arg-type]  # that is it
+        (pb.RepairRequest(token_ranges=[pb.TokenRange(first=9, last=3)]), "first token 9"),
+        (pb.RepairRequest(token_ranges=RANGES), "got 1025"),
+        (pb.RepairRequest(peers=["a"] * 65), "got 65"),
+        (pb.RepairRequest(peers=[""]), "replica name"),
+        (pb.RepairRequest(datacenters=["d" * 301]), "data center name"),
+        (pb.RepairRequest(datacenters=["dc\n1"]), "printable"),
+        (pb.RepairRequest(mode=99), "mode 99"),  # type: ignore[arg-type]  # that is it
         (pb.RepairRequest(keyspace="k" * 256), "at most 255 bytes"),
     ],
 )
@@ -118,7 +118,7 @@ async def test_a_keyspace_is_named_where_there_are_several() -> None:
     async with stub_of(service) as stub:
         assert await refusal(repaired(stub, pb.RepairRequest())) == (
             Code.INVALID_ARGUMENT,
-            "name a keyspace; there is: kv, other",
+            "specify one of these keyspaces: kv, other",
         )
         assert (await repaired(stub, pb.RepairRequest(keyspace="other")))[-1].keyspace == "other"
         code, _ = await refusal(repaired(stub, pb.RepairRequest(keyspace="third")))
@@ -201,7 +201,7 @@ async def test_the_history_is_bounded() -> None:
         await stub.ListHistory(pb.ListHistoryRequest(limit=1000), timeout=SECONDS)
         refused = await refusal(stub.ListHistory(pb.ListHistoryRequest(limit=1001), timeout=SECONDS))
     assert service.calls == [("history", 20), ("history", 1000)]
-    assert refused == (Code.INVALID_ARGUMENT, "1001 repairs: at most 1000 can be listed")
+    assert refused == (Code.INVALID_ARGUMENT, "limit must be at most 1000, got 1001")
 
 
 @pytest.mark.parametrize("name", [REPAIR_ID, REPAIR_ID[:5], "4724", REPAIR_ID.upper()])
@@ -220,13 +220,13 @@ async def test_a_repair_is_cancelled_by_the_beginning_of_its_id(name: str) -> No
         (
             "472",
             Code.INVALID_ARGUMENT,
-            f"2 repairs begin with 472 ({REPAIR_ID}, {OTHER_REPAIR_ID}); give more of the id",
+            f"{REPAIR_ID}, {OTHER_REPAIR_ID}",
         ),
-        ("x", Code.INVALID_ARGUMENT, "only the node that coordinates a repair knows it: ask that one"),
-        ("aaaa", Code.INVALID_ARGUMENT, "no repair that is under way here begins with aaaa"),
-        ("4" * 65, Code.INVALID_ARGUMENT, "name a repair by its id"),
-        ("4\n", Code.INVALID_ARGUMENT, "name a repair by its id"),
-        ("é", Code.INVALID_ARGUMENT, "name a repair by its id"),
+        ("x", Code.INVALID_ARGUMENT, "coordinates"),
+        ("aaaa", Code.INVALID_ARGUMENT, "aaaa"),
+        ("4" * 65, Code.INVALID_ARGUMENT, "invalid repair ID"),
+        ("4\n", Code.INVALID_ARGUMENT, "invalid repair ID"),
+        ("é", Code.INVALID_ARGUMENT, "invalid repair ID"),
     ],
 )
 async def test_a_name_that_is_not_one_repair_changes_nothing(name: str, code: grpc.StatusCode, reason: str) -> None:
@@ -243,7 +243,7 @@ async def test_one_repair_or_all_but_not_both_and_not_none() -> None:
     async with stub_of(service) as stub:
         for request in (pb.CancelRepairsRequest(), pb.CancelRepairsRequest(repair_id=REPAIR_ID, all=True)):
             refused = await refusal(stub.CancelRepairs(request, timeout=SECONDS))
-            assert refused == (Code.INVALID_ARGUMENT, "name one repair_info, or ask for all")
+            assert refused == (Code.INVALID_ARGUMENT, "specify exactly one of repair_id and all")
     assert service.calls == []
 
 
@@ -281,4 +281,4 @@ async def test_a_node_without_a_schedule_says_so() -> None:
             stub.GetSchedule(pb.GetScheduleRequest(), timeout=SECONDS),
             stub.PauseSchedule(pb.PauseScheduleRequest(), timeout=SECONDS),
         ):
-            assert await refusal(call) == (Code.UNIMPLEMENTED, "repair on this node has no schedule")
+            assert await refusal(call) == (Code.UNIMPLEMENTED, "this node has no repair schedule")

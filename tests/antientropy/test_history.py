@@ -21,9 +21,9 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX
-from antientropy.history import FILE_NAME, RepairedRange, RepairHistory, records_of_peers, summaries
+from antientropy.history import FILE_NAME, RepairedRange, RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.limits import REPAIRED_RANGES_MAX
-from antientropy.rpc.codec import hash_of_replicas
+from antientropy.rpc.codec import hash_replicas
 from antientropy.v1 import repair_pb2 as pb
 
 HALF = TOKEN_MAX // 2
@@ -70,7 +70,7 @@ def test_later_repairs_take_the_place_of_earlier_ones(tmp_path: Path) -> None:
 
 
 def test_the_file_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.history.RECORD_LINES_MAX", 20)
+    monkeypatch.setattr("antientropy.history.HISTORY_LINES_MAX", 20)
     record = RepairHistory(tmp_path)
     record.load()
     for at in range(100):
@@ -91,7 +91,7 @@ def test_damaged_lines_are_left_out_and_told(tmp_path: Path, caplog: pytest.LogC
     again = RepairHistory(tmp_path)
     again.load()
     assert again.ranges("kv") == [entry(LOW, 1.0)]
-    assert "4 lines cannot be read" in caplog.text
+    assert "4 corrupt lines" in caplog.text
     assert all(json.loads(line) for line in path.read_text().splitlines())
 
 
@@ -105,7 +105,7 @@ async def test_a_record_that_cannot_be_written_keeps_no_repair_from_running(
         assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         assert len(await made[0].service.history()) == 1
         assert made.equal()
-    assert "repairs go on, but are not recorded" in caplog.text
+    assert "not saved" in caplog.text
 
 
 # --- all nodes together ---
@@ -140,7 +140,7 @@ class OnePeer:
     def __init__(self, answer: pb.RecallResponse) -> None:
         self.answer = answer
 
-    def calls(self, _endpoint: str) -> OnePeer:
+    def connect(self, _endpoint: str) -> OnePeer:
         return self
 
     async def unary(self, *_request: object) -> pb.RecallResponse:
@@ -158,12 +158,12 @@ class OnePeer:
 )
 async def test_nonsense_of_a_peer_is_left_out(ranges: list[pb.RepairedRange]) -> None:
     members = FixedMembership("a:1", ["b:1"])
-    sound = pb.RepairedRange(repaired_at=5.0, replicas=hash_of_replicas(["a:1", "b:1"]))
+    sound = pb.RepairedRange(repaired_at=5.0, replicas_hash=hash_replicas(["a:1", "b:1"]))
     for told in ranges:
-        told.replicas = sound.replicas
+        told.replicas_hash = sound.replicas_hash
     for answer, times in (([sound], [5.0]), ([sound, *ranges], [])):
         transport: Any = OnePeer(pb.RecallResponse(ranges=answer))
-        parts, silent = await records_of_peers(transport, members, "kv")
+        parts, silent = await fetch_peer_histories(transport, members, "kv")
         assert [part.repaired_at for part in parts] == times
         assert silent == (frozenset() if times else {"b:1"})
 
@@ -172,9 +172,9 @@ def test_of_overlapping_repairs_the_latest_count() -> None:
     held = [ReplicatedRange(part, ("a", "b"), "a") for part in (LOW, HIGH)]
     parts = [entry(FULL, 10.0, 7), entry(LOW, 20.0, 1), entry(TokenRange(0, 9), 5.0), entry(HIGH, 30.0, 2, ("a",))]
     floors = np.zeros(BUCKETS, np.uint64)
-    found = summaries("kv", held, parts, floors)
+    found = summarize_ranges("kv", held, parts, floors)
     assert [(one.repaired_at, one.differences_last) for one in found] == [(20.0, 1), (10.0, 7)]
-    found = summaries("kv", held, parts[1:], floors)
+    found = summarize_ranges("kv", held, parts[1:], floors)
     assert [(one.repaired_at, one.differences_last) for one in found] == [(20.0, 1), (None, 0)]
     parts = [entry(TokenRange(0, HALF - 1), 30.0), entry(TokenRange(HALF, HALF), 20.0)]
-    assert summaries("kv", held, parts, floors)[0].repaired_at == 20.0, "as old as its oldest part"
+    assert summarize_ranges("kv", held, parts, floors)[0].repaired_at == 20.0, "as old as its oldest part"

@@ -29,5 +29,5 @@ def test_repairs_are_summed_by_how_they_ended() -> None:
     assert metrics.value("antientropy_move_bytes_total", keyspace="ks") == 18000
     assert metrics.value("antientropy_session_seconds_total", keyspace="ks") == 3.0
     assert metrics.value("antientropy_strategies_total", keyspace="ks", strategy="sketch") == 4
-    with pytest.raises(ValueError, match="no end"):
+    with pytest.raises(ValueError, match="final state"):
         metrics.record_repair("ks", RepairState.COMPARING, statistics)

@@ -20,7 +20,7 @@ from antientropy import (
 from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.core.tombstones import PurgeMode
-from antientropy.replica.watermarks import ReplicaMarks
+from antientropy.replica.watermarks import WatermarkStore
 from antientropy.stores.memory import MemoryReader
 
 
@@ -61,7 +61,7 @@ def tombstones(made: Cluster) -> list[int]:
 async def settled(made: Cluster) -> None:
     """Until no node has anything left to purge."""
     for node in made.nodes:
-        while await node.service._upkeep.purge("kv"):
+        while await node.service._maintenance.purge("kv"):
             pass
 
 
@@ -105,16 +105,16 @@ async def test_an_equal_replica_is_not_enough_while_another_brings_something_new
     async with cluster(*stores, config=config()) as made:
         version = deleted_everywhere(made)
         stores[2].apply([Row(b"key100", version, b"", deleted=True)], from_repair=True)
-        born = [node.service.peers.marks["kv"].read().repaired for node in made.nodes]
+        born = [node.service.peer_service.watermarks["kv"].read().repaired for node in made.nodes]
         updates = await repaired(made[0])
         assert updates[-1].statistics.rows_moved == 2
-        marks = [node.service.peers.marks["kv"].read() for node in made.nodes]
+        marks = [node.service.peer_service.watermarks["kv"].read() for node in made.nodes]
         assert marks[0].repaired.min() > version
         assert (marks[1].repaired == born[1]).all()
         assert (marks[2].repaired == born[2]).all()
         made.clock.ahead += 120
         await repaired(made[0])
-        marks = [node.service.peers.marks["kv"].read() for node in made.nodes]
+        marks = [node.service.peer_service.watermarks["kv"].read() for node in made.nodes]
         assert all(one.repaired.min() > version for one in marks)
 
 
@@ -154,11 +154,11 @@ async def test_modes_that_are_no_repair_vouch_for_nothing() -> None:
     stores: list[Store] = [MemoryRowStore(), MemoryRowStore()]
     async with cluster(*stores, config=config()) as made:
         deleted_everywhere(made)
-        born = made[0].service.peers.marks["kv"].read().repaired
+        born = made[0].service.peer_service.watermarks["kv"].read().repaired
         for mode in (RepairMode.PREVIEW, RepairMode.PULL):
             await repaired(made[0], RepairOptions(mode=mode))
         assert (await made[0].service.summarize("kv"))[0].repaired_at is None
-        assert (made[0].service.peers.marks["kv"].read().repaired == born).all()
+        assert (made[0].service.peer_service.watermarks["kv"].read().repaired == born).all()
 
 
 async def test_purge_by_time() -> None:
@@ -173,7 +173,7 @@ async def test_purge_by_time() -> None:
         assert (await repaired(made[0]))[-1].statistics.round_trips <= 2
     with pytest.raises(ConfigError, match="version_at"):
         RepairConfig(purge=PurgeMode.TIME)
-    with pytest.raises(ConfigError, match="gc_grace_seconds is 600; purge by time needs more than"):
+    with pytest.raises(ConfigError, match="gc_grace_seconds"):
         config(PurgeMode.TIME, gc_grace_seconds=600)
 
 
@@ -184,7 +184,7 @@ async def test_who_purged_by_a_clock_that_was_ahead_says_so(caplog: pytest.LogCa
         made.clock.ahead += 30 * 86_400
         await until(lambda: not any(tombstones(made)))
         made.clock.ahead -= 30 * 86_400
-        await until(lambda: "or purged 2505600 s ahead of the clock here, and refuses writes until then" in caplog.text)
+        await until(lambda: "2505600 s ahead" in caplog.text)
 
 
 async def test_nothing_is_purged_without_permission() -> None:
@@ -236,8 +236,8 @@ async def test_beside_writes_rows_replace_tombstones_that_wait_for_their_purge()
     stores[0].apply([Row(key, 5, b"", deleted=True) for key in keys])
     stores[1].apply([Row(key, 100, b"written anew") for key in keys])
     for store in stores:
-        store.write_mark(deletes.REPAIRED_MARK, deletes.encode_versions(deletes.uniform(10)))
-        store.write_mark(deletes.FLOORS_MARK, deletes.encode_versions(deletes.uniform(10)))
+        store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(10)))
+        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(10)))
     async with cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0, in_flight_seconds=0.0)) as made:
         await repaired(made[0])
         assert [row and row.value for row in stores[0].get_many(keys)] == [b"written anew"] * len(keys)
@@ -248,7 +248,7 @@ async def test_a_forced_repair_brings_rows_also_to_peers_that_are_equal() -> Non
     stores = [MemoryRowStore() for _ in range(3)]
     for store in stores:
         store.apply([*rows_named(20), Row(b"gone", 0, b"", deleted=True)])
-        store.write_mark(deletes.FLOORS_MARK, deletes.encode_versions(deletes.uniform(50)))
+        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(50)))
     stores[2].apply([Row(b"new", 100, b"")])
     async with cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0)) as made:
         last = (await repaired(made[0], RepairOptions(force=True)))[-1]
@@ -266,9 +266,9 @@ def test_floors_of_others_are_adopted_only_for_the_range_that_was_repaired() -> 
     )
     for repaired_range, adopted in ((lower, 0), (TokenRange(0, 2 * middle - 1), 50)):
         store = MemoryRowStore()
-        marks = ReplicaMarks(store)
+        marks = WatermarkStore(store)
         for session, as_of in ((1, 60), (2, 70)):
-            marks.fence(session, TokenRange.full() if session == 1 else repaired_range, as_of)
+            marks.raise_fence(session, TokenRange.full() if session == 1 else repaired_range, as_of)
             floors = None if session == 1 else deletes.uniform(50)
             marks.confirm(session, [lower, upper, rest], floors)
         assert int(marks.read().floors[0]) == adopted

@@ -186,7 +186,7 @@ async def test_two_nodes_repair_their_halves_and_a_restart_remembers(tmp_path: P
             await scheduler.start()
         await until(made.equal)
         await until(lambda: all(one.status().ranges[0].repaired_at is not None for one in schedulers))
-        summaries = schedulers[0].annotated(await made[0].service.summarize("kv", ask_peers=True))
+        summaries = schedulers[0].annotate(await made[0].service.summarize("kv", ask_peers=True))
         assert all(one.repaired_at is not None and not one.stalled for one in summaries)
         assert [one.due_at is None for one in summaries] == [False, True], "the other node repairs the other half"
         await schedulers[0].stop()
@@ -219,7 +219,7 @@ async def test_a_repair_that_takes_too_long_or_is_stopped_leaves_nothing(tmp_pat
         await schedulers[0].start()
         await until(lambda: schedulers[0].status().ranges != () and schedulers[0].status().ranges[0].repair_id != "")
         await until(lambda: any(one.failures for one in schedulers[0].status().ranges))
-        assert schedulers[0].status().ranges[0].last_error == "took longer than 0.3 s"
+        assert "0.3 s" in schedulers[0].status().ranges[0].last_error
         await schedulers[0].stop()
         await until(lambda: made.held() == 0)
         assert {one.state for one in await made[0].service.history()} == {RepairState.CANCELLED}

@@ -23,7 +23,7 @@ from antientropy import (
 )
 from antientropy.core.rows import Changes
 from antientropy.core.tokens import BUCKETS
-from antientropy.maintenance import BucketReport, scrub_bucket, scrub_next
+from antientropy.maintenance import BucketScrubReport, scrub_bucket, scrub_next_bucket
 from antientropy.stores.memory import MemoryReader
 
 FULL = TokenRange.full()
@@ -44,9 +44,9 @@ def overwrite(path: Path, change: Callable[[bytes], bytes], keys: list[bytes]) -
                 transaction.put(place, change(bytes(stored)))
 
 
-def scrub_all(replica: Replica) -> list[BucketReport]:
+def scrub_all(replica: Replica) -> list[BucketScrubReport]:
     reports = [scrub_bucket(replica, bucket) for bucket in range(BUCKETS)]
-    return [report for report in reports if report.rows_damaged or report.drifted]
+    return [report for report in reports if report.rows_damaged or report.has_drifted]
 
 
 @pytest.mark.parametrize(
@@ -90,16 +90,16 @@ def test_a_row_that_was_overwritten_meanwhile_stays(tmp_path: Path) -> None:
 
 
 def drift_of_a_leaf(replica: Replica) -> None:
-    replica._record(Changes.of([ROWS[5].token], [1], [b"\1" * 16], [1]))
+    replica._record_changes(Changes.of([ROWS[5].token], [1], [b"\1" * 16], [1]))
 
 
 def drift_of_a_sketch(replica: Replica) -> None:
-    index = replica._current()
+    index = replica._get_index()
     index.bank.fold(np.array([ROWS[5].token], np.uint64), np.array([1], np.uint64), np.array([1], np.int8))
 
 
 def drift_of_the_root(replica: Replica) -> None:
-    replica._current().tree.levels[0].counts[0] += 1
+    replica._get_index().tree.levels[0].counts[0] += 1
 
 
 @pytest.mark.parametrize("drift", [drift_of_a_leaf, drift_of_a_sketch, drift_of_the_root])
@@ -111,19 +111,19 @@ def test_drift_is_reported_and_the_index_made_anew(drift: Callable[[Replica], No
         sound = replica.root(FULL)
         drift(replica)
         report = scrub_bucket(replica, bucket)
-        assert (report.drifted, report.rows_damaged) == (True, 0)
+        assert (report.has_drifted, report.rows_damaged) == (True, 0)
         replica.rebuild().result(20)
         assert replica.root(FULL) == sound
-        assert not scrub_bucket(replica, bucket).drifted
+        assert not scrub_bucket(replica, bucket).has_drifted
 
 
 def test_it_goes_on_where_it_was(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store, Replica(store) as replica:
         store.apply(ROWS[:50])
-        assert [scrub_next(replica).bucket for _ in range(3)] == [0, 1, 2]
-        store.write_mark("scrub", b"\0\xff")
+        assert [scrub_next_bucket(replica).bucket for _ in range(3)] == [0, 1, 2]
+        store.write_metadata("scrub", b"\0\xff")
     with LmdbRowStore(tmp_path) as store, Replica(store) as replica:
-        assert [scrub_next(replica).bucket for _ in range(2)] == [255, 0]
+        assert [scrub_next_bucket(replica).bucket for _ in range(2)] == [255, 0]
 
 
 class Unreadable(MemoryRowStore):

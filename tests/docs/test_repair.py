@@ -112,7 +112,7 @@ async def test_a_replica_that_is_away_is_no_exception_but_an_outcome(capsys: pyt
     left = RepairService({"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", ["127.0.0.1:1"]), config)
     async with alone, left:
         await names["repair"](alone)
-        with pytest.raises(RuntimeError, match="no replica took part"):
+        with pytest.raises(RuntimeError, match="no replica"):
             await names["repair"](left)
         server = await names["administer"](alone)
         status = await asyncio.to_thread(nodetool, ["-p", port, "repair"])

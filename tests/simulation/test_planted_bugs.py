@@ -26,7 +26,7 @@ from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
 from gossiper.core.table import EndpointTable
 from gossiper.testing import MemoryCluster, run
-from gossiper_tools.kvstore import coordinator as replication
+from gossiper_tools.kvstore import coordinator
 from gossiper_tools.kvstore.bootstrap import Bootstrap
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.errors import KvStoreError
@@ -76,7 +76,7 @@ GOSSIP = (
         "no gaps: a delta from above states_version does not advance it",
         0,
         "no_gap",
-        Removal(state, "whole_after", (" if state.from_version <= known else known", "")),
+        Removal(state, "merge_delta", (" if state.from_version <= known_version else known_version", "")),
     ),
     Planted(
         "no gaps: a first partial state does not count as whole",
@@ -85,28 +85,33 @@ GOSSIP = (
         Removal(
             ClusterState,
             "_install",
-            ("if whole.states_version:", "if True:"),
-            ("advance_states_version(row, whole.states_version)", "advance_states_version(row, state.states_version)"),
+            ("if full_state.states_version:", "if True:"),
+            (
+                "advance_states_version(slot, full_state.states_version)",
+                "advance_states_version(slot, state.states_version)",
+            ),
         ),
     ),
     Planted(
         "generation fence: an ECHO answered in another generation is void",
         9,
         "alive_unconfirmed",
-        Removal(ClusterState, "echo_answered", ("generation != int(table.generation[row]) or ", "")),
+        Removal(ClusterState, "handle_probe_reply", ("generation != int(table.generation[slot]) or ", "")),
     ),
     Planted(
         "an absent value is only taken above states_version",
         6,
         "no_gap",
-        Removal(state, "whole_after", ("if value.version > known", "if True")),
+        Removal(state, "merge_delta", ("if value.version > known_version", "if True")),
     ),
     Planted(
         "shutdown fence: a generation that says that it stopped is not alive",
         1,
         "stopped_generation_lives",
         Removal(
-            EndpointTable, "set_states", ("self.stopped[row] = status in STOPPED_STATUSES", "self.stopped[row] = False")
+            EndpointTable,
+            "set_states",
+            ("self.is_stopped[slot] = status in STOPPED_STATUSES", "self.is_stopped[slot] = False"),
         ),
     ),
     Planted(
@@ -115,8 +120,8 @@ GOSSIP = (
         "version_went_back",
         Removal(
             state,
-            "whole_after",
-            ("if value.version > known", "if True"),
+            "merge_delta",
+            ("if value.version > known_version", "if True"),
             ("or value.version > values[key].version", "or True"),
         ),
     ),
@@ -124,13 +129,17 @@ GOSSIP = (
         "an older generation is ignored",
         31,
         "generation_went_back",
-        Removal(ClusterState, "_apply_one", ("if state.generation > known:", "if state.generation != known:")),
+        Removal(
+            ClusterState,
+            "_apply_one",
+            ("if state.generation > known_generation:", "if state.generation != known_generation:"),
+        ),
     ),
     Planted(
         "local pause: after standing still nobody is convicted",
         0,
         "conviction_after_pause",
-        Removal(GossipEngine, "_round", ("if paused_seconds > max(", "if False and paused_seconds > max(")),
+        Removal(GossipEngine, "_run_round", ("if paused_seconds > max(", "if False and paused_seconds > max(")),
     ),
     Planted(
         "ECHO retry: neither a failed nor an overdue ECHO blocks the next",
@@ -138,8 +147,8 @@ GOSSIP = (
         "core_not_alive",
         Removal(
             GossipEngine,
-            "_send_failed",
-            ("self.state.echo_failed(row, event.request.generation)", "pass"),
+            "_handle_send_failure",
+            ("self.state.handle_probe_failure(slot, event.request.generation)", "pass"),
         ),
     ),
     Planted(
@@ -148,21 +157,21 @@ GOSSIP = (
         "core_not_alive",
         Removal(
             LocalEndpoint,
-            "outrun",
-            ("if seen <= max(self.generation, self._wanted_generation - GENERATION_STEP):", "if True:"),
+            "supersede_generation",
+            ("if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):", "if True:"),
         ),
     ),
     Planted(
         "a new generation is greater than the one on disk",
         11,
         "core_not_running",
-        Removal(versions, "next_generation", ("(persisted or 0) + GENERATION_STEP", "0")),
+        Removal(versions, "next_generation", ("(persisted_generation or 0) + GENERATION_STEP", "0")),
     ),
     Planted(
         "quarantine: a replaced generation does not come back",
         3,
         "removed_generation_lives",
-        Removal(Quarantine, "refuses", ("refused is not None and", "False and")),
+        Removal(Quarantine, "is_rejected", ("rejected_generation is not None and", "False and")),
     ),
     Planted(
         "what others say of the node itself does not change its row",
@@ -176,8 +185,8 @@ GOSSIP = (
         "heartbeat_went_back",
         Removal(
             ClusterState,
-            "take_heartbeats",
-            ("(heartbeats > table.heartbeat[rows])", "(heartbeats != table.heartbeat[rows])"),
+            "apply_heartbeats",
+            ("(heartbeats > table.heartbeat[slots])", "(heartbeats != table.heartbeat[slots])"),
         ),
     ),
     Planted(
@@ -190,19 +199,19 @@ GOSSIP = (
         "columns: rosters are equal, not only of equal length",
         68,
         "heartbeat_invented",
-        Removal(compact, "examine_compact", (" or roster.digest != compact.roster_hash", "")),
+        Removal(compact, "compare_compact", (" or roster.digest != compact.roster_hash", "")),
     ),
     Planted(
         "columns: the heartbeat of a superseded generation is not taken",
         24,
         "heartbeat_invented",
-        Removal(compact, "_unless_superseded", ("column[roster.superseded] = 0", "pass")),
+        Removal(compact, "_zero_superseded", ("column[roster.superseded] = 0", "pass")),
     ),
     Planted(
         "who knows less than the dropped tombstones gets the whole state",
         6,
         "no_gap",
-        Removal(EndpointTable, "endpoint_state", ("reset = from_version < int(self.gc_version[row])", "reset = False")),
+        Removal(EndpointTable, "build_state", ("reset = from_version < int(self.gc_version[slot])", "reset = False")),
     ),
     Planted(
         "a conviction takes the words of enough monitors, and names those who said them",
@@ -211,8 +220,8 @@ GOSSIP = (
         Removal(
             Monitors,
             "decide",
-            ("and self.agreeing(endpoint) >= self.needed(len(self.monitors_of(row)))", ""),
-            ("tuple(suspicion.observer for suspicion in suspicions)", "tuple(self.monitors_of(row))"),
+            ("and self.count_votes(endpoint) >= self.required_votes(len(self.find_monitors(slot)))", ""),
+            ("tuple(suspicion.observer for suspicion in suspicions)", "tuple(self.find_monitors(slot))"),
         ),
     ),
     Planted(
@@ -229,15 +238,15 @@ GOSSIP = (
         "nothing is published after the last words",
         38,
         "honest_entry_refused",
-        Removal(LocalEndpoint, "_refuse_after_last_words", ("if ", "if False and ")),
+        Removal(LocalEndpoint, "_check_not_final", ("if ", "if False and ")),
     ),
 )
 PURGED_EARLY = Removal(
     Maintenance,
-    "_purge_some",
+    "_purge_batch",
     (
-        "self._peers.marks[keyspace].read().purged(permitted, self._config.purge).floors",
-        "deletes.purge_by_time(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
+        "self._peer_service.watermarks[keyspace].read().purged(purge_limits, self._config.purge).floors",
+        "deletes.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
     ),
 )
 STORE = (
@@ -245,27 +254,27 @@ STORE = (
         "two majorities share a replica",
         0,
         "lost_write",
-        Removal(replication, "majority_of", ("total // 2 + 1", "max(1, total // 2)")),
+        Removal(coordinator, "compute_majority", ("total // 2 + 1", "max(1, total // 2)")),
     ),
     Planted(
         "a quorum read takes the newest row",
         1,
         "lost_write",
-        Removal(replication.Coordinator, "_agree", ("or (row != known and row.wins_over(known))", "")),
+        Removal(coordinator.Coordinator, "_reconcile", ("or (row != current and row.wins_over(current))", "")),
     ),
     Planted(
         "a write is dated after all that a majority knows",
         1,
         "lost_write",
         Removal(
-            replication.Coordinator, "_write_all", ("1 + max(newest[mutation.key] for mutation in mutations)", "0")
+            coordinator.Coordinator, "_write_batch", ("1 + max(newest[mutation.key] for mutation in mutations)", "0")
         ),
     ),
     Planted(
         "a majority has the row that a read shows",
         1,
         "lost_write",
-        Removal(replication.Coordinator, "_agree", ("if behind:", "if False:")),
+        Removal(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")),
     ),
     Planted(
         "the smaller side of a broken network replaces nobody",
@@ -273,7 +282,7 @@ STORE = (
         "returned_row",
         Removal(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
         # Five minutes do not fit into a run. This alone breaks nothing in that seed.
-        Removal(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_PATIENCE_SECONDS", "waited_seconds >= 5.0")),
+        Removal(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),
         seconds=45,
     ),
     Planted(
@@ -337,7 +346,7 @@ def test_a_member_that_returns_with_a_longer_interval_is_judged_by_it(monkeypatc
             return times
 
     assert run(times_dead()) == 0
-    Removal(ClusterState, "_install", ("self.detector.windows.reset(_one(row))", "pass")).plant(monkeypatch)
+    Removal(ClusterState, "_install", ("self.detector.windows.reset(_as_slots(slot))", "pass")).plant(monkeypatch)
     assert run(times_dead()) > 0
 
 
@@ -371,11 +380,11 @@ def test_what_was_read_once_is_read_from_then_on(monkeypatch: pytest.MonkeyPatch
 
     async def history(nodes: PlayedNodes) -> None:
         await nodes.start(1, 2, 3)
-        nodes[1].store.apply([Row(b"city", version_at(nodes.machines[1].wall()), b"Paris")])
+        nodes[1].store.apply([Row(b"city", version_at(nodes.machines[1].wall_clock()), b"Paris")])
         answers.append([await nodes.get(number, b"city") for number in (1, 2)])
 
     play(history)
-    Removal(replication.Coordinator, "_agree", ("if behind:", "if False:")).plant(monkeypatch)
+    Removal(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")).plant(monkeypatch)
     play(history)
     assert answers == [[b"Paris", b"Paris"], [b"Paris", None]]
 
@@ -383,7 +392,7 @@ def test_what_was_read_once_is_read_from_then_on(monkeypatch: pytest.MonkeyPatch
 def test_two_sides_of_a_broken_network_never_both_have_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     """The smaller one replaces a node that lives on the other."""
     monkeypatch.setattr(
-        "gossiper_tools.kvstore.bootstrap.BOOTSTRAP_PATIENCE_SECONDS", 20.0
+        "gossiper_tools.kvstore.bootstrap.BOOTSTRAP_TIMEOUT_SECONDS", 20.0
     )  # then it does without the others' rows
     writing_sides: list[list[int]] = []
 

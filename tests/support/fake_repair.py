@@ -115,7 +115,7 @@ class FakeThrottle:
     def status(self) -> ThrottleStatus:
         return self.limits
 
-    def update(self, bytes_per_second: float | None) -> None:
+    def set_limit(self, bytes_per_second: float | None) -> None:
         Throttle(bytes_per_second)  # as the real one, it refuses what is no limit
         self.limits = replace(self.limits, bytes_per_second=bytes_per_second)
 
@@ -135,7 +135,7 @@ class FakeScheduler:
     def status(self) -> ScheduleStatus:
         return ScheduleStatus(self.paused, 86_400.0, self.windows, True, self.ranges, self.stopped)
 
-    def annotated(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
+    def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
         due = {one.token_range: one for one in self.ranges}
         return [
             replace(one, due_at=due[one.token_range].due_at, stalled=due[one.token_range].stalled)

@@ -77,9 +77,9 @@ class Node:
     def held(self) -> int:
         """Leases and sessions that are held here, and snapshots."""
         return (
-            self.service.peers.session_count
-            + self.service.peers.snapshot_count
-            + len(self.service.peers._node.leases._leases)
+            self.service.peer_service.session_count
+            + self.service.peer_service.snapshot_count
+            + len(self.service.peer_service._registry.leases._leases)
         )
 
 
@@ -110,7 +110,7 @@ class Cluster:
         service = self._service(old.endpoint, old.store, config)
         node = Node(old.endpoint, old.store, service, config)
         self.nodes[index] = node
-        serve(self.network, node.endpoint, service.peers)
+        serve(self.network, node.endpoint, service.peer_service)
         await service.start()
         return node
 
@@ -146,7 +146,7 @@ async def cluster(
         settings = config(number) if callable(config) else config or RepairConfig()
         endpoint = made.ring.endpoints[number]
         service = made._service(endpoint, store, settings)
-        serve(network, endpoint, service.peers)
+        serve(network, endpoint, service.peer_service)
         made.nodes.append(Node(endpoint, store, service, settings))
     for node in made.nodes:
         await node.service.start()

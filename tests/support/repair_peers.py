@@ -22,11 +22,11 @@ from antientropy.core.tokens import TokenRange
 from antientropy.membership import ReplicatedRange
 from antientropy.models import RepairStatistics
 from antientropy.participant.handlers import PeerService
-from antientropy.participant.sessions import new_session
+from antientropy.participant.sessions import new_session_id
 from antientropy.replica.indexed import Replica
 from antientropy.rpc import codec as wire
 from antientropy.rpc.client import PeerClient, RetryPolicy
-from antientropy.rpc.transport import METHODS, Shape
+from antientropy.rpc.transport import METHODS, MethodKind
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
@@ -40,7 +40,7 @@ CONFIG: dict[str, Any] = {
     "version_time": lambda version: (version >> 16) / 1000,
     "rpc_timeout_seconds": 5.0,
 }
-FAST = RetryPolicy(first_seconds=0.001, pause_seconds_max=0.002)
+FAST = RetryPolicy(initial_delay_seconds=0.001, delay_seconds_max=0.002)
 
 
 def row(number: int, version: int = 1, value: bytes = b"value") -> Row:
@@ -142,8 +142,8 @@ class World:
             transport=MemoryTransport(self.network, endpoint),
             executor=self.executor,
             random=self.random,
-            spend=spend,
-            epoch_seconds=lambda: self.now,
+            throttle=spend,
+            clock=lambda: self.now,
         )
         node = Node(endpoint, store, replica, ring, service, spent)
         self.nodes.append(node)
@@ -155,7 +155,7 @@ class World:
     def session(self) -> int:
         """A name for a session that is later than all before."""
         self._sessions += 1
-        return new_session(NOW + self._sessions, self.random)
+        return new_session_id(NOW + self._sessions, self.random)
 
     def client(
         self,
@@ -170,7 +170,7 @@ class World:
     ) -> PeerClient:
         return PeerClient(
             node.endpoint,
-            MemoryTransport(self.network, owner).calls(node.endpoint),
+            MemoryTransport(self.network, owner).connect(node.endpoint),
             keyspace="kv",
             token_range=token_range,
             session=session or self.session(),
@@ -179,7 +179,7 @@ class World:
             statistics=self.statistics,
             random=self.random,
             retry=retry,
-            alive=alive,
+            is_alive=alive,
             executor=self.executor,
         )
 
@@ -200,8 +200,8 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def raw(world: World, node: Node, method: str, request: Message) -> Any:
     """The answer to a request, the last one of a stream."""
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").calls(node.endpoint)
-    if METHODS[method].shape is Shape.UNARY:
+    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(node.endpoint)
+    if METHODS[method].kind is MethodKind.UNARY:
         return await calls.unary(method, request, 5)
     return [answer async for answer in calls.response_stream(method, request, 5, 5)][-1]
 
@@ -212,7 +212,7 @@ def opening(root: Root, session: int, **fields: Any) -> pb.CompareRequest:
         session=session,
         root_digest=root.digest if root.count else b"",
         row_count=root.count,
-        hashes=wire.encode_hashes(HASH_VERSION, 0),
+        hash_scheme=wire.encode_hash_scheme(HASH_VERSION, 0),
         owner="127.0.0.1:9000",
     )
     request.MergeFrom(pb.CompareRequest(**fields))

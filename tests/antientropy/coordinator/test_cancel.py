@@ -115,7 +115,7 @@ async def test_stopping_the_service_leaves_nothing(method: str) -> None:
     async with cluster(*stores_of(3)) as made:
         async with halted(made, method, is_request=True) as (_, task):
             await made[0].service.stop()
-            with pytest.raises(ServiceStoppedError, match="start the repair again"):
+            with pytest.raises(ServiceStoppedError, match="was stopped"):
                 await task
         with pytest.raises(ServiceStoppedError, match="not running"):
             await anext(made[0].service.repair("kv"))
@@ -133,7 +133,7 @@ async def test_who_no_longer_listens_ends_the_repair() -> None:
         assert made.held() == 0
         [info] = await made[0].service.history()
         assert (info.repair_id, info.state) == (first.repair_id, RepairState.CANCELLED)
-        assert "who asked for it has gone" in info.detail
+        assert "disconnected" in info.detail
 
 
 async def test_a_repair_whose_service_stops_as_it_begins_says_so() -> None:

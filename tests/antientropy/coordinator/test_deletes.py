@@ -33,7 +33,7 @@ from antientropy.core.tokens import bucket_of
 from antientropy.replica.indexed import EPOCH_MARK
 from peerkit.rpc.fake_network import Fault, FaultKind
 
-MARKS = (deletes.FENCE_MARK, deletes.REPAIRED_MARK, deletes.FLOORS_MARK, EPOCH_MARK)
+MARKS = (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY, deletes.PURGE_WATERMARK_KEY, EPOCH_MARK)
 KEYS = [b"key %d" % number for number in range(6)]
 EVERYBODY = (0, 1, 2)
 DELAY_SECONDS = 100.0
@@ -61,9 +61,9 @@ def copied(store: MemoryRowStore, *, with_marks: bool = True) -> MemoryRowStore:
     copy = MemoryRowStore()
     copy.apply(store.scan(), from_repair=True)
     for name in MARKS:
-        mark = store.read_mark(name)
+        mark = store.read_metadata(name)
         if mark is not None and (with_marks or name == EPOCH_MARK):
-            copy.write_mark(name, mark)
+            copy.write_metadata(name, mark)
     return copy
 
 
@@ -95,7 +95,7 @@ class History:
         self.check()
         return row
 
-    def pass_time(self, seconds: float = 2 * DELAY_SECONDS) -> None:
+    def advance_time(self, seconds: float = 2 * DELAY_SECONDS) -> None:
         self.made.clock.ahead += seconds
 
     async def repair(self, coordinator: int, options: RepairOptions | None = None) -> RepairState:
@@ -114,7 +114,7 @@ class History:
         for node in self.made.nodes:
             service = node.service
             tombstones = [row for row in node.store.scan() if row.deleted]
-            gone += await service._upkeep.purge("kv")
+            gone += await service._maintenance.purge("kv")
             self.check_purged([row for row in tombstones if node.store.get(row.key) is None])
         self.check()
         return gone
@@ -122,13 +122,13 @@ class History:
     async def forget_deletes(self) -> None:
         """Repair and purge until all nodes have purged what they may."""
         for _ in range(4):
-            self.pass_time()
+            self.advance_time()
             assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
             await self.purge()
 
     def check_purged(self, tombstones: list[Row]) -> None:
         """No replica that counts as repaired holds an older row: only refusals keep it from coming back."""
-        marks = [node.service.peers.marks["kv"].read() for node in self.made.nodes]
+        marks = [node.service.peer_service.watermarks["kv"].read() for node in self.made.nodes]
         floors = deletes.merged(*[one.floors for one in marks])
         for tombstone in tombstones:
             [bucket] = bucket_of(np.array([tombstone.token], np.uint64))
@@ -154,7 +154,7 @@ class History:
 
     def last_to_know(self, node: int) -> bool:
         """Whether what was purged would be forgotten with this disk."""
-        floors = [deletes.decode_versions(self.store(one).read_mark(deletes.FLOORS_MARK)) for one in EVERYBODY]
+        floors = [deletes.decode_versions(self.store(one).read_metadata(deletes.PURGE_WATERMARK_KEY)) for one in EVERYBODY]
         others = [floors[one] for one in EVERYBODY if one != node]
         return bool((deletes.merged(*others) < floors[node]).any())
 
@@ -173,7 +173,7 @@ class History:
         for node, row in self.late:
             self.store(node).apply([row])
         self.check()
-        self.pass_time()
+        self.advance_time()
         for _ in EVERYBODY:
             if await self.repair(0) is RepairState.COMPLETED:
                 break
@@ -186,7 +186,7 @@ class History:
             for node in refused:
                 await self.replace(node, MemoryRowStore(), {})
         for _ in range(3):
-            self.pass_time()
+            self.advance_time()
             assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
             await self.purge()
         assert self.made.equal()
@@ -216,7 +216,7 @@ async def test_late_writes_do_not_return_what_was_purged(history: History) -> No
     for node in EVERYBODY:
         history.store(node).apply([late, delete])
     assert made.equal()
-    assert [node.store.rows_refused for node in made.nodes] == [1, 1, 1], "the other one loses anyway"
+    assert [node.store.rows_rejected for node in made.nodes] == [1, 1, 1], "the other one loses anyway"
     await history.heal()
 
 
@@ -252,9 +252,9 @@ async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(hi
     for node in (0, 1):
         await history.replace(node, MemoryRowStore(), {})
         for _ in range(3):
-            history.pass_time()
+            history.advance_time()
             assert await history.repair(node) is RepairState.COMPLETED
-    floors = [deletes.decode_versions(history.store(node).read_mark(deletes.FLOORS_MARK)) for node in (0, 1)]
+    floors = [deletes.decode_versions(history.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)]
     assert all(bool(np.all(one > 0)) for one in floors)
     await history.restore()
     assert await history.repair(1) in (RepairState.PARTIAL, RepairState.FAILED)
@@ -297,7 +297,7 @@ async def test_rows_of_a_range_that_a_node_gave_away_do_not_return_with_it(betwe
         await history.forget_deletes()
         purged = key not in made[0].rows()
         hand(everybody)
-        history.pass_time()
+        history.advance_time()
         # Without a trace of the delete the old row must stay out.
         assert await history.repair(0) is (RepairState.PARTIAL if purged else RepairState.COMPLETED)
         found = made[0].rows().get(key)
@@ -308,7 +308,7 @@ async def test_births_are_recorded_and_stores_with_rows_have_none() -> None:
     full = MemoryRowStore()
     full.apply([Row(KEYS[0], 5, b"")])
     async with cluster(MemoryRowStore(), full, config=CONFIG) as made:
-        empty, adopted = (node.service.peers.marks["kv"].read() for node in made.nodes)
+        empty, adopted = (node.service.peer_service.watermarks["kv"].read() for node in made.nodes)
         assert version_at(made.clock() - 2 * DELAY_SECONDS) < int(empty.repaired.min()) <= version_at(made.clock())
         assert (empty.fence == empty.repaired).all()
         assert not adopted.fence.any()
@@ -325,8 +325,8 @@ async def test_a_clock_that_was_ahead_closes_nobody_for_writes_once_it_is_right(
     # Marks are dated by the background, before it purges.
     async with cluster(*stores, config=replace(CONFIG, purge_interval_seconds=0.01)) as made:
         made.clock.ahead = 86_400.0
-        for mark in (deletes.FENCE_MARK, deletes.REPAIRED_MARK):
-            stores[1].write_mark(mark, deletes.encode_versions(deletes.no_versions()))
+        for mark in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
+            stores[1].write_metadata(mark, deletes.encode_versions(deletes.zero_versions()))
         await made.restart(1)
         # Nobody takes part in its repair.
         made.network.faults = lambda _crossing: Fault(FaultKind.DROP)
@@ -340,7 +340,7 @@ async def test_a_clock_that_was_ahead_closes_nobody_for_writes_once_it_is_right(
         assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
         made.clock.ahead = 0.0
         await made.restart(0)
-        assert "refuses writes until then" in caplog.text
+        assert "rejects writes" in caplog.text
 
 
 @pytest.mark.timeout(180)
@@ -362,7 +362,7 @@ async def test_a_planted_bug_is_found(history: History, monkeypatch: pytest.Monk
     history.back_up(2)
     history.write(KEYS[0], delete=True)
     for _ in range(4):
-        history.pass_time()
+        history.advance_time()
         await history.repair(0)
         await history.purge()
     await history.restore()
@@ -386,7 +386,7 @@ async def random_step(history: History, rng: random.Random) -> None:
         history.store(target).apply([row])
         history.check()
     elif kind == "time":
-        history.pass_time(rng.choice([1.0, 60.0, 300.0]))
+        history.advance_time(rng.choice([1.0, 60.0, 300.0]))
     elif kind == "repair":
         await history.repair(node)
     elif kind == "beside":
@@ -414,6 +414,6 @@ async def random_step(history: History, rng: random.Random) -> None:
 
 def refusable(history: History) -> bool:
     """Whether force would let an unclean replica in: what it brings back is its named risk, not a fault."""
-    marks = [node.service.peers.marks["kv"].read() for node in history.made.nodes]
+    marks = [node.service.peer_service.watermarks["kv"].read() for node in history.made.nodes]
     floors = deletes.merged(*[one.floors for one in marks])
     return any(bool((one.repaired < floors).any()) for one in marks)

@@ -73,7 +73,7 @@ async def repaired(client: PeerClient, here: Node) -> None:
         found = locator.difference
         if len(push_tokens(found)):
             moved = await client.push(lambda: snapshot.rows_at(push_tokens(found).tolist()))
-            assert moved.sent == len(push_tokens(found))
+            assert moved.rows_sent == len(push_tokens(found))
         if len(fetch_tokens(found)):
             rows = [one async for some in client.fetch(fetch_tokens(found)) for one in some]
             assert [one.token for one in rows] == fetch_tokens(found).tolist()
@@ -101,7 +101,7 @@ async def test_one_fault_anywhere_changes_nothing_but_the_time(
     client = world.client(there, retry=PATIENT, **SHORT)
     await repaired(client, here)
     assert here.rows() == there.rows()
-    assert (there.service.session_count, there.service.snapshot_count, client.session_open) == (0, 0, False)
+    assert (there.service.session_count, there.service.snapshot_count, client.is_session_open) == (0, 0, False)
     await asyncio.sleep(0.03)
     assert (there.service.session_count, there.service.snapshot_count) == (0, 0)
     assert here.rows() == there.rows()
@@ -120,9 +120,9 @@ async def test_a_push_that_gets_further_each_time_is_not_given_up_and_pays_for_i
     faults = [Once(FaultKind.DROP, "Push", index=index) for index in range(2, 8)]
     world.network.faults = lambda crossing: next(filter(None, (fault(crossing) for fault in faults)), None)
     moved = await client.push(lambda: iter(in_order([row(number) for number in range(100, 200)])))
-    assert moved.sent == 100
+    assert moved.rows_sent == 100
     assert len(there.rows()) == 101
-    assert client.requests >= 1 + 7
+    assert client.request_count >= 1 + 7
 
 
 async def test_a_fetch_that_is_cut_off_goes_on_where_it_was_and_gives_no_row_twice(
@@ -137,7 +137,7 @@ async def test_a_fetch_that_is_cut_off_goes_on_where_it_was_and_gives_no_row_twi
     world.network.faults = Once(FaultKind.DROP, "Fetch", is_request=False, index=4)
     got = await fetched(client, rows)
     assert sorted(one.key for one in got) == sorted(one.key for one in rows)
-    assert client.requests == 3
+    assert client.request_count == 3
 
 
 async def test_a_holder_that_could_not_reach_the_target_tries_again_within_the_call(world: World) -> None:
@@ -149,7 +149,7 @@ async def test_a_holder_that_could_not_reach_the_target_tries_again_within_the_c
     await at_target.compare(EMPTY_ROOT, open_session=OpenSession.ALWAYS)
     world.network.faults = Once(FaultKind.DROP, "Push", is_request=False)
     moved = await client.send_rows(target.endpoint, tokens_of(rows))
-    assert moved.sent == 50
+    assert moved.rows_sent == 50
     assert target.rows() == holder.rows()
 
 
@@ -186,7 +186,7 @@ async def test_messages_of_a_closed_session_are_refused_or_answered_as_then(worl
     there.store.apply([replace(row(2), version=5, value=b"newer")])
     rows = there.rows()
     world.network.faults = lambda _crossing: None
-    calls = MemoryTransport(world.network, "127.0.0.1:9000").calls(there.endpoint)
+    calls = MemoryTransport(world.network, "127.0.0.1:9000").connect(there.endpoint)
     statuses = set()
     for crossing in seen:
         if crossing.method == "Push":
@@ -223,11 +223,11 @@ async def test_a_comparison_that_arrives_after_a_later_one_is_refused(world: Wor
     there = world.node([row(1)])
     client = world.client(there)
     await client.compare(EMPTY_ROOT)
-    calls = MemoryTransport(world.network, "127.0.0.1:9000").calls(there.endpoint)
-    second = pb.CompareRequest(session=client.session, turn=1)
+    calls = MemoryTransport(world.network, "127.0.0.1:9000").connect(there.endpoint)
+    second = pb.CompareRequest(session=client.session, sequence=1)
     first_answer = await calls.unary("Compare", second, 5)
     assert await calls.unary("Compare", second, 5) == first_answer, "it is repeated"
-    await calls.unary("Compare", pb.CompareRequest(session=client.session, turn=2), 5)
+    await calls.unary("Compare", pb.CompareRequest(session=client.session, sequence=2), 5)
     assert await status(calls.unary("Compare", second, 5)) is grpc.StatusCode.ABORTED
     assert there.service.session_count == 1
 
@@ -246,9 +246,9 @@ async def test_the_verification_that_closed_a_session_is_answered_again_when_its
 
 
 async def test_attempts_are_bounded_and_their_pauses_double_with_jitter(world: World) -> None:
-    policy = RetryPolicy(attempts_max=5, first_seconds=1.0, pause_seconds_max=4.0)
+    policy = RetryPolicy(attempts_max=5, initial_delay_seconds=1.0, delay_seconds_max=4.0)
     for attempt, whole in enumerate((1, 2, 4, 4)):
-        pauses = {policy.pause_seconds(attempt, Random(seed)) for seed in range(20)}
+        pauses = {policy.compute_delay(attempt, Random(seed)) for seed in range(20)}
         assert len(pauses) > 10
         assert all(whole / 2 <= pause <= whole for pause in pauses)
     there = world.node([row(1)])
@@ -256,7 +256,7 @@ async def test_attempts_are_bounded_and_their_pauses_double_with_jitter(world: W
     world.network.kill(there.endpoint)
     with pytest.raises(PeerError, match="cannot be reached"):
         await client.compare(EMPTY_ROOT)
-    assert client.requests == 5
+    assert client.request_count == 5
 
 
 async def test_a_peer_that_is_known_to_be_dead_is_not_tried_again(world: World) -> None:
@@ -265,7 +265,7 @@ async def test_a_peer_that_is_known_to_be_dead_is_not_tried_again(world: World) 
     world.network.kill(there.endpoint)
     with pytest.raises(PeerError, match="cannot be reached"):
         await client.compare(EMPTY_ROOT)
-    assert client.requests == 1
+    assert client.request_count == 1
 
 
 async def test_refusals_are_not_repeated(world: World) -> None:
@@ -274,7 +274,7 @@ async def test_refusals_are_not_repeated(world: World) -> None:
     client._keyspace = "other"
     with pytest.raises(PeerError, match="NOT_FOUND"):
         await client.compare(EMPTY_ROOT)
-    assert client.requests == 1
+    assert client.request_count == 1
 
 
 async def test_a_peer_that_was_restarted_has_lost_the_session_and_is_compared_anew(world: World) -> None:
@@ -289,7 +289,7 @@ async def test_a_peer_that_was_restarted_has_lost_the_session_and_is_compared_an
         await client.push(lambda: iter([row(2)]))
     await client.compare(EMPTY_ROOT)
     assert restarted.service.snapshot_count == 1
-    assert (await client.push(lambda: iter([row(2)]))).applied == 1
+    assert (await client.push(lambda: iter([row(2)]))).rows_applied == 1
 
 
 async def test_a_first_comparison_that_is_repeated_before_its_caller_is_known_to_be_gone_opens_the_session_anew(
@@ -313,7 +313,7 @@ async def test_a_first_comparison_that_is_repeated_before_its_caller_is_known_to
     go_on.set()
     answer = await again
     assert isinstance(answer, pb.CompareResponse)
-    assert answer.rows_more == 1
+    assert answer.row_count_delta == 1
     assert there.service.session_count == there.service.snapshot_count == 1
 
 
@@ -414,23 +414,23 @@ async def locate(client: PeerClient) -> object:
 @pytest.mark.parametrize(
     ("ask", "lies", "match"),
     [
-        (compare, [pb.CompareResponse(floors=b"\x08")], "cut short"),
-        (compare, [pb.CompareResponse(rows_more=-5)], "replica of -5 rows"),
+        (compare, [pb.CompareResponse(purge_watermarks=b"\x08")], "truncated"),
+        (compare, [pb.CompareResponse(row_count_delta=-5)], "got -5"),
         (compare, [pb.CompareResponse(repaired_version=bytes(9))], "version"),
-        (compare, [pb.CompareResponse(refusal=pb.Refusal())], "unknown kind"),
-        (locate, [pb.LocateResponse(body=b"no answer")], "broke the protocol"),
-        (fetch, [chunk(row(3))], "not asked for"),
-        (fetch, [chunk(row(1)), chunk(row(2), row(3))], "not asked for|out of order"),
-        (fetch, [pb.RowColumns(columns=chunk(row(1)).columns, content=b"another content")], "broke the protocol"),
-        (fetch, [pb.RowColumns()], "absurd"),
-        (push, [pb.PushResponse(rows_received=2, rows_applied=1)], "acknowledged"),
-        (push, [pb.PushResponse()], "acknowledged"),
-        (push, [pb.PushResponse(rows_received=1, rows_applied=2)], "acknowledged"),
+        (compare, [pb.CompareResponse(rejection=pb.Rejection())], "rejection kind"),
+        (locate, [pb.LocateResponse(body=b"no answer")], "protocol"),
+        (fetch, [chunk(row(3))], "not requested"),
+        (fetch, [chunk(row(1)), chunk(row(2), row(3))], "not requested|out of order"),
+        (fetch, [pb.RowColumns(columns=chunk(row(1)).columns, content=b"another content")], "protocol"),
+        (fetch, [pb.RowColumns()], "row count"),
+        (push, [pb.PushResponse(rows_received=2, rows_applied=1)], "acknowledgment"),
+        (push, [pb.PushResponse()], "acknowledgment"),
+        (push, [pb.PushResponse(rows_received=1, rows_applied=2)], "acknowledgment"),
         (send, [pb.SendResponse(rows_sent=1, rows_applied=2)], "more rows applied"),
-        (measure, [pb.MeasureResponse(rows=2, row_bytes=20, first_keys=[b"key"])], "broke the protocol"),
-        (measure, [pb.MeasureResponse(rows=1, row_bytes=20, first_keys=[b"k" * 600])], "broke the protocol"),
-        (measure, [pb.MeasureResponse(rows=1, row_bytes=20, tombstones=2, first_keys=[b"key"])], "broke the protocol"),
-        (measure, [pb.MeasureResponse(rows=1, first_keys=[b"key"])], "broke the protocol"),
+        (measure, [pb.MeasureResponse(rows=2, row_bytes=20, first_keys=[b"key"])], "protocol"),
+        (measure, [pb.MeasureResponse(rows=1, row_bytes=20, first_keys=[b"k" * 600])], "protocol"),
+        (measure, [pb.MeasureResponse(rows=1, row_bytes=20, tombstones=2, first_keys=[b"key"])], "protocol"),
+        (measure, [pb.MeasureResponse(rows=1, first_keys=[b"key"])], "protocol"),
     ],
 )
 async def test_lies_are_refused(
@@ -441,4 +441,4 @@ async def test_lies_are_refused(
     client = world.client(there)
     with pytest.raises(PeerError, match=match):
         await ask(client)
-    assert not client.session_open
+    assert not client.is_session_open

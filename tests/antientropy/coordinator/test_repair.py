@@ -177,7 +177,7 @@ async def test_a_broken_way_between_two_replicas_is_gone_around() -> None:
         made.network.faults = cut
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.COMPLETED, messages(updates)
-        assert "they will go another way" in messages(updates)
+        assert "another route" in messages(updates)
         assert made.equal()
         assert updates[-1].statistics.rows_moved == 400
 
@@ -217,8 +217,8 @@ async def test_more_shared_tokens_than_a_page_holds_and_more_keys_than_a_list(
 ) -> None:
     original = hashing.token_of
     monkeypatch.setattr(hashing, "token_of", lambda key: (original(key) % 7) << 61)
-    monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_ANSWER_MAX", 20)
-    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 20)
+    monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_REPLY_MAX", 20)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_REPLY_MAX", 20)
     monkeypatch.setattr("antientropy.rpc.codec.TOKENS_PER_REQUEST_MAX", 3)
     monkeypatch.setattr("antientropy.coordinator.streaming.ROWS_PER_PUSH_MAX", 3)
     stores: list[Store] = [MemoryRowStore() for _ in range(3)]
@@ -257,8 +257,8 @@ async def test_different_keys_at_one_token() -> None:
 @pytest.fixture
 def short_lists(monkeypatch: pytest.MonkeyPatch) -> None:
     """Much differs sooner."""
-    monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_ANSWER_MAX", 100)
-    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 100)
+    monkeypatch.setattr("antientropy.core.index.ROWS_LISTED_PER_REPLY_MAX", 100)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_REPLY_MAX", 100)
 
 
 @pytest.mark.usefixtures("short_lists")
@@ -298,7 +298,7 @@ async def test_more_than_a_pass_holds_stays_different_on_purpose(
         monkeypatch.setattr("antientropy.coordinator.session.DIFFERENCE_ROWS_MAX", 1_000)
         last = (await repaired(made[0], RepairOptions(mode=mode)))[-1]
         assert last.state is RepairState.PARTIAL
-        assert "more differs" in last.message
+        assert "too many rows" in last.message
 
 
 async def test_a_repair_in_many_ranges_tells_its_first_steps_and_then_numbers() -> None:
@@ -307,7 +307,7 @@ async def test_a_repair_in_many_ranges_tells_its_first_steps_and_then_numbers() 
         both = tuple(made.ring.endpoints)
         cuts = [*range(0, 2**64, 2**57), 2**64]
         made.ring.parts = [
-            ReplicatedRange(TokenRange(first, last - 1), both, both[0], complete=number % 2 == 0)
+            ReplicatedRange(TokenRange(first, last - 1), both, both[0], is_complete=number % 2 == 0)
             for number, (first, last) in enumerate(pairwise(cuts))
         ]
         updates = await repaired(made[0])
@@ -348,7 +348,7 @@ async def test_writes_without_end_neither_hold_a_repair_up_nor_count_as_differen
         last = (updates := await repaired(made[0], RepairOptions(mode=mode)))[-1]
         assert last.state is RepairState.COMPLETED
         assert (last.statistics.pairs_compared, last.statistics.pairs_equal) == (1, 1)
-        assert ("they are left to them" in messages(updates)) is (mode is RepairMode.REPAIR)
+        assert ("normal replication" in messages(updates)) is (mode is RepairMode.REPAIR)
 
 
 async def test_a_repair_under_a_stream_of_writes_loses_none(tmp_path: Path) -> None:
@@ -504,11 +504,11 @@ async def test_chosen_peers_data_centres_and_dead_replicas() -> None:
         made.ring.dead.add(names[2])
         assert await reached(RepairOptions(force=True)) == {names[1], names[3]}
         alone = (await repaired(made[0], RepairOptions(peers=(names[2],), force=True)))[-1]
-        down = f"{names[2]} is down and was not repaired; start it, then repair again"
+        down = f"{names[2]} is down"
         assert alone.state is RepairState.FAILED
-        assert alone.message == f"Repair failed: no replica took part: {down}"
+        assert down in alone.message
         some = (await repaired(made[0], RepairOptions(peers=tuple(names[2:]), force=True)))[-1]
-        assert some.message.endswith(f"0 rows differed, 0 row copies moved (left out: {names[2]}, down)")
+        assert some.message.endswith(f"0 rows differed, 0 row copies moved (skipped because down: {names[2]})")
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.PARTIAL
         assert f"{names[2]} is down and is left out" in messages(updates)
@@ -537,8 +537,8 @@ async def test_wrong_requests() -> None:
         half = TokenRange(0, 2**63)
         made.ring.parts = [ReplicatedRange(half, tuple(names), names[1])]
         for options, words in (
-            (RepairOptions(peers=("stranger:1",)), "no other replica of kv"),
-            (RepairOptions(datacenters=("mars",)), "data centre mars"),
+            (RepairOptions(peers=("stranger:1",)), "stranger:1"),
+            (RepairOptions(datacenters=("mars",)), "data center mars"),
             (RepairOptions(token_ranges=(TokenRange(5, 2**63 + 1),)), "not held by this node"),
             (RepairOptions(token_ranges=(TokenRange(5, 9), TokenRange(9, 10))), "overlap"),
             (RepairOptions(primary_only=True), "no primary range"),
@@ -645,7 +645,7 @@ async def test_rows_that_do_not_take_fail_clearly_after_a_rebuild() -> None:
     async with cluster(one, other, config=RepairConfig()) as made:
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.FAILED
-        assert "rows that were moved differ as before: building the index anew" in messages(updates)
+        assert "rebuilding the index" in messages(updates)
         assert "check the disks" in messages(updates)
 
 
@@ -656,10 +656,10 @@ async def test_an_index_that_has_drifted_is_rebuilt_and_the_repair_completes() -
         await asyncio.to_thread(replica.open)
         from antientropy import Changes
 
-        replica._record(Changes.of([12_345], [1], [b"\x01" * 16], [1]))
+        replica._record_changes(Changes.of([12_345], [1], [b"\x01" * 16], [1]))
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.COMPLETED, messages(updates)
-        assert "building the index anew" in messages(updates)
+        assert "rebuilding the index" in messages(updates)
         assert updates[-1].statistics.rows_moved == 0
 
 
@@ -673,7 +673,7 @@ async def test_a_replica_whose_hashes_stay_behind_is_not_waited_for_without_end(
         monkeypatch.setattr(made[1].service._replicas["kv"], "rebuild", lambda _epoch: failed)
         updates = await repaired(made[0], RepairOptions(full=True))
         assert updates[-1].state is RepairState.FAILED
-        assert f"{made[1].endpoint} has not rebuilt its hashes yet" in updates[-1].message
+        assert f"{made[1].endpoint} has not finished rebuilding" in updates[-1].message
         assert made.held() == 0
 
 
@@ -732,7 +732,7 @@ async def test_a_replica_that_does_not_get_on_with_its_rows_counts_as_lost() -> 
         updates = await repaired(made[0])
         go_on.set()
         assert updates[-1].state is RepairState.FAILED
-        assert "s in a stream of rows" in messages(updates)
+        assert "no progress" in messages(updates)
 
 
 # --- several at once ---
@@ -746,7 +746,7 @@ async def test_one_repair_of_the_same_tokens_at_a_time_on_a_node() -> None:
         hold(made, "Locate", reached, go_on)
         first = asyncio.create_task(repaired(made[0], RepairOptions(token_ranges=(TokenRange(0, 2**63 - 1),))))
         await reached.wait()
-        with pytest.raises(RepairRunningError, match="is running on this node"):
+        with pytest.raises(RepairRunningError, match="already running"):
             await anext(made[0].service.repair("kv"))
         other = await repaired(made[0], RepairOptions(token_ranges=(TokenRange(2**63, TOKEN_MAX),)))
         assert other[-1].state is RepairState.COMPLETED
@@ -767,7 +767,7 @@ async def test_a_repair_waits_for_a_short_one_of_the_same_node() -> None:
 def hold(made: Cluster, method: str, reached: asyncio.Event, go_on: asyncio.Event) -> None:
     """The first request of a kind waits at every peer until it may go on."""
     for node in made.nodes:
-        original = node.service.peers.unary
+        original = node.service.peer_service.unary
 
         async def unary(name: str, request: object, caller: str, original: object = original) -> object:
             if name == method and not reached.is_set():
@@ -775,7 +775,7 @@ def hold(made: Cluster, method: str, reached: asyncio.Event, go_on: asyncio.Even
                 await go_on.wait()
             return await original(name, request, caller)  # type: ignore[operator] # bound above
 
-        node.service.peers.unary = unary  # type: ignore[method-assign,assignment] # a spy
+        node.service.peer_service.unary = unary  # type: ignore[method-assign,assignment] # a spy
 
 
 async def test_two_coordinators_back_off_and_both_succeed() -> None:
@@ -800,31 +800,33 @@ async def test_a_coordinator_that_waits_too_long_for_another_fails_clearly() -> 
         updates = await repaired(made[1])
         assert updates[-1].state is RepairState.FAILED
         assert "n0:1" in updates[-1].message
-        assert "wait for it to end, or cancel it" in updates[-1].message
+        assert "cancel it" in updates[-1].message
         go_on.set()
         assert (await first)[-1].state is RepairState.COMPLETED
 
 
 def held(_asked: int) -> pb.CompareResponse:
-    return pb.CompareResponse(refusal=pb.Refusal(kind=pb.Refusal.KIND_LEASED, holder="n9:1"))
+    return pb.CompareResponse(rejection=pb.Rejection(kind=pb.Rejection.KIND_LEASED, holder="n9:1"))
 
 
 def purged(version: int) -> pb.CompareResponse:
-    return pb.CompareResponse(floors=wire.encode_floors(deletes.uniform(version), TokenRange.full()))
+    return pb.CompareResponse(
+        purge_watermarks=wire.encode_purge_watermarks(deletes.uniform(version), TokenRange.full())
+    )
 
 
 def other_hashes(epoch: int) -> pb.CompareResponse:
-    return pb.CompareResponse(hashes=wire.encode_hashes(hashing.HASH_VERSION, epoch))
+    return pb.CompareResponse(hash_scheme=wire.encode_hash_scheme(hashing.HASH_VERSION, epoch))
 
 
 @pytest.mark.parametrize(
     ("lie", "said"),
     [
-        (held, "was left out: "),
-        (purged, "purges again and again"),
-        (lambda asked: purged(2**40 + asked), "says that it has purged deletes that the others"),
-        (lambda asked: other_hashes(asked + 1), "wants other hashes again and again"),
-        (lambda _: other_hashes(2**20), "broke the protocol: hash epoch 1048576"),
+        (held, "was skipped"),
+        (purged, "keeps raising"),
+        (lambda asked: purged(2**40 + asked), "reports purging"),
+        (lambda asked: other_hashes(asked + 1), "keeps requesting"),
+        (lambda _: other_hashes(2**20), "violated the protocol: hash epoch 1048576"),
     ],
 )
 async def test_a_replica_that_lies_is_left_out_and_named(lie: Callable[[int], pb.CompareResponse], said: str) -> None:
@@ -832,17 +834,17 @@ async def test_a_replica_that_lies_is_left_out_and_named(lie: Callable[[int], pb
     stores = stores_of(3)
     stores[0].apply(rows_named(10, version=2))
     for store in stores:
-        for mark in (deletes.FENCE_MARK, deletes.REPAIRED_MARK):
-            store.write_mark(mark, deletes.encode_versions(deletes.uniform(2**20)))
+        for mark in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
+            store.write_metadata(mark, deletes.encode_versions(deletes.uniform(2**20)))
     async with cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0)) as made:
-        answer, asked = made[2].service.peers.unary, 0
+        answer, asked = made[2].service.peer_service.unary, 0
 
         async def answer_lies(method: str, request: Message, caller: str) -> Message:
             nonlocal asked
             asked += method == "Compare"
             return lie(asked) if method == "Compare" else await answer(method, request, caller)
 
-        made[2].service.peers.unary = answer_lies  # type: ignore[method-assign] # it lies
+        made[2].service.peer_service.unary = answer_lies  # type: ignore[method-assign] # it lies
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.PARTIAL
         assert f"n2:1 {said}" in updates[-1].message
@@ -884,13 +886,13 @@ async def test_heartbeats_keep_a_session_during_long_work(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("local", "others", "fault"),
     [
-        ("127.0.0.1:1", "127.0.0.1:2", "the text '127.0.0.1:2'; give a list"),
-        ("127.0.0.1:1", ["127.0.0.1:1"], "127.0.0.1:1 is this node itself"),
-        ("127.0.0.1", ["127.0.0.1:2"], "'127.0.0.1' is no endpoint"),
-        ("127.0.0.1:1", ["db2"], "'db2' is no endpoint"),
-        ("127.0.0.1:1", ["::1"], "'::1' is no endpoint"),
-        ("127.0.0.1:1", ["db2:0"], "'db2:0' is no endpoint"),
-        ("127.0.0.1:1", ["db2:65536"], "'db2:65536' is no endpoint"),
+        ("127.0.0.1:1", "127.0.0.1:2", "string '127.0.0.1:2'"),
+        ("127.0.0.1:1", ["127.0.0.1:1"], "only this node"),
+        ("127.0.0.1", ["127.0.0.1:2"], "endpoint '127.0.0.1'"),
+        ("127.0.0.1:1", ["db2"], "endpoint 'db2'"),
+        ("127.0.0.1:1", ["::1"], "endpoint '::1'"),
+        ("127.0.0.1:1", ["db2:0"], "endpoint 'db2:0'"),
+        ("127.0.0.1:1", ["db2:65536"], "endpoint 'db2:65536'"),
     ],
 )
 def test_members_that_cannot_be_are_refused(local: str, others: list[str] | str, fault: str) -> None:
@@ -906,6 +908,6 @@ def test_members_are_the_node_and_the_others() -> None:
 def test_wrong_settings_are_named_all_at_once() -> None:
     with pytest.raises(ConfigError) as caught:
         RepairConfig(rpc_timeout_seconds=0, sessions_max=-1, in_flight_seconds=-1, heartbeat_seconds=9)
-    assert len(caught.value.faults) == 4
-    assert "rpc_timeout_seconds is 0" in str(caught.value)
-    assert "three must fit into lease_seconds" in str(caught.value)
+    assert len(caught.value.problems) == 4
+    assert "rpc_timeout_seconds" in str(caught.value)
+    assert "heartbeat_seconds" in str(caught.value)

@@ -24,7 +24,7 @@ from antientropy.limits import EPOCH_STEP_MAX
 from antientropy.membership import ReplicatedRange
 from antientropy.replica.indexed import Replica
 from antientropy.rpc.client import PeerClient
-from antientropy.rpc.codec import OpenSession, Refusal, RefusalKind, RootsAnswer
+from antientropy.rpc.codec import CompareResult, OpenSession, Rejection, RejectionKind
 from antientropy.v1 import repair_pb2 as pb
 
 HOUR = 3600.0
@@ -58,8 +58,8 @@ async def fetched(client: PeerClient, tokens: Any) -> list[Row]:
     return [one async for rows in client.fetch(np.array(sorted(tokens), np.uint64)) for one in rows]
 
 
-async def refused(comparing: Awaitable[RootsAnswer]) -> Refusal:
-    refusal = (await comparing).refusal
+async def refused(comparing: Awaitable[CompareResult]) -> Rejection:
+    refusal = (await comparing).rejection
     assert refusal is not None
     return refusal
 
@@ -96,7 +96,7 @@ async def test_comparing_without_a_session_opens_none(world: World) -> None:
     await client.compare(here.root())
     assert there.service.session_count == 1
     await client.compare(here.root(), open_session=OpenSession.NEVER)
-    assert (there.service.session_count, client.session_open) == (0, False)
+    assert (there.service.session_count, client.is_session_open) == (0, False)
 
 
 async def test_an_equal_replica_can_be_given_rows_of_others_in_a_session_without_a_snapshot(world: World) -> None:
@@ -105,7 +105,7 @@ async def test_an_equal_replica_can_be_given_rows_of_others_in_a_session_without
     assert (await client.compare(here.root())).equal
     assert (await client.compare(here.root(), open_session=OpenSession.ALWAYS)).equal
     assert (there.service.session_count, there.service.snapshot_count) == (1, 0)
-    assert (await client.push(lambda: iter([row(2)]))).applied == 1
+    assert (await client.push(lambda: iter([row(2)]))).rows_applied == 1
     with pytest.raises(SessionLostError):
         await fetched(client, [row(1).token])
 
@@ -128,13 +128,13 @@ async def test_a_session_sees_its_snapshot_until_it_compares_again(world: World)
 async def test_a_coordinator_refuses_others_while_it_repairs_itself(world: World) -> None:
     there = world.node([row(1)])
     session = world.session()
-    assert there.service.hold("kv", FULL, session) is None
+    assert there.service.acquire_lease("kv", FULL, session) is None
     refusal = await refused(world.client(there).compare(EMPTY_ROOT))
     assert refusal.holder == there.endpoint
-    assert there.service.keep(session)
-    there.service.release(session)
-    assert not there.service.keep(session)
-    assert not (await world.client(there).compare(EMPTY_ROOT)).refusal
+    assert there.service.renew_lease(session)
+    there.service.release_lease(session)
+    assert not there.service.renew_lease(session)
+    assert not (await world.client(there).compare(EMPTY_ROOT)).rejection
 
 
 async def test_a_silent_coordinator_loses_lease_and_snapshot(world: World) -> None:
@@ -145,7 +145,7 @@ async def test_a_silent_coordinator_loses_lease_and_snapshot(world: World) -> No
 
     async def swept() -> None:
         while there.service.session_count:
-            await there.service.sweep()
+            await there.service.close_expired_sessions()
             await asyncio.sleep(0.002)
 
     await asyncio.wait_for(swept(), 10)
@@ -154,7 +154,7 @@ async def test_a_silent_coordinator_loses_lease_and_snapshot(world: World) -> No
         client.join_session()
         with pytest.raises(SessionLostError):
             await call
-        assert not client.session_open
+        assert not client.is_session_open
     assert there.rows() == [row(1)]
     await client.compare(EMPTY_ROOT)
     assert there.service.snapshot_count == 1
@@ -166,14 +166,14 @@ async def test_a_restarted_coordinator_takes_over_and_its_earlier_messages_do_no
     assert before.session < after.session
     await before.compare(EMPTY_ROOT)
     answer = await after.compare(EMPTY_ROOT)
-    assert answer.refusal is None
+    assert answer.rejection is None
     assert (there.service.session_count, there.service.snapshot_count) == (1, 1)
     with pytest.raises(SessionLostError):
         await before.push(lambda: iter([row(2)]))
     repeated = await raw(world, there, "Compare", opening(EMPTY_ROOT, before.session))
     assert not repeated.equal
-    refused = await raw(world, there, "Compare", opening(EMPTY_ROOT, before.session, turn=1))
-    assert refused.refusal.kind == pb.Refusal.KIND_LEASED
+    refused = await raw(world, there, "Compare", opening(EMPTY_ROOT, before.session, sequence=1))
+    assert refused.rejection.kind == pb.Rejection.KIND_LEASED
     assert there.rows() == [row(1)]
     assert await fetched(after, [row(1).token]) == [row(1)]
 
@@ -184,7 +184,7 @@ async def test_no_more_snapshots_than_allowed(world: World) -> None:
     await first.compare(EMPTY_ROOT)
     other = world.client(there, token_range=TokenRange(HALF.last + 1, FULL.last), owner="127.0.0.1:9002")
     refusal = await refused(other.compare(EMPTY_ROOT))
-    assert refusal.kind is RefusalKind.BUSY
+    assert refusal.kind is RejectionKind.BUSY
     assert (await other.compare(there.root(other._range))).equal
     await first.close_session()
     await other.compare(EMPTY_ROOT)
@@ -210,7 +210,7 @@ async def test_whose_epoch_is_less_makes_its_hashes_anew(world: World) -> None:
     here.replica.rebuild(3).result()
     client = world.client(there)
     answer = await client.compare(here.root(), epoch=3)
-    assert (answer.equal, answer.epoch, client.session_open) == (False, 0, False)
+    assert (answer.equal, answer.epoch, client.is_session_open) == (False, 0, False)
     await until(lambda: there.replica.epoch == 3)
     await client.compare(here.root(), epoch=3)
     assert there.service.snapshot_count == 1
@@ -237,15 +237,15 @@ async def test_hashes_that_are_ready_at_once_are_compared_with_the_next_request(
     monkeypatch.setattr(there.replica, "rebuild", at_once)
     client = world.client(there)
     answer = await client.compare(here.root(), epoch=1)
-    assert (answer.epoch, client.session_open, there.service.session_count) == (0, False, 0)
+    assert (answer.epoch, client.is_session_open, there.service.session_count) == (0, False, 0)
     answer = await client.compare(here.root(), epoch=1)
-    assert (answer.epoch, client.session_open, there.service.session_count) == (1, True, 1)
+    assert (answer.epoch, client.is_session_open, there.service.session_count) == (1, True, 1)
     assert len(await located(client, here, answer)) == 2
 
 
 async def test_an_index_that_is_being_built_is_not_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     there = world.node([row(1)])
-    there.replica = there.service._node.replicas["kv"] = Replica(there.store)  # type: ignore[index] # a dict
+    there.replica = there.service._registry.replicas["kv"] = Replica(there.store)  # type: ignore[index] # a dict
     go_on = threading.Event()
     read = there.store.read
 
@@ -256,15 +256,15 @@ async def test_an_index_that_is_being_built_is_not_waited_for(world: World, monk
     monkeypatch.setattr(there.store, "read", slow)
     try:
         client = world.client(there)
-        refusal = (await client.compare(EMPTY_ROOT)).refusal
+        refusal = (await client.compare(EMPTY_ROOT)).rejection
         assert refusal is not None
-        assert refusal.kind is RefusalKind.NOT_READY
-        assert "is making its index of kv" in refusal.detail
+        assert refusal.kind is RejectionKind.NOT_READY
+        assert "building its index" in refusal.detail
         assert there.service.session_count == 0
     finally:
         go_on.set()
     await until(lambda: there.replica.is_ready)
-    assert (await client.compare(EMPTY_ROOT)).refusal is None
+    assert (await client.compare(EMPTY_ROOT)).rejection is None
 
 
 async def test_tombstones_below_the_greatest_floor_of_both_are_left_out(world: World) -> None:
@@ -273,10 +273,10 @@ async def test_tombstones_below_the_greatest_floor_of_both_are_left_out(world: W
     there = world.node([*common, *(gone(number, 5) for number in range(1_000, 1_020))])
     floors = np.full(256, 9, np.uint64)
     assert (await world.client(there).compare(here.root(floors=floors), floors)).equal
-    there.store.write_mark(deletes.REPAIRED_MARK, deletes.encode_versions(floors))
+    there.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(floors))
     there.store.purge(floors, 0)
     answer = await world.client(there).compare(replace(here.root(), count=1))
-    assert answer.floors.tolist() == [9] * 256
+    assert answer.purge_watermarks.tolist() == [9] * 256
     assert answer.root_count == 100
 
 
@@ -285,7 +285,7 @@ async def test_floors_are_no_less_than_what_was_purged_before_the_snapshot(
 ) -> None:
     there = world.node([row(1), gone(2, 5)])
     raised = np.full(256, 9, np.uint64)
-    there.store.write_mark(deletes.REPAIRED_MARK, deletes.encode_versions(raised))
+    there.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(raised))
     opened = there.replica.snapshot
 
     def purged_first(*arguments: Any) -> Any:
@@ -294,7 +294,7 @@ async def test_floors_are_no_less_than_what_was_purged_before_the_snapshot(
 
     monkeypatch.setattr(there.replica, "snapshot", purged_first)
     answer = await world.client(there).compare(EMPTY_ROOT)
-    assert answer.floors.tolist() == raised.tolist()
+    assert answer.purge_watermarks.tolist() == raised.tolist()
     assert answer.root_count == 1
     assert there.service.snapshot_count == 1
 
@@ -309,7 +309,7 @@ async def test_a_fence_in_the_future_is_refused(world: World, seconds_ago: float
     floors = np.full(256, version(seconds_ago), np.uint64)
     with pytest.raises(PeerError, match="future"):
         await world.client(there).compare(EMPTY_ROOT, floors, repaired_version=version(HOUR))
-    assert not there.service.marks["kv"].read().fence.any()
+    assert not there.service.watermarks["kv"].read().fence.any()
     assert there.service.session_count == 0
 
 
@@ -323,7 +323,7 @@ async def test_a_replica_that_was_away_for_too_long_is_refused_with_the_way_out(
     here, there = world.node([row(1)]), world.node([row(1), row(2)])
     floors = np.full(256, version(HOUR), np.uint64)
     refusal = await refused(world.client(there).compare(here.root(), floors))
-    assert refusal.kind is RefusalKind.TOO_LONG_AWAY
+    assert refusal.kind is RejectionKind.STALE_REPLICA
     assert "--force" in refusal.detail
     assert there.service.session_count == 0
     client = world.client(there)
@@ -337,7 +337,7 @@ async def test_a_replica_that_was_away_for_too_long_is_refused_with_the_way_out(
 
 async def test_damaged_marks_are_told(world: World) -> None:
     there = world.node([row(1)])
-    there.store.write_mark(deletes.REPAIRED_MARK, b"\xff\xff")
+    there.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, b"\xff\xff")
     with pytest.raises(PeerError, match="watermark is corrupt"):
         await world.client(there).compare(EMPTY_ROOT)
 
@@ -354,7 +354,7 @@ async def test_a_holder_gives_rows_to_a_third_replica_directly(world: World) -> 
     tokens = np.array(sorted(row(number).token for number in range(300)), np.uint64)
     moved = await at_holder.send_rows(target.endpoint, tokens)
     row_bytes = sum(len(one.key) + len(one.value) for one in holder.rows())
-    assert (moved.sent, moved.applied, moved.row_bytes) == (300, 300, row_bytes)
+    assert (moved.rows_sent, moved.rows_applied, moved.row_bytes) == (300, 300, row_bytes)
     assert world.statistics.move_bytes == row_bytes
     assert target.rows() == holder.rows()
     assert (await at_target.compare(holder.root())).equal
@@ -386,7 +386,7 @@ async def test_rows_are_sent_to_other_replicas_of_the_range_only(world: World) -
         ReplicatedRange(HALF, (holder.endpoint, target.endpoint), holder.endpoint),
         ReplicatedRange(TokenRange(HALF.last + 1, FULL.last), (holder.endpoint,), holder.endpoint),
     ]
-    with pytest.raises(PeerError, match="no other replica"):
+    with pytest.raises(PeerError, match="invalid target"):
         await client.send_rows(target.endpoint, np.array([row(1).token], np.uint64))
 
 
@@ -394,21 +394,21 @@ async def test_a_range_that_this_node_no_longer_holds_is_refused(world: World) -
     there = world.node([row(1)])
     there.ring.ring = [ReplicatedRange(HALF, (there.endpoint,), there.endpoint)]
     refusal = await refused(world.client(there).compare(EMPTY_ROOT))
-    assert refusal.kind is RefusalKind.NOT_A_REPLICA
+    assert refusal.kind is RejectionKind.NOT_A_REPLICA
     client = world.client(there, token_range=HALF)
-    assert (await client.compare(EMPTY_ROOT)).refusal is None
+    assert (await client.compare(EMPTY_ROOT)).rejection is None
     there.ring.ring = []
     refusal = await refused(client.compare(EMPTY_ROOT))
-    assert refusal.kind is RefusalKind.NOT_A_REPLICA
-    assert (there.service.session_count, client.session_open) == (0, False)
+    assert refusal.kind is RejectionKind.NOT_A_REPLICA
+    assert (there.service.session_count, client.is_session_open) == (0, False)
 
 
 async def test_a_session_counts_only_for_replicas_that_both_sides_agree_on(world: World) -> None:
     here, there = world.node([row(1)]), world.node([row(1)])
     alone = (there.endpoint,)
     refusal = await refused(world.client(there).compare(here.root(), repaired_version=version(HOUR), replicas=alone))
-    assert refusal.kind is RefusalKind.NOT_A_REPLICA
-    assert not there.service.marks["kv"].read().fence.any()
+    assert refusal.kind is RejectionKind.NOT_A_REPLICA
+    assert not there.service.watermarks["kv"].read().fence.any()
     agreed = (there.endpoint, here.endpoint)
     answer = await world.client(there).compare(here.root(), repaired_version=version(HOUR), replicas=agreed)
     assert answer.equal

@@ -42,23 +42,23 @@ SESSION = 77
         ("Compare", opening(Root(b"x" * 15, 1), SESSION), "root digest"),
         ("Compare", opening(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "root digest"),
         ("Compare", opening(Root(b"x" * 15, 1), SESSION, repaired_version=b"\x01"), "root digest"),
-        ("Compare", opening(Root(b"x" * 16, 2**63), SESSION), "rows"),
-        ("Compare", opening(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "rows"),
-        ("Compare", opening(EMPTY_ROOT, 0), "no name"),
+        ("Compare", opening(Root(b"x" * 16, 2**63), SESSION), "row count"),
+        ("Compare", opening(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "row count"),
+        ("Compare", opening(EMPTY_ROOT, 0), "session ID"),
         ("Compare", opening(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
         ("Compare", opening(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
         ("Compare", opening(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, floors=bytes(3)), "floors"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, floors=b"\x08" + bytes(9)), "cut short"),
+        ("Compare", opening(EMPTY_ROOT, SESSION, purge_watermarks=bytes(3)), "watermarks"),
+        ("Compare", opening(EMPTY_ROOT, SESSION, purge_watermarks=b"\x08" + bytes(9)), "truncated"),
         ("Compare", opening(EMPTY_ROOT, SESSION, repaired_version=bytes(9)), "version"),
         ("Compare", opening(EMPTY_ROOT, SESSION, purge_version=b"\xff" * 8), "future"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, hashes=2**32 - 1 - (2**32 - 1) % 16 + HASH_VERSION), "epoch"),
-        ("Locate", pb.LocateRequest(session=SESSION), "cut short"),
-        ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "cut short"),
+        ("Compare", opening(EMPTY_ROOT, SESSION, hash_scheme=2**32 - 1 - (2**32 - 1) % 16 + HASH_VERSION), "epoch"),
+        ("Locate", pb.LocateRequest(session=SESSION), "truncated"),
+        ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\xff" * 50), "INVALID"),
-        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000", tokens=bytes(7)), "bytes of tokens"),
-        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000"), "bytes of tokens"),
-        ("Measure", pb.MeasureRequest(session=SESSION), "bytes of tokens"),
+        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000", tokens=bytes(7)), "invalid tokens"),
+        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000"), "invalid tokens"),
+        ("Measure", pb.MeasureRequest(session=SESSION), "invalid tokens"),
     ],
 )
 async def test_hostile_requests_are_refused_whole(
@@ -74,31 +74,31 @@ async def test_hostile_requests_are_refused_whole(
     assert there.service.session_count == before
     assert there.rows() == [row(1)]
     assert there.replica.epoch == 0
-    assert not there.service.marks["kv"].read().fence.any()
+    assert not there.service.watermarks["kv"].read().fence.any()
 
 
 async def test_keyspaces_and_hashes_that_are_not_spoken_here(world: World) -> None:
     there = world.node([row(1)])
-    with pytest.raises(CallError, match="not served here") as caught:
+    with pytest.raises(CallError, match="not served") as caught:
         await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, keyspace="other"))
     assert caught.value.code is grpc.StatusCode.NOT_FOUND
-    answer = await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, hashes=HASH_VERSION + 1))
-    assert answer.refusal.kind == pb.Refusal.KIND_HASH_VERSION
+    answer = await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, hash_scheme=HASH_VERSION + 1))
+    assert answer.rejection.kind == pb.Rejection.KIND_HASH_VERSION
     assert there.service.session_count == 0
 
 
 async def test_a_session_cannot_be_turned_to_another_range(world: World) -> None:
     there = world.node([row(1)])
     await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
-    with pytest.raises(CallError, match="another keyspace or range"):
-        await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, turn=1, first_token=5))
+    with pytest.raises(CallError, match="different keyspace"):
+        await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, sequence=1, first_token=5))
 
 
 @pytest.mark.parametrize("tokens", [b"", bytes(9), bytes(16), (5).to_bytes(8, "little") + bytes(8), bytes(8 * 20_000)])
 async def test_bad_tokens_are_refused(world: World, tokens: bytes) -> None:
     there = world.node([row(1)])
     await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").calls(there.endpoint)
+    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(there.endpoint)
     stream = calls.response_stream("Fetch", pb.FetchRequest(session=SESSION, tokens=tokens), 5, 5)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
         await anext(stream)
@@ -132,7 +132,7 @@ async def test_a_bad_chunk_ends_its_stream_and_nothing_of_it_is_applied(world: W
         yield pb.PushRequest(session=SESSION, rows=chunk(row(2)))
         yield second
 
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").calls(there.endpoint)
+    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(there.endpoint)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
         await calls.request_stream("Push", requests(), 5, 5)
     assert there.rows() == [row(1), row(2)]
@@ -152,7 +152,7 @@ async def test_a_session_over_grpc_and_what_is_too_large_for_it(world: World) ->
     statistics = RepairStatistics()
     client = PeerClient(
         endpoint,
-        transport.calls(endpoint),
+        transport.connect(endpoint),
         keyspace="kv",
         token_range=FULL,
         session=world.session(),
@@ -170,7 +170,7 @@ async def test_a_session_over_grpc_and_what_is_too_large_for_it(world: World) ->
         rows = [one async for some in client.fetch(tokens) for one in some]
         assert len(rows) == 2_000
         assert statistics.move_bytes == sum(len(one.key) + len(one.value) for one in rows)
-        assert (await client.push(lambda: iter([row(5_000)]))).applied == 1
+        assert (await client.push(lambda: iter([row(5_000)]))).rows_applied == 1
         await client.heartbeat()
         with pytest.raises(PeerError, match="RESOURCE_EXHAUSTED"):
             await client.send_rows(endpoint, np.arange(600_000, dtype=np.uint64))

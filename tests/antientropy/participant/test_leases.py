@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.limits import LEASE_AGE_SECONDS_MAX
-from antientropy.participant.sessions import Lease, LeaseTable, new_session
+from antientropy.participant.sessions import Lease, LeaseTable, new_session_id
 
 FULL = TokenRange.full()
 LOWER, UPPER = TokenRange(0, 2**63 - 1), TokenRange(2**63, TOKEN_MAX)
@@ -18,7 +18,7 @@ LOWER, UPPER = TokenRange(0, 2**63 - 1), TokenRange(2**63, TOKEN_MAX)
 def take(
     table: LeaseTable, session: int, owner: str = "a:1", *, at: TokenRange = FULL, now: float = 0.0
 ) -> Lease | None:
-    return table.acquire("kv", at, owner=owner, session=session, now=now)
+    return table.acquire("kv", at, owner=owner, session_id=session, now=now)
 
 
 def test_an_overlapping_range_of_another_owner_is_denied_with_holder_and_time() -> None:
@@ -27,16 +27,16 @@ def test_an_overlapping_range_of_another_owner_is_denied_with_holder_and_time() 
     in_the_way = take(table, 8, "b:1", at=TokenRange(5, 5), now=104.0)
     assert in_the_way is not None
     assert (in_the_way.owner, in_the_way.session, in_the_way.expires_at) == ("a:1", 7, 115.0)
-    assert table.holds(7, 104.0)
-    assert not table.holds(8, 104.0)
+    assert table.is_held(7, 104.0)
+    assert not table.is_held(8, 104.0)
 
 
 def test_disjoint_ranges_and_other_keyspaces_do_not_meet() -> None:
     table = LeaseTable(15.0)
     take(table, 1, at=LOWER)
     assert take(table, 2, "b:1", at=UPPER) is None
-    assert table.acquire("other", FULL, owner="c:1", session=3, now=0.0) is None
-    assert all(table.holds(session, 0.0) for session in (1, 2, 3))
+    assert table.acquire("other", FULL, owner="c:1", session_id=3, now=0.0) is None
+    assert all(table.is_held(session, 0.0) for session in (1, 2, 3))
 
 
 def test_a_lease_ends_when_it_is_not_renewed() -> None:
@@ -52,7 +52,7 @@ def test_an_expired_lease_is_not_renewed_even_if_nobody_has_noticed() -> None:
     table = LeaseTable(15.0)
     take(table, 1)
     assert not table.renew(1, 15.0)
-    assert not table.holds(1, 15.0)
+    assert not table.is_held(1, 15.0)
 
 
 def test_a_released_range_is_free_at_once() -> None:
@@ -67,9 +67,9 @@ def test_a_restarted_coordinator_takes_its_range_over_and_its_earlier_session_ca
     table = LeaseTable(15.0)
     take(table, 5)
     assert take(table, 6, at=LOWER) is None
-    assert not table.holds(5, 0.0)
+    assert not table.is_held(5, 0.0)
     assert take(table, 5) is not None
-    assert table.holds(6, 0.0)
+    assert table.is_held(6, 0.0)
 
 
 def test_a_lease_can_be_taken_again_by_its_session_but_not_for_something_else() -> None:
@@ -82,10 +82,10 @@ def test_a_lease_can_be_taken_again_by_its_session_but_not_for_something_else() 
 
 def test_names_of_sessions_ascend_with_time_and_differ() -> None:
     random = Random(1)
-    names = [new_session(1.8e9 + step * 0.04, random) for step in range(100)]
+    names = [new_session_id(1.8e9 + step * 0.04, random) for step in range(100)]
     assert names == sorted(set(names))
     assert all(0 < name < 2**64 for name in names)
-    assert len({new_session(1.8e9, random) for _ in range(1000)}) == 1000
+    assert len({new_session_id(1.8e9, random) for _ in range(1000)}) == 1000
 
 
 @given(
@@ -112,7 +112,7 @@ def test_no_two_leases_in_force_ever_overlap(steps: list[tuple[str, int, str, in
             table.renew(session, now)
         else:
             table.release(session)
-        held = [lease for lease in table._leases.values() if table.holds(lease.session, now)]
+        held = [lease for lease in table._leases.values() if table.is_held(lease.session, now)]
         assert all(lease.expires_at <= now + 10.0 for lease in held)
         for number, one in enumerate(held):
             assert all(one.token_range.intersection(other.token_range) is None for other in held[number + 1 :])

@@ -86,30 +86,32 @@ def test_a_broken_packed_column_is_refused(data: bytes, count: int) -> None:
 def test_ranges_come_back(one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
     request = pb.CompareRequest()
-    wire.put_range(request, token_range)
-    assert wire.range_of(request) == token_range
+    wire.write_range(request, token_range)
+    assert wire.read_range(request) == token_range
 
 
 def test_the_full_range_takes_no_bytes_and_an_empty_one_is_refused() -> None:
     request = pb.CompareRequest()
-    wire.put_range(request, FULL)
+    wire.write_range(request, FULL)
     assert request.ByteSize() == 0
     with pytest.raises(PeerMessageError, match="empty"):
-        wire.range_of(pb.CompareRequest(first_token=TOKEN_MAX, tokens_after=1))
+        wire.read_range(pb.CompareRequest(first_token=TOKEN_MAX, tokens_after=1))
 
 
 def test_roots_are_16_bytes_and_a_count() -> None:
-    assert wire.root_of(b"", 0) == Root(EMPTY_DIGEST, 0)
-    assert wire.root_of(b"x" * 16, 3) == Root(b"x" * 16, 3)
+    assert wire.decode_root(b"", 0) == Root(EMPTY_DIGEST, 0)
+    assert wire.decode_root(b"x" * 16, 3) == Root(b"x" * 16, 3)
     for digest, count in [(b"x" * 16, 0), (b"", 3), (b"x" * 15, 3)]:
         with pytest.raises(PeerMessageError, match="root digest"):
-            wire.root_of(digest, count)
+            wire.decode_root(digest, count)
 
 
 @given(st.lists(U64, min_size=256, max_size=256), U64, U64)
 def test_floors_of_the_buckets_of_a_range_come_back(floors: list[int], one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
-    decoded = wire.decode_floors(wire.encode_floors(np.array(floors, np.uint64), token_range), token_range)
+    decoded = wire.decode_purge_watermarks(
+        wire.encode_purge_watermarks(np.array(floors, np.uint64), token_range), token_range
+    )
     first, last = token_range.first >> 56, token_range.last >> 56
     assert decoded[first : last + 1].tolist() == floors[first : last + 1]
     assert not decoded[:first].any()
@@ -117,14 +119,14 @@ def test_floors_of_the_buckets_of_a_range_come_back(floors: list[int], one: int,
 
 
 def test_uniform_floors_take_a_few_bytes_and_none_take_none() -> None:
-    assert wire.encode_floors(wire.NO_FLOORS, FULL) == b""
+    assert wire.encode_purge_watermarks(wire.NO_PURGE_WATERMARKS, FULL) == b""
     uniform = np.full(256, 1_750_000_000_000 << 16, np.uint64)
-    assert len(wire.encode_floors(uniform, FULL)) <= 7
-    assert wire.decode_floors(wire.encode_floors(uniform, FULL), FULL).tolist() == uniform.tolist()
-    with pytest.raises(PeerMessageError, match="follow the floors"):
-        wire.decode_floors(b"\x10\x05extra", FULL)
+    assert len(wire.encode_purge_watermarks(uniform, FULL)) <= 7
+    assert wire.decode_purge_watermarks(wire.encode_purge_watermarks(uniform, FULL), FULL).tolist() == uniform.tolist()
+    with pytest.raises(PeerMessageError, match="trailing"):
+        wire.decode_purge_watermarks(b"\x10\x05extra", FULL)
     with pytest.raises(PeerMessageError, match="version"):
-        wire.decode_floors(b"\xff" + bytes(9), FULL)
+        wire.decode_purge_watermarks(b"\xff" + bytes(9), FULL)
 
 
 def test_a_version_of_a_whole_second_is_short_and_has_one_form() -> None:
@@ -137,7 +139,7 @@ def test_a_version_of_a_whole_second_is_short_and_has_one_form() -> None:
 
 @given(st.integers(0, 2**20), st.integers(1, 15))
 def test_hash_version_and_epoch_come_back(epoch: int, hash_version: int) -> None:
-    assert wire.decode_hashes(wire.encode_hashes(hash_version, epoch)) == (hash_version, epoch)
+    assert wire.decode_hash_scheme(wire.encode_hash_scheme(hash_version, epoch)) == (hash_version, epoch)
 
 
 @pytest.mark.parametrize("keyspace", ["", "k" * 256, "ü" * 128])
@@ -158,8 +160,8 @@ def test_absurd_endpoints_are_refused(endpoint: str) -> None:
 @pytest.mark.parametrize(
     ("tokens", "match"),
     [
-        ([], "allowed"),
-        (list(range(TOKENS_PER_REQUEST_MAX + 1)), "allowed"),
+        ([], "invalid tokens"),
+        (list(range(TOKENS_PER_REQUEST_MAX + 1)), "invalid tokens"),
         ([5, 4], "ascending"),
         ([5, 5], "ascending"),
         ([1, 200], "outside"),
@@ -172,7 +174,7 @@ def test_bad_tokens_are_refused(tokens: list[int], match: str) -> None:
 
 
 def test_tokens_cut_short_are_refused() -> None:
-    with pytest.raises(PeerMessageError, match="bytes of tokens"):
+    with pytest.raises(PeerMessageError, match="invalid tokens"):
         wire.decode_tokens(bytes(9), FULL)
 
 
@@ -215,14 +217,14 @@ def test_a_change_of_any_byte_of_a_chunk_is_noticed() -> None:
 
 def forged(rows: list[Row]) -> pb.RowColumns:
     """A chunk whose digest is right and whose rows are whatever they are."""
-    return wire._rows_message(rows).message
+    return wire._encode_chunk(rows).message
 
 
 def test_rows_out_of_order_twice_or_outside_of_the_range_are_refused() -> None:
     low, high = in_order([Row(b"one", 1, b"first"), Row(b"two", 2, b"second")])
     with pytest.raises(PeerMessageError, match="out of order"):
         wire.decode_rows(forged([high, low]), FULL)
-    with pytest.raises(PeerMessageError, match="two rows of one key"):
+    with pytest.raises(PeerMessageError, match="duplicate key"):
         wire.decode_rows(forged([low, Row(low.key, 9, b"other")]), FULL)
     with pytest.raises(PeerMessageError, match="outside of the range"):
         wire.decode_rows(forged([low, high]), TokenRange(low.token, low.token))

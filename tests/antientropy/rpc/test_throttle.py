@@ -21,7 +21,7 @@ async def spent(throttle: Throttle, *sizes: int) -> float:
     """Spend one after the other; virtual seconds that it took."""
     begun = running_virtual_loop().elapsed_seconds
     for size in sizes:
-        await throttle.spend(size)
+        await throttle.acquire(size)
     return running_virtual_loop().elapsed_seconds - begun
 
 
@@ -35,7 +35,7 @@ def test_no_more_passes_than_the_limit_a_burst_and_one_message() -> None:
         begun = running_virtual_loop().elapsed_seconds
         for _ in range(200):
             size = rng.choice([0, 1, 10, 100, 5000])
-            await throttle.spend(size)
+            await throttle.acquire(size)
             seconds = running_virtual_loop().elapsed_seconds - begun
             assert passed <= 1000 * (seconds + BURST_SECONDS) + 5000 + 1e-3
             passed += size
@@ -50,7 +50,7 @@ def test_many_at_once_share_the_limit_and_pass_in_order() -> None:
         throttle, order = Throttle(1000.0), []
 
         async def one(number: int) -> None:
-            await throttle.spend(1000)
+            await throttle.acquire(1000)
             order.append(number)
 
         begun = running_virtual_loop().elapsed_seconds
@@ -66,10 +66,10 @@ def test_many_at_once_share_the_limit_and_pass_in_order() -> None:
 def test_another_limit_holds_for_who_waits(limit: float | None, seconds: float) -> None:
     async def scenario() -> float:
         throttle = Throttle(1000.0)
-        await throttle.spend(1_000_000)
+        await throttle.acquire(1_000_000)
         waiting = asyncio.create_task(spent(throttle, 1))
         await asyncio.sleep(10)
-        throttle.update(limit)
+        throttle.set_limit(limit)
         return await waiting
 
     assert run(scenario(), limit_seconds=10_000) == pytest.approx(seconds, abs=1.1)
@@ -79,7 +79,7 @@ def test_another_limit_holds_for_who_waits(limit: float | None, seconds: float) 
 def test_what_is_no_limit_is_refused_and_changes_nothing(limit: float) -> None:
     throttle = Throttle(1000.0)
     with pytest.raises(RepairRequestError):
-        throttle.update(limit)
+        throttle.set_limit(limit)
     assert throttle.status().bytes_per_second == 1000
 
 
@@ -91,13 +91,13 @@ def test_the_setting_is_checked() -> None:
 def test_who_gives_up_has_spent_nothing() -> None:
     async def scenario() -> float:
         throttle = Throttle(1000.0)
-        await throttle.spend(100_000)
-        waiting = asyncio.create_task(throttle.spend(1_000_000))
+        await throttle.acquire(100_000)
+        waiting = asyncio.create_task(throttle.acquire(1_000_000))
         await asyncio.sleep(1)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
-        await throttle.spend(0)
+        await throttle.acquire(0)
         return running_virtual_loop().elapsed_seconds
 
     assert run(scenario()) == pytest.approx(100 - BURST_SECONDS)
@@ -124,7 +124,7 @@ def test_a_slow_transfer_is_not_cut_off(coordinator: int) -> None:
         assert last.state is RepairState.COMPLETED
         assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (1_200, 1_200)
         assert "failed" not in messages(updates)
-        assert "another way" not in messages(updates)
+        assert "another route" not in messages(updates)
         assert running_virtual_loop().elapsed_seconds > 1_000
 
     run(scenario(), limit_seconds=10_000)
@@ -168,7 +168,7 @@ async def test_a_low_limit_at_one_side_does_not_cut_off_finding() -> None:
     stores[1].apply(rows_named(600, version=2))
     config = RepairConfig(rpc_timeout_seconds=2.0)
     async with cluster(*stores, config=config) as made:
-        made[1].service.throttle.update(100_000)
+        made[1].service.throttle.set_limit(100_000)
         last = (await repaired(made[0], RepairOptions(strategy=Strategy.ROWS)))[-1]
         assert last.state is RepairState.COMPLETED, last.message
         assert made.equal()

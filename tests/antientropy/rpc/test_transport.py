@@ -18,10 +18,10 @@ from antientropy.rpc.transport import (
     SERVICE_NAME,
     CallError,
     GrpcTransport,
-    PeerCalls,
+    MethodKind,
+    PeerConnection,
     PeerTransport,
-    Shape,
-    _call_errors,
+    _translate_errors,
     register,
 )
 from antientropy.testing.transport import MemoryTransport, serve
@@ -86,7 +86,7 @@ class Echo:
 @dataclass
 class World:
     echo: Echo
-    calls: PeerCalls
+    calls: PeerConnection
     transport: PeerTransport
     network: MemoryNetwork | None
     malformed: list[str]
@@ -101,7 +101,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
         network = MemoryNetwork()
         serve(network, THERE, echo)
         transport = MemoryTransport(network, HERE)
-        yield World(echo, transport.calls(THERE), transport, network, malformed)
+        yield World(echo, transport.connect(THERE), transport, network, malformed)
         await network.close()
         return
     server = new_server(calls_max=100, on_malformed=malformed.append)
@@ -110,9 +110,9 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     await server.start()
     over_grpc = GrpcTransport()
     try:
-        calls = over_grpc.calls(endpoint)
+        calls = over_grpc.connect(endpoint)
         assert calls.endpoint == endpoint
-        yield World(echo, calls, over_grpc, None, malformed, await over_grpc._channels.to(endpoint))
+        yield World(echo, calls, over_grpc, None, malformed, await over_grpc._channels.get(endpoint))
     finally:
         await over_grpc.close()
         await server.stop(0)
@@ -124,7 +124,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def heartbeat(calls: PeerCalls, session: int = 1, timeout_seconds: float = 10.0) -> Message:
+async def heartbeat(calls: PeerConnection, session: int = 1, timeout_seconds: float = 10.0) -> Message:
     return await calls.unary("Heartbeat", pb.HeartbeatRequest(session=session), timeout_seconds)
 
 
@@ -133,7 +133,7 @@ async def pushes(count: int) -> AsyncIterator[Message]:
         yield pb.PushRequest(session=number)
 
 
-async def fetched(calls: PeerCalls, timeout_seconds: float = 10.0) -> list[int]:
+async def fetched(calls: PeerConnection, timeout_seconds: float = 10.0) -> list[int]:
     request = pb.FetchRequest(tokens=b"token")
     stream = calls.response_stream("Fetch", request, timeout_seconds, timeout_seconds)
     found = []
@@ -180,7 +180,7 @@ async def test_a_status_that_grpc_has_lost_asks_for_another_try() -> None:
     lost = grpc.aio.AioRpcError(
         grpc.StatusCode.INTERNAL, grpc.aio.Metadata(), grpc.aio.Metadata(), "Internal error from Core"
     )
-    with pytest.raises(CallError, match="ended the call") as caught, _call_errors():
+    with pytest.raises(CallError, match="ended the call") as caught, _translate_errors():
         raise lost
     assert caught.value.code is grpc.StatusCode.UNAVAILABLE
 
@@ -259,7 +259,7 @@ async def test_a_message_beyond_the_limit_of_the_transport_is_refused(world: Wor
 
 
 async def test_nobody_there_is_told(world: World) -> None:
-    calls = world.transport.calls("127.0.0.1:9")
+    calls = world.transport.connect("127.0.0.1:9")
     for call in (heartbeat(calls), fetched(calls), calls.request_stream("Push", pushes(3), 10, 10)):
         with pytest.raises(CallError) as caught:
             await call
@@ -274,7 +274,7 @@ async def test_a_replica_that_comes_back_is_connected_to_soon(monkeypatch: pytes
         options.update(given["options"])
 
     monkeypatch.setattr("grpc.aio.insecure_channel", channel)
-    await GrpcTransport()._channels.to("127.0.0.1:7000")
+    await GrpcTransport()._channels.get("127.0.0.1:7000")
     assert options["grpc.max_reconnect_backoff_ms"] <= 2_000
     assert options["grpc.enable_http_proxy"] == 0
 
@@ -294,9 +294,9 @@ async def test_noise_is_refused_and_counted_for_every_method(world: World) -> No
     assert world.channel is not None
     for method in METHODS.values():
         noise: Any = b"\xff\xff"
-        if method.shape is Shape.UNARY:
+        if method.kind is MethodKind.UNARY:
             answer: Any = world.channel.unary_unary(method.path)(noise, timeout=10)
-        elif method.shape is Shape.RESPONSE_STREAM:
+        elif method.kind is MethodKind.RESPONSE_STREAM:
             answer = world.channel.unary_stream(method.path)(noise, timeout=10).read()
         else:
             answer = world.channel.stream_unary(method.path)(iter([noise]), timeout=10)

@@ -15,7 +15,7 @@ from antientropy.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView
 from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.testing import MemoryCluster, run
-from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, own_token, primary_ranges
+from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, primary_ranges, token_for_host
 
 A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 
@@ -40,7 +40,7 @@ def test_parts_cover_every_token_once_and_do_not_depend_on_order(tokens: list[tu
     check_cover(ranges)
     assert ranges == primary_ranges(reversed(tokens), (A, B, C))
     assert {one.primary for one in ranges} <= {endpoint for _, endpoint in tokens}
-    assert all(one.replicas == (A, B, C) and one.complete for one in ranges)
+    assert all(one.replicas == (A, B, C) and one.is_complete for one in ranges)
 
 
 def test_the_part_before_the_first_token_and_behind_the_last_belong_to_the_first() -> None:
@@ -76,15 +76,15 @@ def test_nodes_that_know_each_other_cut_alike() -> None:
     async def body(cluster: MemoryCluster) -> None:
         first = await cluster.start_node(states=STATES, datacenter="east")
         (alone,) = member_of(first).ranges("kv")[:1]
-        assert not alone.complete
+        assert not alone.is_complete
         second = await cluster.start_node(states=STATES, datacenter="west")
         await cluster.converged()
         ranges = member_of(first).ranges("kv")
         assert ranges == member_of(second).ranges("kv")
-        tokens = sorted((own_token(gossiper.host_id), gossiper.endpoint) for gossiper in (first, second))
+        tokens = sorted((token_for_host(gossiper.host_id), gossiper.endpoint) for gossiper in (first, second))
         assert [(one.token_range.last, one.primary) for one in ranges] == [*tokens, (TOKEN_MAX, tokens[0][1])]
-        assert all(one.complete and one.replicas == (first.endpoint, second.endpoint) for one in ranges)
-        assert not member_of(first, 3).ranges("kv")[0].complete
+        assert all(one.is_complete and one.replicas == (first.endpoint, second.endpoint) for one in ranges)
+        assert not member_of(first, 3).ranges("kv")[0].is_complete
         assert member_of(first).datacenter(second.endpoint) == "west"
         assert member_of(first).datacenter(C) == ""
         await cluster.kill(second)
@@ -100,7 +100,7 @@ def test_whoever_is_only_remembered_keeps_a_repair_from_counting() -> None:
         second = await cluster.start_node(states=STATES)
         third = await cluster.start_node(states=STATES)
         await cluster.converged()
-        assert all(one.complete for one in member_of(first).ranges("kv"))
+        assert all(one.is_complete for one in member_of(first).ranges("kv"))
         for one in (second, third, first):
             await cluster.stop(one)
         first = await cluster.restart(first)
@@ -108,12 +108,12 @@ def test_whoever_is_only_remembered_keeps_a_repair_from_counting() -> None:
         await cluster.converged(first, second)
         ranges = member_of(first).ranges("kv")
         assert ranges[0].replicas == (first.endpoint, second.endpoint)
-        assert not any(one.complete for one in ranges)
+        assert not any(one.is_complete for one in ranges)
         # It may hold what was acknowledged before, so that a majority is one of three.
         assert member_of(first, 1).placement().replication_factor == 3
         await cluster.restart(third)
         await cluster.converged()
-        assert all(one.complete for one in member_of(first).ranges("kv"))
+        assert all(one.is_complete for one in member_of(first).ranges("kv"))
 
     scenario(body)
 
@@ -129,4 +129,4 @@ def test_members_that_never_answered_have_no_say_in_majorities() -> None:
     membership = ClusterMembership(lambda: gossiper, 1)
     assert membership.replicas("kv") == (A,)
     assert membership.placement().majority == (1, 1)
-    assert all(part.complete for part in membership.ranges("kv"))
+    assert all(part.is_complete for part in membership.ranges("kv"))

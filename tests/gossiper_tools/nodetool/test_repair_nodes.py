@@ -107,7 +107,7 @@ async def test_what_differs_is_previewed_repaired_and_recorded() -> None:
     assert numbers["rows_moved"] == numbers["rows_optimal"] == 42
     assert (again.status, again.err) == (0, "")
     assert "\n  Rows that differed   : 0\n" in again.out
-    assert "\n  Pairs compared       : 2, equal before: 2\n" in again.out
+    assert "\n  Pairs compared       : 2 (2 already in sync)\n" in again.out
     assert validation.status == 0
     assert validation.out.endswith("\nValidated data is in sync\n")
     repairs = history.json["repairs"]
@@ -127,10 +127,10 @@ async def test_a_dead_replica_makes_it_partial_unless_it_is_left_out_on_purpose(
         unknown = await operator.run("repair", "-hosts", "127.0.0.1:1")
         elsewhere = await operator.run("repair", "-dc", "nowhere")
     assert partial.status == 4
-    assert f"{cluster[2].endpoint} is down and is left out" in partial.out
+    assert f"{cluster[2].endpoint} is down" in partial.out
     assert cluster[2].endpoint in partial.err
     assert (forced.status, preview.status) == (0, 0)
-    assert f"nothing was moved (left out: {cluster[2].endpoint}, down)\n" in preview.out
+    assert f"nothing was moved (skipped because down: {cluster[2].endpoint})\n" in preview.out
     assert preview.out.endswith("\nPreviewed data was in sync\n")
     assert (unknown.status, elsewhere.status) == (2, 2)
     assert unknown.err.startswith("nodetool: refused by ")
@@ -151,7 +151,7 @@ async def test_a_repair_that_is_cancelled_leaves_nothing_behind() -> None:
         begun = await operator.end(first)
         history = await operator.run("repair_admin", "history")
         async with asyncio.timeout(20):
-            while any(node.service.repair_count for node in operator.cluster.nodes):
+            while any(node.service.session_count for node in operator.cluster.nodes):
                 await asyncio.sleep(0.01)
     assert cancelled.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
     assert begun.status == 1
