@@ -1,6 +1,6 @@
 # Every target sets up its own prerequisites in .venv. None requires root or writes outside this directory.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo docs test soak bench check format generate setup setup-dev clean
+.PHONY: help cluster demo docs test soak mutate bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
@@ -23,6 +23,9 @@ test: setup-dev  ## Run every check: lint, types, import contracts, generated co
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
 	@$(PYTHON_IN_VENV) -m scripts.soak $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+
+mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
+	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
 
 bench: setup-dev  ## Run the benchmarks (an hour): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)

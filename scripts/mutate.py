@@ -1,0 +1,160 @@
+"""Run mutation tests on the modules that hold the safety rules; ``make mutate`` calls this.
+
+Examples:
+    make mutate                             100 mutants of each module
+    make mutate ARGS="state monitors"       only these modules
+    make mutate ARGS="state --seed 2"       an independent sample
+    make mutate ARGS="state --all --json"   every mutant, with machine-readable results
+    make mutate ARGS="state --survivors"    only the survivors of the last run
+
+The exit status is 1 if a module scores below 90%, and 2 if the unmutated tests fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any, Final
+
+from scripts.mutation.mutants import Mutant, generate_mutants, sample_mutants
+from scripts.mutation.runner import BaselineError, Runner
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+RESULTS: Final = ROOT / "build" / "mutate"
+KILLED_PERCENT_MIN: Final = 90
+OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
+SURVIVING: Final = ("survived", "unreached")
+
+#: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
+TARGETS: Final = {
+    "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py"),
+    "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector_rules.py"),
+    "monitors": ("gossiper/core/liveness/monitors.py", "gossiper/core/test_monitors_rules.py"),
+    "state_signatures": ("gossiper/wire/signatures.py", "gossiper/wire/test_signatures.py"),
+    "signatures": ("peerkit/tls/signatures.py", "peerkit/test_signatures.py"),
+    "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
+    "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
+    "tombstones": (
+        "antientropy/core/tombstones.py",
+        "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
+    ),
+    "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
+    "maintenance": ("antientropy/maintenance.py", "antientropy/test_maintenance.py antientropy/test_scrub.py"),
+    "coordinator": (
+        "gossiper_tools/kvstore/coordinator.py",
+        "gossiper_tools/kvstore/test_coordinator_rules.py gossiper_tools/kvstore/test_coordinator.py",
+    ),
+}
+
+
+def list_test_files(name: str) -> list[str]:
+    """Return the paths of a target's test files."""
+    return [f"tests/{path}" for path in TARGETS[name][1].split()]
+
+
+def run_target(name: str, options: argparse.Namespace) -> dict[str, Any]:
+    """Test the mutants of one target, save the results and return them."""
+    path, results_file = TARGETS[name][0], RESULTS / f"{name}.json"
+    source = (ROOT / path).read_text()
+    generated = generate_mutants(source)
+    candidates = [mutant for mutant in generated if not mutant.is_wording]
+    seed, size, outcomes = options.seed, None if options.all else options.sample, {}
+    if options.survivors:
+        last = json.loads(results_file.read_text())
+        seed, size = last["seed"], last["sample"]
+        outcomes = {entry["id"]: entry["outcome"] for entry in last["mutants"] if entry["outcome"] not in SURVIVING}
+    sample = sample_mutants(candidates, source, seed, size)
+    pending = [mutant for mutant in sample if mutant.id not in outcomes]
+    print(f"{name}: running the unmutated tests, then {len(pending)} mutants", file=sys.stderr, flush=True)
+    # The test session redirects stderr, so progress goes to a duplicate.
+    with os.fdopen(os.dup(sys.stderr.fileno()), "w") as progress:
+
+        def report(_: Mutant, outcome: str) -> None:
+            print("." if outcome == "killed" else outcome[0].upper(), end="", file=progress, flush=True)
+
+        outcomes |= Runner(ROOT / path, source, options.tests or list_test_files(name), report).run(pending)
+        print(file=progress)
+    counts = Counter(outcomes[mutant.id] for mutant in sample)
+    result = {
+        "name": name,
+        "path": path,
+        "seed": seed,
+        "sample": size,
+        "candidates": len(candidates),
+        "wording": len(generated) - len(candidates),
+        **{outcome: counts[outcome] for outcome in OUTCOMES},
+        "percent": 100 * (counts["killed"] + counts["timeout"]) / max(1, len(sample)),
+        "mutants": [
+            {
+                "id": mutant.id,
+                "line": mutant.line,
+                "operator": mutant.operator,
+                "outcome": outcomes[mutant.id],
+                "diff": mutant.format_diff(source),
+            }
+            for mutant in sample
+        ],
+    }
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    results_file.write_text(json.dumps(result, indent=1))
+    return result
+
+
+def print_results(results: list[dict[str, Any]]) -> None:
+    """Print each survivor and timeout with its diff, then one summary line per module."""
+    for result in results:
+        for mutant in result["mutants"]:
+            if mutant["outcome"] != "killed":
+                print(f"{result['path']}:{mutant['line']}: {mutant['outcome']} ({mutant['operator']})")
+                print(mutant["diff"], end="\n\n")
+    columns = (*OUTCOMES, "candidates", "wording")
+    print(f"{'module':18}{'score':>7}" + "".join(f"{column:>11}" for column in columns))
+    for result in results:
+        print(f"{result['name']:18}{result['percent']:6.1f}%" + "".join(f"{result[column]:11}" for column in columns))
+
+
+def main() -> int:
+    """Run the selected targets and return the exit status."""
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="progress: . killed, T timeout, S survived, U unreached",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("modules", nargs="*", metavar="MODULE", help=f"any of {', '.join(TARGETS)} (default: all)")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--sample", type=int, default=100, metavar="N", help="mutants per module (default: 100)")
+    which.add_argument("--all", action="store_true", help="run every mutant")
+    which.add_argument("--survivors", action="store_true", help="rerun the last run's survivors and update its score")
+    parser.add_argument("--seed", type=int, default=1, help="selects the sample (default: 1)")
+    parser.add_argument("--tests", nargs="+", metavar="FILE", help="use these test files instead of the table's")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
+    options = parser.parse_args()
+    names = options.modules or list(TARGETS)
+    if options.sample < 1:
+        parser.error(f"--sample must be at least 1, got {options.sample}")
+    for name in names:
+        if name not in TARGETS:
+            parser.error(f"unknown module {name!r}: expected one of {', '.join(TARGETS)}")
+        if options.survivors and not (RESULTS / f"{name}.json").exists():
+            parser.error(f"no saved results for {name!r}: run it without --survivors first")
+    os.chdir(ROOT)
+    try:
+        results = [run_target(name, options) for name in names]
+    except BaselineError as error:
+        print(f"mutate: the unmutated tests must pass first: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 130
+    if options.json:
+        print(json.dumps(results, indent=1))
+    else:
+        print_results(results)
+    return int(any(result["percent"] < KILLED_PERCENT_MIN for result in results))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

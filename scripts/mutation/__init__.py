@@ -1,0 +1,1 @@
+"""Mutant generation and execution for ``scripts.mutate``."""
