@@ -1,0 +1,266 @@
+"""Tests each rule by which a replica changes its durable watermarks, and the check for a stale replica."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from antientropy import MemoryRowStore, RepairConfig, Replica, Row, StoreCorruptError, TokenRange
+from antientropy.core import tombstones
+from antientropy.core.tombstones import encode_versions, uniform_versions
+from antientropy.errors import StaleReplicaError
+from antientropy.replica.watermarks import (
+    WatermarkStore,
+    check_not_stale,
+    compute_repair_version,
+    initialize_watermarks,
+)
+
+FULL = TokenRange.full()
+ROW = Row(b"key", 1, b"value")
+BUCKET_TOKENS = 1 << 56
+ROW_BUCKET = ROW.token // BUCKET_TOKENS
+
+
+def bucket_range(first: int, last: int) -> TokenRange:
+    return TokenRange(first * BUCKET_TOKENS, (last + 1) * BUCKET_TOKENS - 1)
+
+
+def read_bucket(store: MemoryRowStore, bucket: int = 0) -> tuple[int, int, int]:
+    """Return the write fence, the repaired version and the purge watermark as a restarted node would read them."""
+    stored = WatermarkStore(store).read()
+    return int(stored.fence[bucket]), int(stored.repaired[bucket]), int(stored.purge_watermarks[bucket])
+
+
+@pytest.fixture
+def store() -> MemoryRowStore:
+    return MemoryRowStore()
+
+
+@pytest.fixture
+def watermarks(store: MemoryRowStore) -> WatermarkStore:
+    return WatermarkStore(store)
+
+
+def test_corrupt_watermark_is_an_error(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    store.write_metadata("repaired", b"short")
+    with pytest.raises(StoreCorruptError):
+        watermarks.read()
+
+
+def test_new_store_is_fenced_and_repaired_as_of_its_creation(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.initialize(100, 200)
+    assert read_bucket(store) == (100, 100, 0)
+    assert store.apply([ROW]) == 0
+
+
+def test_store_with_rows_is_not_new(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    store.apply([ROW])
+    watermarks.initialize(100, 200)
+    assert read_bucket(store) == (0, 0, 0)
+
+
+def test_store_with_a_fence_is_not_new(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.raise_fence(1, bucket_range(0, 0), 50)
+    watermarks.initialize(100, 200)
+    assert read_bucket(store) == (50, 0, 0)
+
+
+@pytest.mark.parametrize(("version", "version_max", "expected"), [(100, 499, 100), (100, 500, 500), (0, 499, 500)])
+def test_creation_is_recorded_again_only_if_it_lies_in_the_future(
+    store: MemoryRowStore, watermarks: WatermarkStore, version: int, version_max: int, expected: int
+) -> None:
+    watermarks.initialize(500, 600)
+    watermarks.initialize(version, version_max)
+    assert read_bucket(store) == (expected, expected, 0)
+
+
+def test_creation_version_follows_the_configuration(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    initialize_watermarks(watermarks, RepairConfig(), 1000)
+    assert (read_bucket(store), compute_repair_version(RepairConfig(), 1000)) == ((0, 0, 0), 0)
+    config = RepairConfig(version_at=int, propagation_delay_seconds=100, vouch_step_seconds=7)
+    for now, expected in [(1000, 896), (836, 896), (835, 735)]:
+        initialize_watermarks(watermarks, config, now)
+        assert read_bucket(store) == (expected, expected, 0)
+
+
+def test_fence_covers_the_range_and_the_peers_purge_watermarks(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    watermarks.raise_fence(1, bucket_range(1, 2), 100)
+    assert [read_bucket(store, bucket)[0] for bucket in range(4)] == [0, 100, 100, 0]
+    watermarks.raise_fence(2, bucket_range(2, 3), 90, uniform_versions(50))
+    assert [read_bucket(store, bucket) for bucket in range(4)] == [(50, 0, 0), (100, 0, 0), (100, 0, 0), (90, 0, 0)]
+
+
+def test_unchanged_watermarks_are_not_written(
+    store: MemoryRowStore, watermarks: WatermarkStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watermarks.raise_fence(1, FULL, 100)
+    watermarks.confirm(1, [FULL])
+    for method in ("write_metadata", "purge"):
+        monkeypatch.setattr(store, method, lambda *_: pytest.fail("the store was written"))
+    watermarks.raise_fence(2, FULL, 100)
+    watermarks.confirm(2, [FULL])
+
+
+def test_confirmed_session_advances_the_repaired_version_of_its_range(watermarks: WatermarkStore) -> None:
+    watermarks.raise_fence(1, bucket_range(1, 2), 100)
+    assert watermarks.read_repaired_version(bucket_range(1, 2)) == 0
+    watermarks.confirm(1, [FULL])
+    assert [watermarks.read_repaired_version(bucket_range(1, last)) for last in (1, 2, 3)] == [100, 100, 0]
+
+
+def test_unknown_failed_or_pre_restart_session_is_not_confirmed(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    watermarks.raise_fence(1, FULL, 100)
+    watermarks.confirm(2, [FULL], uniform_versions(50))
+    WatermarkStore(store).confirm(1, [FULL], uniform_versions(50))
+    watermarks.record_failure(1)
+    watermarks.confirm(1, [FULL], uniform_versions(50))
+    assert read_bucket(store) == (100, 0, 0)
+
+
+def test_fence_in_the_future_is_withdrawn_with_its_sessions(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.initialize(100, 200)
+    watermarks.raise_fence(1, FULL, 900)
+    assert watermarks.lower_future_fences(900) is False
+    assert watermarks.lower_future_fences(899) is True
+    assert read_bucket(store) == (100, 100, 0)
+    watermarks.raise_fence(2, FULL, 300)
+    watermarks.confirm(1, [FULL])
+    assert read_bucket(store) == (300, 100, 0)
+
+
+def test_purge_watermarks_are_adopted_only_in_the_sessions_buckets_and_without_purging(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    watermarks.initialize(100, 200)
+    store.apply([Row(ROW.key, 1, b"", True)], from_repair=True)
+    watermarks.raise_fence(1, bucket_range(ROW_BUCKET, ROW_BUCKET), 150)
+    watermarks.confirm(1, [FULL], uniform_versions(50))
+    assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((150, 150, 50), (100, 100, 0))
+    assert store.tombstone_count == 1
+
+
+@pytest.mark.parametrize(("has_row", "expected"), [(False, 100), (True, 0)])
+def test_bucket_with_rows_outside_the_owned_ranges_is_not_repaired(
+    store: MemoryRowStore, watermarks: WatermarkStore, has_row: bool, expected: int
+) -> None:
+    store.apply([ROW] * has_row)
+    owned = [TokenRange(ROW.token + 1, FULL.last), TokenRange(0, ROW.token - 1)]
+    watermarks.raise_fence(1, FULL, 100)
+    watermarks.confirm(1, owned)
+    assert [read_bucket(store, ROW_BUCKET + offset)[1] for offset in (-1, 0, 1)] == [100, expected, 100]
+
+
+@pytest.mark.parametrize(
+    ("purged_bucket", "purged_below", "session_range", "is_stale"),
+    [
+        (ROW_BUCKET, 101, FULL, True),
+        (ROW_BUCKET, 100, FULL, False),
+        (ROW_BUCKET ^ 128, 101, FULL, False),
+        (ROW_BUCKET, 101, bucket_range(ROW_BUCKET ^ 1, ROW_BUCKET ^ 1), False),
+    ],
+    ids=["stale", "repaired since the purge", "empty bucket", "outside the session"],
+)
+def test_replica_is_stale_only_if_it_has_unrepaired_rows_below_a_purge(
+    store: MemoryRowStore,
+    watermarks: WatermarkStore,
+    purged_bucket: int,
+    purged_below: int,
+    session_range: TokenRange,
+    is_stale: bool,
+) -> None:
+    store.apply([ROW])
+    store.write_metadata("repaired", encode_versions(uniform_versions(100)))
+    purged = np.zeros(256, np.uint64)
+    purged[purged_bucket] = purged_below
+    config = RepairConfig(version_time=float)
+    with Replica(store) as replica, replica.snapshot(session_range) as snapshot:
+        if is_stale:
+            with pytest.raises(StaleReplicaError, match=r"127\.0\.0\.1:1.*00:01:40.*00:01:41"):
+                check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", config)
+        else:
+            check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", config)
+
+
+def test_stored_names_and_setting_values_are_stable() -> None:
+    assert tombstones.WATERMARK_KEYS == ("fence", "repaired", "floors")
+    assert [mode.value for mode in tombstones.PurgeMode] == ["repair", "time", "never"]
+
+
+@pytest.mark.parametrize("versions", [np.zeros(255, np.uint64), np.zeros(256, np.int64)])
+def test_versions_of_the_wrong_shape_or_type_are_not_encoded(versions: Any) -> None:
+    with pytest.raises(ValueError, match="256"):
+        encode_versions(versions)
+
+
+@pytest.mark.parametrize("is_tombstone", [False, True])
+@pytest.mark.parametrize("version", [9, 10])
+def test_row_expires_only_if_it_is_a_tombstone_below_its_buckets_watermark(is_tombstone: bool, version: int) -> None:
+    purged = [10 * (bucket == ROW_BUCKET) for bucket in range(256)]
+    assert tombstones.is_row_expired(Row(ROW.key, version, b"", is_tombstone), purged) is (
+        is_tombstone and version < 10
+    )
+
+
+@pytest.mark.parametrize(("purged_below", "adopted"), [(100, 100), (101, 0)])
+def test_purge_watermark_is_adopted_only_up_to_the_repaired_version(
+    store: MemoryRowStore, watermarks: WatermarkStore, purged_below: int, adopted: int
+) -> None:
+    watermarks.raise_fence(1, FULL, 100)
+    watermarks.confirm(1, [FULL], uniform_versions(purged_below))
+    assert read_bucket(store) == (100, 100, adopted)
+
+
+@pytest.mark.parametrize(("repaired", "purged"), [(100, 200), (200, 100)])
+def test_withdrawn_fence_stays_above_the_repaired_and_purged_versions(repaired: int, purged: int) -> None:
+    assert set(
+        tombstones.Watermarks(uniform_versions(900), uniform_versions(repaired), uniform_versions(purged))
+        .without_future_fence(500)
+        .fence.tolist()
+    ) == {200}
+
+
+@pytest.mark.parametrize(
+    ("later_range", "later_version"), [(bucket_range(2, 2), 100), (bucket_range(1, 1), 100), (bucket_range(1, 2), 50)]
+)
+def test_later_session_supersedes_an_earlier_one_only_if_it_covers_it(
+    later_range: TokenRange, later_version: int
+) -> None:
+    ledger = tombstones.SessionLedger()
+    ledger.record_participation(1, bucket_range(1, 2), 100)
+    ledger.confirm(1, [FULL])
+    ledger.record_participation(2, later_range, later_version)
+    versions = ledger.confirm(2, [FULL])
+    assert versions is not None
+    assert versions[:4].tolist() == [0, 100, 100, 0]
+
+
+def test_renewed_session_is_the_last_to_be_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tombstones, "PENDING_SESSIONS_MAX", 2)
+    ledger = tombstones.SessionLedger()
+    for session in (1, 2, 1, 3):
+        ledger.record_participation(session, FULL, 100)
+    assert [ledger.confirm(session, [FULL]) is not None for session in (1, 2, 3)] == [True, False, True]
+
+
+@pytest.mark.parametrize(("now", "offset", "expected"), [(1000, 0, 900), (50, 0, 0), (50, 7, 7), (1000, -2000, 0)])
+def test_purge_by_age_subtracts_the_grace_period_and_is_never_negative(now: int, offset: int, expected: int) -> None:
+    purged = tombstones.compute_time_based_watermarks(now, lambda seconds: int(seconds) + offset, gc_grace_seconds=100)
+    assert purged.tolist() == [expected] * 256
+
+
+def test_rows_outside_the_sessions_range_do_not_make_a_replica_stale(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    # A tree of depth 1 has 16 leaves, so a row makes 16 buckets look occupied.
+    store.apply([ROW])
+    purged = uniform_versions(100)
+    purged[ROW_BUCKET] = 0
+    with Replica(store, tree_depth=1) as replica, replica.snapshot(bucket_range(ROW_BUCKET, ROW_BUCKET)) as snapshot:
+        check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", RepairConfig())

@@ -1,0 +1,237 @@
+"""Tests how certificates are parsed, loaded and reloaded, and which callers a TLS server admits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import grpc
+import grpc.aio
+import pytest
+from certificates import Authority
+
+import peerkit.tls.credentials
+from peerkit.rpc.channels import listen, new_server
+from peerkit.rpc.health import add_health_and_reflection
+from peerkit.tls.credentials import (
+    PEER_USES_PLAINTEXT,
+    Identity,
+    Tls,
+    TlsError,
+    format_identity_uri,
+    get_caller_identity,
+    get_shared_tls,
+    parse_identity,
+)
+
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+DAY_SECONDS = 86_400
+
+
+@pytest.fixture
+def ca(tmp_path: Path) -> Authority:
+    return Authority(tmp_path / "shop")
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Replace the monotonic clock of the credentials with ``clock.now``."""
+    fake = SimpleNamespace(now=100.0, time=time.time)
+    fake.monotonic = lambda: fake.now
+    monkeypatch.setattr(peerkit.tls.credentials, "time", fake)
+    return fake
+
+
+@asynccontextmanager
+async def serve(tls: Tls | None, roles: tuple[str, ...] = ("node",)) -> AsyncIterator[str]:
+    server = new_server(calls_max=10, tls=tls, roles=roles)
+    add_health_and_reflection(server, lambda: "")
+    endpoint = await listen(server, "127.0.0.1:0", tls)
+    await server.start()
+    try:
+        yield endpoint
+    finally:
+        await server.stop(None)
+
+
+async def call(endpoint: str, credentials: grpc.ChannelCredentials) -> grpc.StatusCode:
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    async with grpc.aio.secure_channel(endpoint, credentials, options) as channel:
+        try:
+            await channel.unary_unary(HEALTH_CHECK, bytes, bytes)(b"", timeout=20)
+        except grpc.aio.AioRpcError as error:
+            return error.code()
+    return grpc.StatusCode.OK
+
+
+def test_identity_is_parsed_and_hosts_are_canonical() -> None:
+    uri = format_identity_uri("my/shop", "node", "a b")
+    assert uri == "spiffe://my%2Fshop/node/a%20b"
+    identity = parse_identity(("0:0:0:0:0:0:0:1", uri, "LocalHost", "https://localhost"))
+    assert identity == Identity("my/shop", "node", "a b", ("::1", "localhost"))
+    assert str(identity) == uri
+
+
+@pytest.mark.parametrize(
+    "names", [(), ("a/b/c",), ("spiffe://a/b",), ("spiffe://a/b/c/d",), ("spiffe://a/b/c", "spiffe://a/b/d")]
+)
+def test_names_without_exactly_one_valid_identity_are_rejected(names: tuple[str, ...]) -> None:
+    assert parse_identity(names) is None
+
+
+def test_caller_identity_tolerates_missing_and_undecodable_names() -> None:
+    assert get_caller_identity(SimpleNamespace(peer_identities=lambda: None)) is None
+    context = SimpleNamespace(peer_identities=lambda: [b"spiffe://a/b/\xff"])
+    assert get_caller_identity(context) == Identity("a", "b", "\ufffd", ())
+
+
+@pytest.mark.parametrize("name", ["ca.crt", "tls.crt", "tls.key"])
+def test_missing_or_corrupt_file_is_named(ca: Authority, name: str) -> None:
+    directory = ca.issue("node")
+    (directory / name).write_text("not PEM")
+    with pytest.raises(TlsError, match=name) as error:
+        Tls(directory)
+    assert "not match" not in str(error.value)
+    (directory / name).unlink()
+    with pytest.raises(TlsError, match=f"{directory / name}.*No such file"):
+        Tls(directory)
+
+
+def test_key_of_another_certificate_is_rejected(ca: Authority) -> None:
+    directory = ca.issue("node")
+    shutil.copy(ca.issue("other") / "tls.key", directory)
+    with pytest.raises(TlsError, match="not match"):
+        Tls(directory)
+
+
+def test_certificate_that_peers_would_reject_is_not_loaded(ca: Authority, tmp_path: Path) -> None:
+    with pytest.raises(TlsError, match=r"expired.*gossiper tls"):
+        Tls(ca.issue("expired", days=-0.01))
+    directory = ca.issue("node")
+    shutil.copy(Authority(tmp_path / "other").directory / "ca.crt", directory)
+    with pytest.raises(TlsError, match=r"issuer.*ca\.crt"):
+        Tls(directory)
+
+
+def test_credentials_are_shared_within_a_process(ca: Authority) -> None:
+    directory = ca.issue("node")
+    assert get_shared_tls(directory, True) is get_shared_tls(directory, True)
+    assert (get_shared_tls(directory, True).optional, Tls(directory).optional) == (True, False)
+
+
+def test_changed_files_are_reloaded_once_per_second(ca: Authority, clock: SimpleNamespace) -> None:
+    tls = Tls(ca.issue("node", host_id="first"))
+    credentials = tls.credentials()
+    clock.now += 1
+    assert tls.credentials() is credentials
+    ca.issue("node", host_id="second")
+    clock.now += 0.5
+    assert tls.identity.name == "first"
+    clock.now += 0.5
+    assert tls.identity.name == "second"
+    renewed = tls.credentials()
+    clock.now += 1
+    assert tls.credentials() is renewed is not credentials
+
+
+def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
+    ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+) -> None:
+    tls = Tls(ca.issue("node", host_id="first"))
+    (tls.directory / "tls.key").unlink()
+    for _ in range(2):
+        clock.now += 1
+        assert tls.identity.name == "first"
+    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("days_later", "keyword"), [(15.99, None), (16.01, "14 days"), (29, "1 days"), (31, "expired")]
+)
+def test_expiry_is_logged_from_two_weeks_before(
+    ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, days_later: float, keyword: str | None
+) -> None:
+    tls = Tls(ca.issue("node", days=30))
+    clock.time = lambda: time.time() + days_later * DAY_SECONDS
+    assert tls.seconds_left == pytest.approx((30 - days_later) * DAY_SECONDS, abs=600)
+    assert [keyword in message for message in caplog.messages if keyword] == [True] * len(caplog.messages)
+    assert len(caplog.messages) == (keyword is not None)
+
+
+@pytest.mark.parametrize("cluster", ["shop", "bank"])
+@pytest.mark.parametrize("role", ["node", "operator", "client"])
+async def test_caller_needs_both_the_cluster_and_an_allowed_role(
+    ca: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture, cluster: str, role: str
+) -> None:
+    # Both sides trust both CAs, so the handshake succeeds and only admission control can reject the caller.
+    caller_ca = Authority(tmp_path / "caller", cluster)
+    directories = ca.issue("server"), caller_ca.issue("caller", role)
+    for directory in directories:
+        (directory / "ca.crt").write_bytes(b"".join((one.directory / "ca.crt").read_bytes() for one in (ca, caller_ca)))
+    server, caller = map(Tls, directories)
+    async with serve(server, roles=("node", "operator")) as endpoint:
+        status = await call(endpoint, caller.credentials())
+    is_allowed = cluster == "shop" and role != "client"
+    assert status is (grpc.StatusCode.OK if is_allowed else grpc.StatusCode.PERMISSION_DENIED)
+    assert (str(caller.identity) in caplog.text) is not is_allowed
+
+
+async def test_caller_without_a_certificate_is_rejected(ca: Authority) -> None:
+    anonymous = grpc.ssl_channel_credentials((ca.directory / "ca.crt").read_bytes())
+    async with serve(Tls(ca.issue("server"))) as endpoint:
+        assert await call(endpoint, anonymous) is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_server_presents_a_renewed_certificate(ca: Authority, tmp_path: Path, clock: SimpleNamespace) -> None:
+    new_ca = Authority(tmp_path / "new")
+    old_caller, new_caller = Tls(ca.issue("caller")), Tls(new_ca.issue("caller"))
+    server = Tls(ca.issue("server"))
+    async with serve(server) as endpoint:
+        assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.OK
+        shutil.copytree(new_ca.issue("server"), server.directory, dirs_exist_ok=True)
+        clock.now += 1
+        assert await call(endpoint, new_caller.credentials()) is grpc.StatusCode.OK
+        assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_plaintext_is_used_only_if_tls_is_optional_and_the_peer_has_none(ca: Authority) -> None:
+    directory = ca.issue("caller")
+    required, optional = Tls(directory), Tls(directory, optional=True)
+    async with serve(None) as plaintext, serve(Tls(ca.issue("server"))) as secure:
+        assert await optional.credentials_for(plaintext) is None
+        assert await optional.credentials_for(secure) is optional.credentials()
+        assert await required.credentials_for(plaintext) is required.credentials()
+
+
+async def test_connection_failure_is_diagnosed(ca: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    tls = Tls(ca.issue("caller"))
+    foreign = Authority(tmp_path / "other").issue("server")
+    async with serve(Tls(ca.issue("server"))) as endpoint:
+        assert await asyncio.to_thread(tls.explain_failure, endpoint) == ""
+    assert not caplog.messages
+    async with serve(Tls(foreign)) as endpoint:
+        assert "issuer" in await asyncio.to_thread(tls.explain_failure, endpoint)
+        assert endpoint in caplog.text
+    async with serve(Tls(ca.issue("elsewhere", host="127.0.0.2"))) as endpoint:
+        assert "mismatch" in await asyncio.to_thread(tls.explain_failure, endpoint)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        assert tls.explain_failure(f"127.0.0.1:{closed.getsockname()[1]}") == ""
+
+
+async def test_diagnosis_is_cached_for_ten_seconds(ca: Authority, clock: SimpleNamespace) -> None:
+    tls = Tls(ca.issue("caller"))
+    async with serve(None) as endpoint:
+        assert await asyncio.to_thread(tls.explain_failure, endpoint) == PEER_USES_PLAINTEXT
+    clock.now += 10
+    assert tls.explain_failure("127.0.0.1:1") == ""
+    assert tls.explain_failure(endpoint) == PEER_USES_PLAINTEXT
+    clock.now += 0.5
+    assert tls.explain_failure(endpoint) == ""
