@@ -1,4 +1,4 @@
-"""Runs nodetool in the test's process, beside the event loop of the node that it asks."""
+"""Helpers that run nodetool in a thread of the test process, so that the event loop can serve its requests."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from peerkit.rpc.channels import new_server
 
 
 @dataclass(frozen=True)
-class Ran:
-    """How a command ended."""
+class CommandResult:
+    """The exit status, stdout and stderr of a command."""
 
     status: int
     out: str
@@ -27,29 +27,40 @@ class Ran:
 
     @property
     def json(self) -> dict[str, Any]:
-        """The object that it wrote, without its version and its time."""
+        """The JSON object on stdout, without its ``schema_version`` and ``time`` fields."""
         content: dict[str, Any] = json.loads(self.out)
         assert content.pop("schema_version") == 1
         assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", content.pop("time"))
         return content
 
+    def assert_error(self, status: int, *keywords: str) -> None:
+        """Assert that the command exited with ``status`` and wrote one error line that contains all ``keywords``."""
+        assert self.status == status, self
+        assert re.fullmatch(r"(nodetool|kvstore): .+\n", self.err), self.err
+        assert all(keyword in self.err for keyword in keywords), (keywords, self.err)
 
-async def run_nodetool(capsys: pytest.CaptureFixture[str], *arguments: str, port: int | str | None = None) -> Ran:
+
+async def run_nodetool(
+    capsys: pytest.CaptureFixture[str], *arguments: str, port: int | str | None = None
+) -> CommandResult:
     capsys.readouterr()
     status = await asyncio.to_thread(main, [*(["-p", str(port)] if port else []), *arguments])
     out, err = capsys.readouterr()
     assert "Traceback" not in err, err
-    return Ran(status, out, err)
+    return CommandResult(status, out, err)
 
 
 @asynccontextmanager
-async def serving(gossip: Any, *others: Any) -> AsyncIterator[int]:
-    """A node's administration port with a gossip servicer (or None); ``others`` are functions that add services."""
+async def serve_admin(gossip: Any, *registrars: Any) -> AsyncIterator[int]:
+    """Start an admin server and yield its port.
+
+    ``gossip`` is the gossip servicer, or None. Each of ``registrars`` adds a further service to the server.
+    """
     server = new_server(calls_max=100)
     if gossip is not None:
         gossip_grpc.add_GossipAdminServiceServicer_to_server(gossip, server)
-    for add in others:
-        add(server)
+    for register in registrars:
+        register(server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:

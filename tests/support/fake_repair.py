@@ -1,6 +1,6 @@
-"""A repair service that keeps the contract of the real one towards the administration, and moves nothing.
+"""A fake repair service that behaves like the real one towards the admin API, but streams no rows.
 
-What a repair does is scripted: updates, then perhaps a wait until it is cancelled or told to go on.
+Each repair is scripted: it yields a list of updates, and then optionally blocks until it is cancelled or resumed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, cast
 
-from commands import serving
+from commands import serve_admin
 
 from antientropy.admin import RepairAdmin
 from antientropy.core.merkle import Root
@@ -43,8 +43,8 @@ OTHER_REPAIR_ID = "47251111-2703-46f2-be4d-a003cef020fa"
 FULL = TokenRange.full()
 
 
-def statistics(**changes: float) -> RepairStatistics:
-    found = RepairStatistics(
+def make_statistics(**changes: float) -> RepairStatistics:
+    stats = RepairStatistics(
         rows_differing=600,
         rows_moved=1200,
         rows_optimal=1200,
@@ -58,16 +58,16 @@ def statistics(**changes: float) -> RepairStatistics:
         elapsed_seconds=1.2345,
     )
     for name, value in changes.items():
-        setattr(found, name, value)
-    return found
+        setattr(stats, name, value)
+    return stats
 
 
-def update(
+def make_update(
     message: str,
     state: RepairState = RepairState.COMPARING,
     progress: float = 0.0,
     *,
-    sums: RepairStatistics | None = None,
+    totals: RepairStatistics | None = None,
     rows_to_move: int = 0,
     previews: tuple[FlowPreview, ...] = (),
     trace: bool = False,
@@ -77,19 +77,21 @@ def update(
         message=message,
         state=state,
         progress=progress,
-        statistics=RepairStatistics() if sums is None else sums,
+        statistics=RepairStatistics() if totals is None else totals,
         rows_to_move=rows_to_move,
         previews=previews,
         trace=trace,
     )
 
 
-BEGUN = update("Starting repair\nof kv", RepairState.PREPARING)
-STREAMING = update("Streaming 1200 rows", RepairState.STREAMING, 0.5, sums=statistics(), rows_to_move=2400)
-COMPLETED = update("Repair completed successfully", RepairState.COMPLETED, 1.0, sums=statistics(), rows_to_move=1200)
+STARTING = make_update("Starting repair\nof kv", RepairState.PREPARING)
+STREAMING = make_update("Streaming 1200 rows", RepairState.STREAMING, 0.5, totals=make_statistics(), rows_to_move=2400)
+COMPLETED = make_update(
+    "Repair completed successfully", RepairState.COMPLETED, 1.0, totals=make_statistics(), rows_to_move=1200
+)
 
 
-def repair_info(
+def make_repair_info(
     repair_id: str = REPAIR_ID, state: RepairState = RepairState.STREAMING, **changes: object
 ) -> RepairInfo:
     info = RepairInfo(
@@ -103,9 +105,9 @@ def repair_info(
         updated_at=NOW - 0.5,
         ended_at=NOW if state.is_final else None,
         progress=0.43,
-        statistics=statistics(),
+        statistics=make_statistics(),
     )
-    return replace(info, **changes)  # type: ignore[arg-type]  # names of its fields
+    return replace(info, **changes)  # type: ignore[arg-type]  # the keys are field names
 
 
 @dataclass
@@ -116,7 +118,7 @@ class FakeThrottle:
         return self.limits
 
     def set_limit(self, bytes_per_second: float | None) -> None:
-        Throttle(bytes_per_second)  # as the real one, it refuses what is no limit
+        Throttle(bytes_per_second)  # Rejects invalid limits, as the real throttle does.
         self.limits = replace(self.limits, bytes_per_second=bytes_per_second)
 
 
@@ -126,22 +128,24 @@ class FakeScheduler:
     windows: tuple[str, ...] = ()
     paused: bool = False
     stopped: bool = False
-    repaired_meanwhile: tuple[ScheduledRange, ...] = ()
-    """``ranges`` as the next look finds them."""
+    refreshed_ranges: tuple[ScheduledRange, ...] = ()
+    """The value of ``ranges`` after the next refresh, if not empty."""
 
     async def refresh(self) -> None:
-        self.ranges = self.repaired_meanwhile or self.ranges
+        self.ranges = self.refreshed_ranges or self.ranges
 
     def status(self) -> ScheduleStatus:
         return ScheduleStatus(self.paused, 86_400.0, self.windows, True, self.ranges, self.stopped)
 
     def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
-        due = {one.token_range: one for one in self.ranges}
+        scheduled = {summary.token_range: summary for summary in self.ranges}
         return [
-            replace(one, due_at=due[one.token_range].due_at, stalled=due[one.token_range].stalled)
-            if one.token_range in due
-            else one
-            for one in summaries
+            replace(
+                summary, due_at=scheduled[summary.token_range].due_at, stalled=scheduled[summary.token_range].stalled
+            )
+            if summary.token_range in scheduled
+            else summary
+            for summary in summaries
         ]
 
     def pause(self) -> None:
@@ -153,73 +157,73 @@ class FakeScheduler:
 
 @dataclass
 class FakeRepairService:
-    updates: Sequence[RepairUpdate] = (BEGUN, STREAMING, STREAMING, COMPLETED)
+    updates: Sequence[RepairUpdate] = (STARTING, STREAMING, STREAMING, COMPLETED)
     error: Exception | None = None
-    """Raised after the updates."""
-    endless: bool = False
-    """After the updates nothing more happens until ``go_on`` is set; then it completes."""
+    """The error to raise after the last update, if any."""
+    should_block: bool = False
+    """Whether the repair blocks after the last update. It completes once ``resume_event`` is set."""
     keyspaces: tuple[str, ...] = ("kv",)
     throttle: FakeThrottle = field(default_factory=FakeThrottle)
-    known: dict[str, RepairInfo] = field(default_factory=dict)
+    repairs: dict[str, RepairInfo] = field(default_factory=dict)
     summaries: tuple[RangeSummary, ...] = ()
     calls: list[tuple[object, ...]] = field(default_factory=list)
-    go_on: asyncio.Event = field(default_factory=asyncio.Event)
+    resume_event: asyncio.Event = field(default_factory=asyncio.Event)
     closed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def add(self, *repairs: RepairInfo) -> None:
-        self.known.update({one.repair_id: one for one in repairs})
+        self.repairs.update({repair.repair_id: repair for repair in repairs})
 
-    def _check(self, keyspace: str) -> None:
+    def _check_keyspace(self, keyspace: str) -> None:
         if keyspace not in self.keyspaces:
             raise UnknownKeyspaceError(f"keyspace {keyspace!r} is not known here")
 
-    def _set(self, repair_id: str, state: RepairState) -> None:
-        self.known[repair_id] = replace(self.known[repair_id], state=state)
+    def _set_state(self, repair_id: str, state: RepairState) -> None:
+        self.repairs[repair_id] = replace(self.repairs[repair_id], state=state)
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
-        self._check(keyspace)
+        self._check_keyspace(keyspace)
         return ReplicaDescription(keyspace, Root(bytes(16), 10), 1, 4096, 3, REPLICAS)
 
     async def repair(self, keyspace: str, options: RepairOptions) -> AsyncGenerator[RepairUpdate, None]:
         self.calls.append(("repair", keyspace, options))
-        self._check(keyspace)
-        self.add(repair_info())
+        self._check_keyspace(keyspace)
+        self.add(make_repair_info())
         try:
-            for one in self.updates:
-                yield one
+            for update in self.updates:
+                yield update
             if self.error is not None:
                 raise self.error
-            if self.endless:
-                await self.go_on.wait()
+            if self.should_block:
+                await self.resume_event.wait()
                 yield COMPLETED
         except (asyncio.CancelledError, GeneratorExit):
-            self._set(REPAIR_ID, RepairState.CANCELLED)
+            self._set_state(REPAIR_ID, RepairState.CANCELLED)
             self.closed.set()
             raise
 
     async def active_repairs(self) -> list[RepairInfo]:
-        return [one for one in self.known.values() if not one.state.is_final]
+        return [repair for repair in self.repairs.values() if not repair.state.is_final]
 
     async def history(self, limit: int = 1_000) -> list[RepairInfo]:
         self.calls.append(("history", limit))
-        ended = [one for one in self.known.values() if one.state.is_final]
-        return sorted(ended, key=lambda one: -one.started_at)[:limit]
+        finished = [repair for repair in self.repairs.values() if repair.state.is_final]
+        return sorted(finished, key=lambda repair: -repair.started_at)[:limit]
 
     async def cancel(self, repair_id: str) -> None:
         self.calls.append(("cancel", repair_id))
-        self._set(repair_id, RepairState.CANCELLED)
+        self._set_state(repair_id, RepairState.CANCELLED)
 
     async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
         assert ask_peers
-        self._check(keyspace)
-        return [one for one in self.summaries if one.keyspace == keyspace]
+        self._check_keyspace(keyspace)
+        return [repair for repair in self.summaries if repair.keyspace == keyspace]
 
 
 @asynccontextmanager
-async def served(
-    service: FakeRepairService, scheduler: FakeScheduler | None = None, *beside: object
+async def serve_repair_admin(
+    service: FakeRepairService, scheduler: FakeScheduler | None = None, *registrars: object
 ) -> AsyncIterator[int]:
-    """The port of an administration listener; ``beside``: functions that register more on the server."""
+    """Serve the repair admin API and yield its port. Each of ``registrars`` adds a further service to the server."""
     admin = RepairAdmin(cast("RepairService", service), cast("RepairScheduler | None", scheduler), clock=lambda: NOW)
-    async with serving(None, admin.register, *beside) as port:
+    async with serve_admin(None, admin.register, *registrars) as port:
         yield port

@@ -1,4 +1,4 @@
-"""Real nodes of the key-value store on simulated machines, for scripted histories in virtual time."""
+"""Real key-value store nodes on simulated machines, for scripted scenarios in virtual time."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def _fail(violation: Violation) -> None:
     raise violation
 
 
-class _AnyRows(Rows):
-    """Whatever is written is right."""
+class _UncheckedRows(Rows):
+    """A row checker that accepts every write."""
 
     def sent(self, row: Row, *, by_repair: bool = False) -> None: ...
 
     def stored(self, row: Row, greatest: Place) -> None: ...
 
 
-class PlayedNodes:
-    """By number, from 1; the first two are seeds."""
+class SimulatedNodes:
+    """A set of nodes, numbered from 1. The first two are the seeds."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -48,26 +48,26 @@ class PlayedNodes:
         return node
 
     async def start(self, *numbers: int, **settings: object) -> None:
-        """Returns when they see each other."""
+        """Start the nodes and wait until they all consider each other alive."""
         for number in numbers:
             if number not in self.machines:
-                self._add(number)
+                self._add_machine(number)
             self.machines[number].settings.update(settings)
         assert not any(await asyncio.gather(*(self.machines[number].start() for number in numbers)))
-        await self.see(*numbers)
+        await self.wait_until_alive(*numbers)
 
-    async def refusal(self, number: int, **settings: object) -> str:
-        """Why a node does not start."""
-        self._add(number)
+    async def get_start_error(self, number: int, **settings: object) -> str:
+        """Try to start a new node, and return the reason why it failed to start."""
+        self._add_machine(number)
         self.machines[number].settings.update(settings)
         return str(await self.machines[number].start())
 
-    def cut_off(self, some: Iterable[int], others: Iterable[int]) -> None:
-        """No message crosses between these groups any more."""
-        inside, outside = ([f"10.0.0.{number}:7000" for number in side] for side in (some, others))
+    def cut_off(self, group: Iterable[int], other_group: Iterable[int]) -> None:
+        """Drop all messages between the two groups of nodes."""
+        inside, outside = ([f"10.0.0.{number}:7000" for number in side] for side in (group, other_group))
         self._network.cut_off(inside, outside, "both")
 
-    def _add(self, number: int) -> None:
+    def _add_machine(self, number: int) -> None:
         directory = self._directory / str(number)
         directory.mkdir()
         settings = {
@@ -79,56 +79,56 @@ class PlayedNodes:
             "repair_period_seconds": 0.0,
         }
         self.machines[number] = StoreMachine(
-            number, self._network, directory, Random(number), settings, rows=_AnyRows(1, _fail), lmdb=True
+            number, self._network, directory, Random(number), settings, rows=_UncheckedRows(1, _fail), lmdb=True
         )
 
-    async def see(self, *numbers: int) -> None:
-        """Returns when each of them holds the others to be alive."""
-        wanted = {self.machines[number].endpoint for number in numbers}
+    async def wait_until_alive(self, *numbers: int) -> None:
+        """Wait until each of the nodes considers the others alive."""
+        expected = {self.machines[number].endpoint for number in numbers}
         async with asyncio.timeout(90):
             while not all(
-                wanted <= {member.endpoint for member in self[number].gossiper.members() if member.alive}
+                expected <= {member.endpoint for member in self[number].gossiper.members() if member.alive}
                 for number in numbers
             ):
                 await asyncio.sleep(0.5)
 
     async def stop(self, *numbers: int) -> None:
-        """As a signal does it."""
+        """Shut the nodes down cleanly, as SIGTERM would."""
         for number in numbers:
             await self.machines[number].stop()
 
     async def run(self, number: int, work: Coroutine[None, None, T]) -> T:
-        """As a part of that node."""
+        """Run ``work`` in the simulated process of node ``number``."""
         process = self.machines[number].process
         assert process is not None
         return await process.run(work)
 
     async def put(self, number: int, key: bytes, value: bytes) -> None:
-        """A write that node ``number`` coordinates."""
+        """Write a row, with node ``number`` as the coordinator."""
         await self.run(number, self[number].coordinator.write([Mutation(key, value)]))
 
     async def get(self, number: int, key: bytes, consistency: Consistency = Consistency.QUORUM) -> bytes | str | None:
-        """What a client reads there; the name of the error where it is one."""
+        """Read ``key`` through node ``number``. Return the value, or the name of the error class if the read fails."""
         try:
             row = await self.run(number, self[number].coordinator.read(key, consistency))
         except KvStoreError as error:
             return type(error).__name__
         return None if row is None or row.deleted else row.value
 
-    def awaits_rows(self, number: int) -> bool:
-        """Whether it answers no reads, as rows are missing."""
+    def is_bootstrapping(self, number: int) -> bool:
+        """Return True if the node rejects reads because it is missing rows."""
         bootstrap = self[number]._bootstrap
         return bootstrap is not None and bool(bootstrap.reason)
 
 
-def play(history: Callable[[PlayedNodes], Awaitable[None]]) -> None:
-    """Run it in virtual time."""
+def run_scenario(scenario: Callable[[SimulatedNodes], Awaitable[None]]) -> None:
+    """Run ``scenario`` in virtual time."""
     with tempfile.TemporaryDirectory(prefix="played-") as directory, ProcessRunner(limit_seconds=20_000) as runner:
 
         async def run() -> None:
-            nodes = PlayedNodes(Path(directory))
+            nodes = SimulatedNodes(Path(directory))
             try:
-                await history(nodes)
+                await scenario(nodes)
             finally:
                 await nodes.stop(*nodes.machines)
 

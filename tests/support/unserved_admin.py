@@ -1,4 +1,4 @@
-"""A servicer of the gossiper's administration that offers nothing; fakes override the methods that they answer."""
+"""A gossip admin servicer that implements no methods. Fakes subclass it and override the methods they need."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from gossiper.v1 import admin_pb2, admin_pb2_grpc
 _SERVICER: Any = admin_pb2_grpc.GossipAdminServiceServicer
 
 
-class UnservedAdmin(_SERVICER):  # type: ignore[misc]  # its stub is abstract, and here no method need be there
-    """Every method ends with UNIMPLEMENTED."""
+class UnimplementedGossipAdmin(_SERVICER):  # type: ignore[misc]  # the type stub is abstract, but all methods are optional here
+    """A servicer whose methods all fail with UNIMPLEMENTED."""
 
 
-async def _unserved(_self: UnservedAdmin, _request: Any, context: Any) -> None:
+async def _abort_unimplemented(_self: UnimplementedGossipAdmin, _request: Any, context: Any) -> None:
     await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not part of this test")
 
 
 for _method in admin_pb2.DESCRIPTOR.services_by_name["GossipAdminService"].methods:
-    setattr(UnservedAdmin, _method.name, _unserved)
+    setattr(UnimplementedGossipAdmin, _method.name, _abort_unimplemented)

@@ -1,4 +1,4 @@
-"""A servicer of the administration of repair that offers nothing; fakes override what they answer."""
+"""A repair admin servicer that implements no methods. Fakes subclass it and override the methods they need."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ async def _abort(_servicer: object, _request: Any, context: Any) -> None:
     await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not part of this test")
 
 
-_unserved: Any = _abort
+_unimplemented: Any = _abort
 
 
-class UnservedRepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
-    """Each method refuses."""
+class UnimplementedRepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
+    """A servicer whose methods all fail with UNIMPLEMENTED."""
 
-    DescribeReplica = Repair = ListRepairs = ListHistory = CancelRepairs = _unserved
-    SummarizeRepairs = GetThrottle = SetThrottle = GetSchedule = PauseSchedule = _unserved
+    DescribeReplica = Repair = ListRepairs = ListHistory = CancelRepairs = _unimplemented
+    SummarizeRepairs = GetThrottle = SetThrottle = GetSchedule = PauseSchedule = _unimplemented

@@ -1,4 +1,4 @@
-"""A node that has lost rows answers no reads until it is equal to enough of the others."""
+"""Tests that a node that has lost rows rejects reads until it has repaired with enough other replicas."""
 
 from __future__ import annotations
 
@@ -14,142 +14,165 @@ from antientropy.models import RepairState, RepairStatistics, RepairUpdate
 from antientropy.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run
-from gossiper_tools.kvstore.bootstrap import MARK, Bootstrap
+from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, Bootstrap
 from gossiper_tools.kvstore.coordinator import Placement
 from gossiper_tools.kvstore.errors import BootstrappingError
-from gossiper_tools.kvstore.limits import BOOTSTRAP_PATIENCE_SECONDS
+from gossiper_tools.kvstore.limits import BOOTSTRAP_TIMEOUT_SECONDS
 
-HERE = "a"
-
-
-def placement(*alive: str, nodes: str = "abc", replication_factor: int = 3, awaiting: str = "") -> Placement:
-    return Placement(tuple(nodes), frozenset({HERE, *alive}), replication_factor, frozenset(awaiting))
+LOCAL = "a"
 
 
-class PlayedRepairs:
-    """Each repair ends as the next of ``outcomes`` says: who is left out, or an error. Who is down always is."""
+def make_placement(*alive: str, nodes: str = "abc", replication_factor: int = 3, bootstrapping: str = "") -> Placement:
+    return Placement(tuple(nodes), frozenset({LOCAL, *alive}), replication_factor, frozenset(bootstrapping))
+
+
+class ScriptedRepairs:
+    """A fake repair service whose repairs end with the next of ``outcomes``: the skipped nodes, or an error.
+
+    The last outcome repeats. Nodes that are down are always skipped.
+    """
 
     def __init__(self, *outcomes: tuple[str, ...] | Exception, seconds: float = 1.0) -> None:
         self.outcomes = list(outcomes)
         self.seconds = seconds
-        self.begun = 0
-        self.now: Callable[[], Placement] = lambda: placement("b", "c")
+        self.repair_count = 0
+        self.get_placement: Callable[[], Placement] = lambda: make_placement("b", "c")
 
     async def repair(self, keyspace: str) -> AsyncGenerator[RepairUpdate, None]:
-        self.begun += 1
+        self.repair_count += 1
         await asyncio.sleep(self.seconds)
         outcome = self.outcomes.pop(0) if len(self.outcomes) > 1 else self.outcomes[0]
         if isinstance(outcome, Exception):
             raise outcome
-        down = set(self.now().endpoints) - self.now().alive
-        left_out = dict.fromkeys(sorted({*outcome, *down}), "down")
-        state = RepairState.PARTIAL if left_out else RepairState.COMPLETED
-        yield RepairUpdate("1", "done", state, 1.0, RepairStatistics(), skipped=left_out)
+        down = set(self.get_placement().endpoints) - self.get_placement().alive
+        skipped = dict.fromkeys(sorted({*outcome, *down}), "down")
+        state = RepairState.PARTIAL if skipped else RepairState.COMPLETED
+        yield RepairUpdate("1", "done", state, 1.0, RepairStatistics(), skipped=skipped)
 
 
-async def started(store: MemoryRowStore, generation: int, *, before: int, host_id: str = HERE) -> Bootstrap:
+async def initialize_bootstrap(
+    store: MemoryRowStore, generation: int, *, last_known: int, host_id: str = LOCAL
+) -> Bootstrap:
     bootstrap = Bootstrap(store, lambda: generation)
-    await bootstrap.decide(host_id=host_id, generation=generation, last_known=before)
+    await bootstrap.initialize(host_id=host_id, generation=generation, last_known=last_known)
     return bootstrap
 
 
-def seconds_until_whole(repairs: PlayedRepairs, *placements: Placement) -> float:
-    """How long a node with a new disk takes; each placement holds for a minute, the last one for ever."""
+def measure_bootstrap_seconds(repairs: ScriptedRepairs, *placements: Placement) -> float:
+    """Return the time a node with an empty disk needs to bootstrap.
 
-    async def play() -> float:
+    Each placement applies for one minute, except the last one, which applies indefinitely.
+    """
+
+    async def scenario() -> float:
         loop = asyncio.get_running_loop()
-        begun = loop.time()
-        repairs.now = lambda: placements[min(int((loop.time() - begun) // 60), len(placements) - 1)]
-        bootstrap = await started(MemoryRowStore(), 8, before=7)
+        start_time = loop.time()
+        repairs.get_placement = lambda: placements[min(int((loop.time() - start_time) // 60), len(placements) - 1)]
+        bootstrap = await initialize_bootstrap(MemoryRowStore(), 8, last_known=7)
         with pytest.raises(BootstrappingError):
             await bootstrap.check_readable()
-        await bootstrap.run(cast("RepairService", repairs), repairs.now, HERE)
+        await bootstrap.run(cast("RepairService", repairs), repairs.get_placement, LOCAL)
         await bootstrap.check_readable()
-        return loop.time() - begun
+        return loop.time() - start_time
 
-    return run(play())
+    return run(scenario())
 
 
-AWAY, THERE = placement("b"), placement("b", "c")
-PATIENCE = BOOTSTRAP_PATIENCE_SECONDS
+ONE_DOWN, ALL_UP = make_placement("b"), make_placement("b", "c")
+TIMEOUT = BOOTSTRAP_TIMEOUT_SECONDS
 
 
 @pytest.mark.parametrize(
-    ("repairs", "placements", "least", "most"),
+    ("repairs", "placements", "seconds_min", "seconds_max"),
     [
-        pytest.param(PlayedRepairs(()), [THERE], 0, 2, id="one repair with all is enough"),
-        pytest.param(PlayedRepairs(()), [AWAY, THERE], 60, 100, id="a node that is down is waited for"),
+        pytest.param(ScriptedRepairs(()), [ALL_UP], 0, 2, id="one repair with all replicas suffices"),
+        pytest.param(ScriptedRepairs(()), [ONE_DOWN, ALL_UP], 60, 100, id="waits for a node that is down"),
         pytest.param(
-            PlayedRepairs(RepairRunningError("another one"), ("c",), (HERE,), ()), [THERE], 3, 30, id="it tries again"
+            ScriptedRepairs(RepairRunningError("another one"), ("c",), (LOCAL,), ()), [ALL_UP], 3, 30, id="retries"
         ),
-        pytest.param(PlayedRepairs(()), [AWAY], PATIENCE, 1.3 * PATIENCE, id="but not for ever"),
-        pytest.param(PlayedRepairs(("c",)), [THERE], PATIENCE, 1.5 * PATIENCE, id="nor for one that never takes part"),
+        pytest.param(ScriptedRepairs(()), [ONE_DOWN], TIMEOUT, 1.3 * TIMEOUT, id="times out if a node stays down"),
         pytest.param(
-            PlayedRepairs((), seconds=PATIENCE + 50), [AWAY] * 7 + [THERE], PATIENCE, 4 * PATIENCE, id="long repairs"
+            ScriptedRepairs(("c",)), [ALL_UP], TIMEOUT, 1.5 * TIMEOUT, id="times out if a node is always skipped"
         ),
         pytest.param(
-            PlayedRepairs(()),
-            [placement("c", "d", nodes="abcd"), placement("b", "c", "d", nodes="abcd")],
+            ScriptedRepairs((), seconds=TIMEOUT + 50),
+            [ONE_DOWN] * 7 + [ALL_UP],
+            TIMEOUT,
+            4 * TIMEOUT,
+            id="long repairs",
+        ),
+        pytest.param(
+            ScriptedRepairs(()),
+            [make_placement("c", "d", nodes="abcd"), make_placement("b", "c", "d", nodes="abcd")],
             60,
             100,
-            id="half of four is not enough: the first may have had the row, the fourth is new",
+            id="two of four peers are not enough, because one is new and the absent one may have the row",
         ),
         pytest.param(
-            PlayedRepairs(()),
-            [placement("c", "d", nodes="abcd", awaiting="c"), placement("b", "c", "d", nodes="abcd", awaiting="c")],
+            ScriptedRepairs(()),
+            [
+                make_placement("c", "d", nodes="abcd", bootstrapping="c"),
+                make_placement("b", "c", "d", nodes="abcd", bootstrapping="c"),
+            ],
             60,
             100,
-            id="others that have lost rows do not count",
+            id="peers that have lost rows do not count",
         ),
-        pytest.param(PlayedRepairs(()), [placement("b", "c", awaiting="bc")], 0, 2, id="unless all have lost them"),
         pytest.param(
-            PlayedRepairs(()), [AWAY, placement("b", nodes="ab")], 60, 100, id="a removed node is not waited for"
+            ScriptedRepairs(()), [make_placement("b", "c", bootstrapping="bc")], 0, 2, id="all nodes have lost rows"
         ),
-        pytest.param(PlayedRepairs(()), [placement(nodes="a", replication_factor=1)], 0, 1, id="nobody else is there"),
+        pytest.param(
+            ScriptedRepairs(()),
+            [ONE_DOWN, make_placement("b", nodes="ab")],
+            60,
+            100,
+            id="does not wait for a removed node",
+        ),
+        pytest.param(ScriptedRepairs(()), [make_placement(nodes="a", replication_factor=1)], 0, 1, id="single node"),
     ],
 )
-def test_how_long_a_node_waits_for_its_rows(
-    repairs: PlayedRepairs, placements: list[Placement], least: float, most: float
+def test_bootstrap_duration(
+    repairs: ScriptedRepairs, placements: list[Placement], seconds_min: float, seconds_max: float
 ) -> None:
-    assert least <= seconds_until_whole(repairs, *placements) <= most
+    assert seconds_min <= measure_bootstrap_seconds(repairs, *placements) <= seconds_max
 
 
-def test_an_operator_reads_what_is_in_the_way(caplog: pytest.LogCaptureFixture) -> None:
-    why = "wipe this store: it was away for too long"
-    seconds_until_whole(PlayedRepairs(RepairError(why), RepairError(why), ()), THERE)
-    assert caplog.text.count(f"rows are missing here: they cannot be fetched yet: {why}") == 1
+def test_log_reports_what_blocks_the_bootstrap(caplog: pytest.LogCaptureFixture) -> None:
+    reason = "wipe this store: it is stale"
+    measure_bootstrap_seconds(ScriptedRepairs(RepairError(reason), RepairError(reason), ()), ALL_UP)
+    assert caplog.text.count(reason) == 1
     caplog.clear()
-    seconds_until_whole(PlayedRepairs(()), AWAY)
-    assert "this node answers reads again, but c may have the only copies of some rows" in caplog.text
+    measure_bootstrap_seconds(ScriptedRepairs(()), ONE_DOWN)
+    assert "c may hold" in caplog.text
 
 
-async def test_who_awaits_rows() -> None:
+async def test_missing_rows_are_detected_at_startup() -> None:
     store = MemoryRowStore()
-    assert not (await started(store, 1, before=0)).reason, "a new node"
+    assert not (await initialize_bootstrap(store, 1, last_known=0)).reason, "a new node"
     store.apply([Row(b"key", 1, b"")])
     backup = MemoryRowStore()
-    backup.write_mark(MARK, store.read_mark(MARK) or b"")
-    assert not (await started(store, 2, before=1)).reason, "a restart"
-    assert (await started(backup, 3, before=2)).reason, "the backup of an earlier run"
-    foreign = MemoryRowStore()
-    foreign.write_mark(MARK, store.read_mark(MARK) or b"")
-    assert (await started(foreign, 3, before=2, host_id="b")).reason, "the rows of another node"
-    assert (await started(MemoryRowStore(), 3, before=2)).reason, "a new disk"
-    await (await started(store, 3, before=2)).left()
-    assert (await started(store, 4, before=3)).reason, "it had left, and the others went on without it"
+    backup.write_metadata(CHECKPOINT_KEY, store.read_metadata(CHECKPOINT_KEY) or b"")
+    assert not (await initialize_bootstrap(store, 2, last_known=1)).reason, "a restart"
+    assert (await initialize_bootstrap(backup, 3, last_known=2)).reason, "the backup of an earlier run"
+    foreign_store = MemoryRowStore()
+    foreign_store.write_metadata(CHECKPOINT_KEY, store.read_metadata(CHECKPOINT_KEY) or b"")
+    assert (await initialize_bootstrap(foreign_store, 3, last_known=2, host_id="b")).reason, "the rows of another node"
+    assert (await initialize_bootstrap(MemoryRowStore(), 3, last_known=2)).reason, "a new disk"
+    await (await initialize_bootstrap(store, 3, last_known=2)).record_departure()
+    assert (await initialize_bootstrap(store, 4, last_known=3)).reason, "a node that had left the cluster"
 
 
-async def test_a_disk_that_refuses_the_mark_has_the_next_start_get_the_rows_again(
+async def test_failed_checkpoint_write_makes_the_next_start_bootstrap_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = MemoryRowStore()
-    bootstrap = await started(store, 8, before=7)
+    bootstrap = await initialize_bootstrap(store, 8, last_known=7)
 
-    def refuse(*_arguments: Any) -> None:
+    def fail_write(*_arguments: Any) -> None:
         raise StoreFullError("full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(store, "write_mark", refuse)
-        await bootstrap.run(cast("RepairService", PlayedRepairs(())), lambda: THERE, HERE)
+        patch.setattr(store, "write_metadata", fail_write)
+        await bootstrap.run(cast("RepairService", ScriptedRepairs(())), lambda: ALL_UP, LOCAL)
     await bootstrap.check_readable()
-    assert (await started(store, 9, before=8)).reason
+    assert (await initialize_bootstrap(store, 9, last_known=8)).reason

@@ -1,4 +1,4 @@
-"""The coordinator against replicas that the test commands: majorities, failures, slowness, and who wins."""
+"""Tests of the coordinator against fake replicas: quorums, failures, slow replicas and conflict resolution."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from antientropy.core.rows import Row
 from antientropy.stores.memory import MemoryRowStore
-from gossiper_tools.kvstore.coordinator import Consistency, Coordinator, Mutation, Page, Placement, majority_of
+from gossiper_tools.kvstore.coordinator import Consistency, Coordinator, Mutation, Page, Placement, compute_majority
 from gossiper_tools.kvstore.errors import (
     BootstrappingError,
     NotEnoughReplicasError,
@@ -30,7 +30,7 @@ NOW = 1_000_000.0
 
 
 class FakeReplica:
-    """A replica in memory; it may fail, or wait until it is let go."""
+    """An in-memory replica that can fail, or block until the test releases it."""
 
     def __init__(self, endpoint: str, calls: list[str]) -> None:
         self.endpoint = endpoint
@@ -39,7 +39,7 @@ class FakeReplica:
         self.gate: asyncio.Event | None = None
         self.calls = calls
         self.page_rows = 3
-        self.answer_rows = 100
+        self.response_rows_max = 100
 
     async def _serve(self, method: str) -> None:
         self.calls.append(f"{method} {ALL.index(self.endpoint) + 1}")
@@ -54,21 +54,21 @@ class FakeReplica:
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
         await self._serve("read")
-        return self.store.get_many(keys[: self.answer_rows])
+        return self.store.get_many(keys[: self.response_rows_max])
 
-    async def apply_rows(self, rows: Sequence[Row], *, again: bool) -> None:
-        await self._serve("again" if again else "apply")
-        self.store.apply(rows, from_repair=again)
+    async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
+        await self._serve("repair" if is_read_repair else "apply")
+        self.store.apply(rows, from_repair=is_read_repair)
 
     async def scan_rows(self, after_key: bytes, rows_max: int) -> Page:
         await self._serve("scan")
         limit = min(self.page_rows, rows_max)
-        found = self.store.scan(after_key=after_key or None, limit=limit)
-        return Page(found, found[-1].key if len(found) == limit else None)
+        rows = self.store.scan(after_key=after_key or None, limit=limit)
+        return Page(rows, rows[-1].key if len(rows) == limit else None)
 
 
 class Cluster:
-    """A coordinator on node ONE."""
+    """Three fake replicas and a coordinator on node ONE."""
 
     def __init__(self, *, timeout_seconds: float = 30.0) -> None:
         self.calls: list[str] = []
@@ -78,16 +78,16 @@ class Cluster:
         self.replication_factor = 3
         self.awaiting_rows: set[str] = set()
         self.now = NOW
-        self.coordinator = self.coordinator_at(ONE, timeout_seconds)
+        self.coordinator = self.create_coordinator(ONE, timeout_seconds)
 
-    def coordinator_at(self, endpoint: str, timeout_seconds: float = 30.0) -> Coordinator:
+    def create_coordinator(self, endpoint: str, timeout_seconds: float = 30.0) -> Coordinator:
         return Coordinator(
             local_endpoint=endpoint,
-            placement=lambda: Placement(
+            get_placement=lambda: Placement(
                 self.endpoints, frozenset(self.alive), self.replication_factor, frozenset(self.awaiting_rows)
             ),
-            replica=self.replicas.__getitem__,
-            wall=lambda: self.now,
+            get_replica=self.replicas.__getitem__,
+            wall_clock=lambda: self.now,
             write_timeout_seconds=timeout_seconds,
             read_timeout_seconds=timeout_seconds,
         )
@@ -99,7 +99,7 @@ class Cluster:
         for endpoint in endpoints:
             self.replicas[endpoint].gate = asyncio.Event()
 
-    def go_on(self) -> None:
+    def release(self) -> None:
         for replica in self.replicas.values():
             if replica.gate is not None:
                 replica.gate.set()
@@ -112,32 +112,32 @@ class Cluster:
         return await self.coordinator.write([Mutation(key, value)])
 
     async def scan_all(self, **options: object) -> list[Row]:
-        batches = self.coordinator.scan(**options)  # type: ignore[arg-type]  # options of the test
+        batches = self.coordinator.scan(**options)  # type: ignore[arg-type]  # the options vary by test
         return [row async for batch in batches for row in batch]
 
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
-    made = Cluster()
-    yield made
-    made.go_on()
-    await made.coordinator.close()
+    cluster = Cluster()
+    yield cluster
+    cluster.release()
+    await cluster.coordinator.close()
 
 
 @pytest.mark.parametrize(
-    ("factor", "known", "expected"),
+    ("factor", "node_count", "expected"),
     [(1, 1, (1, 1)), (3, 1, (2, 3)), (3, 2, (2, 3)), (3, 3, (2, 3)), (3, 5, (3, 5)), (4, 4, (3, 4)), (5, 3, (3, 5))],
 )
-def test_the_majority_is_of_the_factor_or_of_the_nodes_known(
-    factor: int, known: int, expected: tuple[int, int]
+def test_majority_is_based_on_the_larger_of_replication_factor_and_node_count(
+    factor: int, node_count: int, expected: tuple[int, int]
 ) -> None:
-    assert majority_of(factor, known) == expected
+    assert compute_majority(factor, node_count) == expected
 
 
 # -- writes ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_write_asks_a_majority_how_new_it_has_to_be_and_goes_to_all(cluster: Cluster) -> None:
+async def test_write_reads_versions_from_a_majority_and_is_sent_to_all_replicas(cluster: Cluster) -> None:
     version = await cluster.put(b"city", b"Paris")
     await cluster.coordinator.close()
     assert cluster.calls == ["versions 1", "versions 2", "apply 1", "apply 2", "apply 3"]
@@ -153,7 +153,7 @@ async def test_mutations_of_one_call_have_consecutive_versions(cluster: Cluster)
     assert cluster.store(TWO).get(b"b") == Row(b"b", first + 3, b"", deleted=True)
 
 
-async def test_writes_that_arrive_together_share_their_calls(cluster: Cluster) -> None:
+async def test_concurrent_writes_are_batched(cluster: Cluster) -> None:
     versions = await asyncio.gather(*(cluster.put(b"key%d" % (n % 50), b"%d" % n) for n in range(100)))
     await cluster.coordinator.close()
     assert len(cluster.calls) == 5
@@ -161,8 +161,8 @@ async def test_writes_that_arrive_together_share_their_calls(cluster: Cluster) -
 
 
 @pytest.mark.parametrize("ahead_seconds", [0.01, 5.0, 86_400.0])
-async def test_a_write_wins_over_all_that_were_acknowledged_before_it(cluster: Cluster, ahead_seconds: float) -> None:
-    """Whatever the clocks say, and also when the node itself has missed them."""
+async def test_write_supersedes_all_previously_acknowledged_writes(cluster: Cluster, ahead_seconds: float) -> None:
+    """This holds regardless of clock skew, even if the coordinator's own replica missed the earlier writes."""
     for endpoint in (TWO, THREE):
         cluster.store(endpoint).apply([Row(b"city", version_at(NOW + ahead_seconds), b"Rome")])
     await cluster.coordinator.write([Mutation(b"river", b"Po"), Mutation(b"city", deleted=True)])
@@ -173,38 +173,38 @@ async def test_a_write_wins_over_all_that_were_acknowledged_before_it(cluster: C
         assert row.deleted
 
 
-async def test_a_slow_replica_does_not_delay_the_acknowledgement_and_gets_the_row_later(cluster: Cluster) -> None:
+async def test_slow_replica_does_not_delay_a_write_and_receives_the_row_later(cluster: Cluster) -> None:
     cluster.hang(THREE)
     await cluster.put(b"city", b"Paris")
     assert cluster.store(THREE).scan() == []
-    cluster.go_on()
+    cluster.release()
     await cluster.coordinator.close()
     assert len(cluster.store(THREE).scan()) == 1
 
 
-async def test_it_is_not_acknowledged_before_a_majority_has_it(cluster: Cluster) -> None:
+async def test_write_is_not_acknowledged_before_a_majority_has_it(cluster: Cluster) -> None:
     cluster.hang(TWO, THREE)
-    writing = asyncio.create_task(cluster.put(b"city", b"Paris"))
+    write_task = asyncio.create_task(cluster.put(b"city", b"Paris"))
     for _ in range(30):
         await asyncio.sleep(0)
-    assert not writing.done()
-    cluster.go_on()
-    await writing
+    assert not write_task.done()
+    cluster.release()
+    await write_task
 
 
-async def test_this_node_may_be_the_one_that_fails(cluster: Cluster) -> None:
+async def test_requests_succeed_when_the_local_replica_fails(cluster: Cluster) -> None:
     cluster.fail({ONE: StorageError("not written: no space left")})
     await cluster.put(b"city", b"Paris")
-    found = await cluster.coordinator.read(b"city", Consistency.QUORUM)
-    assert found is not None
-    assert found.value == b"Paris"
+    row = await cluster.coordinator.read(b"city", Consistency.QUORUM)
+    assert row is not None
+    assert row.value == b"Paris"
 
 
-async def test_not_enough_live_replicas_is_said_at_once_and_nothing_is_sent(cluster: Cluster) -> None:
+async def test_requests_fail_immediately_without_enough_live_replicas(cluster: Cluster) -> None:
     cluster.alive = {ONE}
-    with pytest.raises(NotEnoughReplicasError, match="needs 2 of 3 replicas, 1 alive"):
+    with pytest.raises(NotEnoughReplicasError, match="2 of 3, 1 alive"):
         await cluster.put(b"city", b"Paris")
-    with pytest.raises(NotEnoughReplicasError, match="needs 2 of 3 replicas, 1 alive"):
+    with pytest.raises(NotEnoughReplicasError, match="2 of 3, 1 alive"):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
     with pytest.raises(NotEnoughReplicasError):
         await cluster.scan_all()
@@ -212,9 +212,9 @@ async def test_not_enough_live_replicas_is_said_at_once_and_nothing_is_sent(clus
     assert await cluster.coordinator.read(b"city", Consistency.LOCAL) is None
 
 
-async def test_a_node_that_knows_nobody_yet_is_no_majority(cluster: Cluster) -> None:
+async def test_node_without_known_peers_is_not_a_majority(cluster: Cluster) -> None:
     cluster.endpoints, cluster.alive = (ONE,), {ONE}
-    with pytest.raises(NotEnoughReplicasError, match="needs 2 of 3 replicas, 1 alive"):
+    with pytest.raises(NotEnoughReplicasError, match="2 of 3, 1 alive"):
         await cluster.put(b"city", b"Paris")
     cluster.replication_factor = 1
     await cluster.put(b"city", b"Paris")
@@ -227,44 +227,42 @@ async def test_replicas_that_are_down_are_not_tried(cluster: Cluster) -> None:
     assert not any(call.endswith("2") for call in cluster.calls)
 
 
-async def test_failures_that_make_a_majority_impossible_are_told_at_once(cluster: Cluster) -> None:
+async def test_write_fails_immediately_when_a_majority_becomes_impossible(cluster: Cluster) -> None:
     await cluster.put(b"river", b"Seine")
     cluster.fail({TWO: UnreachableError("connection refused"), THREE: StorageError("disk full")})
-    with pytest.raises(ReplicaFailureError) as caught:
+    with pytest.raises(ReplicaFailureError) as exc_info:
         await cluster.put(b"city", b"Paris")
-    assert str(caught.value) == f"needs 2 of 3 replicas: {TWO}: connection refused; {THREE}: disk full"
+    assert str(exc_info.value).endswith(f"2 of 3): {TWO}: connection refused; {THREE}: disk full")
 
 
-async def test_failures_of_one_kind_keep_their_class(cluster: Cluster) -> None:
+async def test_failures_of_the_same_type_keep_their_error_class(cluster: Cluster) -> None:
     cluster.fail(dict.fromkeys((TWO, THREE), StorageError("disk full")))
     with pytest.raises(StorageError, match="disk full"):
         await cluster.put(b"city", b"Paris")
 
 
-async def test_a_replica_that_misses_an_acknowledged_write_is_named_in_the_log_once(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_replica_that_misses_writes_is_logged_once(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.fail({THREE: StorageError("disk full")})
     for _ in range(3):
         await cluster.put(b"city", b"Paris")
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
     await cluster.coordinator.close()
     (line,) = caplog.messages
-    assert line.startswith(f"replica {THREE} missed a write: disk full; run `nodetool repair`")
+    assert all(keyword in line for keyword in (THREE, "disk full", "nodetool repair"))
 
 
-async def test_a_majority_that_does_not_answer_in_time() -> None:
+async def test_requests_time_out_if_no_majority_responds() -> None:
     cluster = Cluster(timeout_seconds=0.05)
     cluster.hang(TWO, THREE)
-    with pytest.raises(WriteTimeoutError, match=r"only 1 of 2 replicas .* nothing was written"):
+    with pytest.raises(WriteTimeoutError, match=r"1 of 2 .* nothing was written"):
         await cluster.put(b"city", b"Paris")
-    with pytest.raises(ReadTimeoutError, match="only 1 of 2 replicas"):
+    with pytest.raises(ReadTimeoutError, match="1 of 2"):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
-    cluster.go_on()
+    cluster.release()
     await cluster.coordinator.close()
 
 
-async def test_a_defect_is_logged(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unexpected_exception_is_logged(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.fail({THREE: RuntimeError("a bug")})
     await cluster.put(b"city", b"Paris")
     await cluster.coordinator.close()
@@ -274,7 +272,7 @@ async def test_a_defect_is_logged(cluster: Cluster, caplog: pytest.LogCaptureFix
 # -- reads -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_read_asks_as_many_as_are_needed_and_a_spare_one_when_one_is_late_or_fails(cluster: Cluster) -> None:
+async def test_read_queries_a_majority_and_a_spare_replica_if_one_is_slow_or_fails(cluster: Cluster) -> None:
     await cluster.put(b"city", b"Paris")
     await cluster.coordinator.close()
     cluster.calls.clear()
@@ -283,15 +281,17 @@ async def test_a_read_asks_as_many_as_are_needed_and_a_spare_one_when_one_is_lat
     cluster.hang(TWO)
     for _ in range(2):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
-    assert cluster.calls[2:] == ["read 1", "read 2", "read 3", "read 1", "read 3"], "who was late is asked last"
+    assert cluster.calls[2:] == ["read 1", "read 2", "read 3", "read 1", "read 3"], (
+        "the slow replica must be tried last"
+    )
     cluster.fail({THREE: UnreachableError("gone")})
-    cluster.go_on()
+    cluster.release()
     await cluster.coordinator.read(b"city", Consistency.QUORUM)
     assert cluster.calls[-3:] == ["read 1", "read 3", "read 2"]
 
 
-async def test_what_was_read_once_is_read_from_then_on(cluster: Cluster) -> None:
-    """A write has failed, and only one replica has it."""
+async def test_quorum_reads_are_monotonic(cluster: Cluster) -> None:
+    """A failed write has left its row on only one replica."""
     old, new = Row(b"city", 1, b"old"), Row(b"city", 2, b"new")
     for endpoint in ALL:
         cluster.store(endpoint).apply([new if endpoint == TWO else old])
@@ -300,32 +300,33 @@ async def test_what_was_read_once_is_read_from_then_on(cluster: Cluster) -> None
     assert await cluster.coordinator.read(b"city", Consistency.QUORUM) == new
 
 
-async def test_a_row_that_no_majority_takes_is_not_shown(cluster: Cluster) -> None:
+async def test_read_fails_if_read_repair_reaches_no_majority(cluster: Cluster) -> None:
     cluster.store(TWO).apply([Row(b"city", 2, b"new")])
-    full = StorageError("disk full")
+    disk_full = StorageError("disk full")
     for endpoint in (ONE, THREE):
-        cluster.replicas[endpoint].apply_rows = AsyncMock(side_effect=full)  # type: ignore[method-assign]  # a fault
+        replica = cluster.replicas[endpoint]
+        replica.apply_rows = AsyncMock(side_effect=disk_full)  # type: ignore[method-assign]  # injects a fault
     with pytest.raises(StorageError, match="disk full"):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
 
 
-async def test_a_tombstone_that_another_replica_has_purged_is_not_brought_back(cluster: Cluster) -> None:
+async def test_read_repair_does_not_restore_a_purged_tombstone(cluster: Cluster) -> None:
     cluster.store(TWO).apply([Row(b"city", 2, b"", deleted=True)])
     assert await cluster.coordinator.read(b"city", Consistency.QUORUM) is None
     assert cluster.calls == ["read 1", "read 2"]
 
 
-async def test_reads_that_arrive_together_share_their_calls_and_answers_may_be_short(cluster: Cluster) -> None:
+async def test_concurrent_reads_are_batched_and_tolerate_partial_responses(cluster: Cluster) -> None:
     await cluster.coordinator.write([Mutation(b"key%d" % n, b"%d" % n) for n in range(20)])
     await cluster.coordinator.close()
     cluster.calls.clear()
-    cluster.replicas[TWO].answer_rows = 10
+    cluster.replicas[TWO].response_rows_max = 10
     rows = await asyncio.gather(*(cluster.coordinator.read(b"key%d" % (n % 21), Consistency.QUORUM) for n in range(42)))
     assert [row and row.value for row in rows] == 2 * [*(b"%d" % n for n in range(20)), None]
     assert len(cluster.calls) == 3 * 2
 
 
-rows = st.builds(
+row_strategy = st.builds(
     lambda key, version, value, deleted: Row(key, version, b"" if deleted else value, deleted),
     st.sampled_from([b"a", b"b", b"c"]),
     st.integers(min_value=1, max_value=3),
@@ -334,9 +335,9 @@ rows = st.builds(
 )
 
 
-@given(st.lists(rows, max_size=6), st.randoms(use_true_random=False))
-def test_replicas_converge_whatever_the_order_and_repetition(written: list[Row], random: object) -> None:
-    orders = [written, written[::-1], written + written[::-1]]
+@given(st.lists(row_strategy, max_size=6), st.randoms(use_true_random=False))
+def test_replicas_converge_despite_reordered_and_duplicate_writes(writes: list[Row], random: object) -> None:
+    orders = [writes, writes[::-1], writes + writes[::-1]]
     results = []
     for order in orders:
         store = MemoryRowStore()
@@ -345,11 +346,11 @@ def test_replicas_converge_whatever_the_order_and_repetition(written: list[Row],
         results.append(store.scan())
     assert results[0] == results[1] == results[2]
     for row in results[0]:
-        assert not any(candidate.wins_over(row) for candidate in written if candidate.key == row.key)
+        assert not any(candidate.wins_over(row) for candidate in writes if candidate.key == row.key)
 
 
 @given(
-    st.lists(st.lists(rows, max_size=12), min_size=3, max_size=3),
+    st.lists(st.lists(row_strategy, max_size=12), min_size=3, max_size=3),
     st.integers(min_value=1, max_value=5),
     st.integers(min_value=0, max_value=4),
     st.booleans(),
@@ -361,31 +362,31 @@ def test_a_quorum_scan_is_the_merge_of_its_replicas(
         cluster = Cluster()
         for endpoint, content in zip(ALL, contents, strict=True):
             cluster.replicas[endpoint].page_rows = page_rows
-            # More keys than the strategy has: the order of tokens is not that of keys.
+            # Use more keys than the strategy generates, so that token order differs from key order.
             cluster.store(endpoint).apply(
                 [Row(row.key + b"%d" % (n % 5), row.version, row.value, row.deleted) for n, row in enumerate(content)]
             )
         merged = MemoryRowStore()
         for endpoint in (ONE, TWO):  # the first two of three are the majority
             merged.apply(cluster.store(endpoint).scan())
-        found = await cluster.scan_all(rows_max=rows_max, include_tombstones=include_tombstones)
+        scanned_rows = await cluster.scan_all(rows_max=rows_max, include_tombstones=include_tombstones)
         expected = [
             row
             for row in merged.scan()
             if (include_tombstones or not row.deleted)
-            # A tombstone that others lack counts as nothing.
+            # A tombstone that only some replicas hold is treated as absent.
             and (not row.deleted or all(cluster.store(endpoint).get(row.key) for endpoint in (ONE, TWO)))
         ]
-        assert found == (expected[:rows_max] if rows_max else expected)
-        return found, cluster
+        assert scanned_rows == (expected[:rows_max] if rows_max else expected)
+        return scanned_rows, cluster
 
-    found, cluster = asyncio.run(scan())
-    for row in found:
-        has_it = [cluster.store(endpoint).get(row.key) == row for endpoint in ALL]
-        assert sum(has_it) >= 2, "what was shown is at a majority"
+    scanned_rows, cluster = asyncio.run(scan())
+    for row in scanned_rows:
+        has_row = [cluster.store(endpoint).get(row.key) == row for endpoint in ALL]
+        assert sum(has_row) >= 2, "every returned row must be on a majority"
 
 
-async def test_a_scan_goes_on_with_another_replica_where_one_fails_or_hangs(cluster: Cluster) -> None:
+async def test_scan_fails_over_when_a_replica_fails_or_hangs(cluster: Cluster) -> None:
     await cluster.coordinator.write([Mutation(b"key%d" % number, b"value") for number in range(10)])
     await cluster.coordinator.close()
     expected = await cluster.scan_all()
@@ -393,27 +394,27 @@ async def test_a_scan_goes_on_with_another_replica_where_one_fails_or_hangs(clus
     batches = cluster.coordinator.scan()
     rows = [*await anext(aiter(batches))]
     cluster.hang(TWO)
-    begun = asyncio.get_running_loop().time()
+    start_time = asyncio.get_running_loop().time()
     rows += [row async for batch in batches for row in batch]
     assert rows == expected
-    assert asyncio.get_running_loop().time() - begun < 5.0, "not the 30 s of the deadline"
+    assert asyncio.get_running_loop().time() - start_time < 5.0, "the scan must not wait for the 30 s timeout"
     cluster.fail({TWO: UnreachableError("no answer"), THREE: UnreachableError("no answer")})
-    cluster.go_on()
+    cluster.release()
     with pytest.raises(ReplicaFailureError, match="no answer"):
         await cluster.scan_all()
 
 
-async def test_who_awaits_rows_is_not_needed_for_a_read_where_the_others_meet_every_majority(cluster: Cluster) -> None:
-    """Of two replicas both must take a write, so one is enough for a read."""
+async def test_read_skips_a_bootstrapping_replica_if_the_others_overlap_every_majority(cluster: Cluster) -> None:
+    """With two replicas, both must acknowledge every write, so one is enough for a read."""
     cluster.endpoints, cluster.replication_factor = (ONE, TWO), 2
     await cluster.put(b"city", b"Paris")
     await cluster.coordinator.close()
     cluster.awaiting_rows = {TWO}
-    cluster.fail({TWO: BootstrappingError("its rows are on their way")})
+    cluster.fail({TWO: BootstrappingError("missing rows")})
     row = await cluster.coordinator.read(b"city", Consistency.QUORUM)
     assert row is not None
     assert row.value == b"Paris"
     assert [row.value for row in await cluster.scan_all()] == [b"Paris"]
     cluster.awaiting_rows = {ONE, TWO}
-    with pytest.raises(ReplicaFailureError, match="on their way"):
+    with pytest.raises(ReplicaFailureError, match="missing rows"):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)

@@ -1,4 +1,4 @@
-"""A node inside the test's own process: its order of starting and stopping, and the seams between its parts."""
+"""Tests of an in-process node: startup, shutdown and the wiring between its components."""
 
 from __future__ import annotations
 
@@ -13,40 +13,42 @@ import grpc
 import pytest
 
 from gossiper_tools.kvstore import AsyncKeyValueClient, Consistency, KvStoreConfig, KvStoreNode, Mutation
-from gossiper_tools.kvstore.environment import Machine
+from gossiper_tools.kvstore.environment import Environment
 from gossiper_tools.kvstore.errors import StartError, UnreachableError
 
-FREE = "127.0.0.1:0"
+EPHEMERAL_ADDRESS = "127.0.0.1:0"
 
 
-def config_of(directory: Path, **options: object) -> KvStoreConfig:
+def make_config(directory: Path, **options: object) -> KvStoreConfig:
     settings: dict[str, object] = {
         "data_dir": directory,
-        "listen_peers": FREE,
-        "listen_clients": FREE,
-        "listen_admin": FREE,
+        "listen_peers": EPHEMERAL_ADDRESS,
+        "listen_clients": EPHEMERAL_ADDRESS,
+        "listen_admin": EPHEMERAL_ADDRESS,
         "replication_factor": 1,
         "interval_seconds": 0.1,
         **options,
     }
-    return KvStoreConfig(**settings)  # type: ignore[arg-type]  # options of the tests
+    return KvStoreConfig(**settings)  # type: ignore[arg-type]  # the options vary by test
 
 
-async def test_a_node_serves_and_announces_itself(tmp_path: Path) -> None:
-    async with KvStoreNode(config_of(tmp_path, advertise_clients="kv.example:0")) as node:
+async def test_node_serves_requests_and_publishes_its_state(tmp_path: Path) -> None:
+    async with KvStoreNode(make_config(tmp_path, advertise_clients="kv.example:0")) as node:
         (member,) = node.gossiper.members()
         port = node.addresses.clients.rpartition(":")[2]
         assert member.get("RPC_READY") == "true"
         assert member.get("NATIVE_ADDRESS_AND_PORT") == f"kv.example:{port}"
         assert 0 <= int(member.get("TOKENS") or "-1") < 2**64
         async with AsyncKeyValueClient(node.addresses.clients) as client:
-            last = await client.write([Mutation(b"a", b"1"), Mutation(b"b", b"2"), Mutation(b"a", deleted=True)])
+            last_version = await client.write(
+                [Mutation(b"a", b"1"), Mutation(b"b", b"2"), Mutation(b"a", deleted=True)]
+            )
             assert await client.get(b"a") is None
-            found = await client.get(b"b", consistency=Consistency.LOCAL)
-            assert found is not None
-            assert (found.value, found.version) == (b"2", last - 1)
-            assert await client.put(b"c", b"3") > last
-            assert await client.delete(b"c") > last + 1
+            stored_row = await client.get(b"b", consistency=Consistency.LOCAL)
+            assert stored_row is not None
+            assert (stored_row.value, stored_row.version) == (b"2", last_version - 1)
+            assert await client.put(b"c", b"3") > last_version
+            assert await client.delete(b"c") > last_version + 1
             rows = [row async for row in client.scan(include_tombstones=True)]
             assert {row.key: row.deleted for row in rows} == {b"a": True, b"b": False, b"c": True}
             description = await client.describe()
@@ -63,10 +65,10 @@ async def test_a_node_serves_and_announces_itself(tmp_path: Path) -> None:
     await node.stop()
 
 
-async def test_what_is_no_protobuf_is_refused_counted_and_logged_once(
+async def test_malformed_requests_are_rejected_counted_and_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with KvStoreNode(config_of(tmp_path)) as node:
+    async with KvStoreNode(make_config(tmp_path)) as node:
         metrics = node.gossiper.metrics
         for listener, method in (
             ("peers", "/kvstore.v1.ReplicaService/ApplyRows"),
@@ -79,9 +81,9 @@ async def test_what_is_no_protobuf_is_refused_counted_and_logged_once(
             async with grpc.aio.insecure_channel(getattr(node.addresses, listener)) as channel:
                 call: Any = channel.unary_unary(method)
                 for _ in range(3):
-                    with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
                         await call(b"\xff\xff\xff\xff noise", timeout=10)
-                    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+                    assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
             if listener != "peers":
                 assert metrics.value("kvstore_malformed_total", method=method) == 3
             (line,) = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
@@ -89,48 +91,52 @@ async def test_what_is_no_protobuf_is_refused_counted_and_logged_once(
         assert metrics.value("gossiper_refused_total", reason="malformed") == 6
 
 
-async def test_load_is_said_at_once_and_follows_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossiper_tools.kvstore.announcer.SIGN_OF_LIFE_SECONDS", 1.0)
-    async with KvStoreNode(config_of(tmp_path, interval_seconds=0.05)) as node:
+async def test_load_is_published_immediately_and_tracks_the_store_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossiper_tools.kvstore.announcer.CHECKPOINT_INTERVAL_SECONDS", 1.0)
+    async with KvStoreNode(make_config(tmp_path, interval_seconds=0.05)) as node:
 
-        def load() -> float:
+        def get_load() -> float:
             (member,) = node.gossiper.members()
             return float(member.get("LOAD") or "nan")
 
-        assert load() > 0
-        before = load()
+        assert get_load() > 0
+        initial_load = get_load()
         async with AsyncKeyValueClient(node.addresses.clients) as client:
             await client.write([Mutation(b"key%03d" % number, bytes(1000)) for number in range(500)])
         async with asyncio.timeout(30):
-            while load() < before + 500_000:
+            while get_load() < initial_load + 500_000:
                 await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("listener", ["listen_peers", "listen_clients", "listen_admin"])
-async def test_a_start_that_fails_gives_everything_back(tmp_path: Path, listener: str) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as blocker:
+        address = f"127.0.0.1:{blocker.getsockname()[1]}"
         with pytest.raises(StartError, match="in use"):
-            await KvStoreNode(config_of(tmp_path, **{listener: address})).start()
-    # The same directory and ports can be used at once.
-    async with KvStoreNode(config_of(tmp_path)) as node:
+            await KvStoreNode(make_config(tmp_path, **{listener: address})).start()
+    # The directory and the ports can be reused immediately.
+    async with KvStoreNode(make_config(tmp_path)) as node:
         assert node.addresses.peers
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-async def test_writes_go_on_whatever_the_clock_says(tmp_path: Path, hours: int) -> None:
-    async with KvStoreNode(config_of(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
-        before = await client.put(b"city", b"Paris")
-    other_hour = KvStoreNode(config_of(tmp_path), machine=Machine(wall=lambda: time.time() + 3600 * hours))
-    async with other_hour as node, AsyncKeyValueClient(node.addresses.clients) as client:
-        assert await client.put(b"city", b"Rome") > before
-        found = await client.get(b"city")
-        assert found is not None
-        assert found.value == b"Rome"
+async def test_writes_succeed_after_a_clock_jump(tmp_path: Path, hours: int) -> None:
+    async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        first_version = await client.put(b"city", b"Paris")
+    skewed_node = KvStoreNode(
+        make_config(tmp_path), environment=Environment(wall_clock=lambda: time.time() + 3600 * hours)
+    )
+    async with skewed_node as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        assert await client.put(b"city", b"Rome") > first_version
+        stored_row = await client.get(b"city")
+        assert stored_row is not None
+        assert stored_row.value == b"Rome"
 
 
-async def test_an_open_administration_listener_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (tmp_path / "file").write_text("no directory: nothing is bound to that address here")
+async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "file").write_text("not a directory, so startup fails before the wildcard address is bound")
     with caplog.at_level(logging.WARNING), pytest.raises(StartError):
-        await KvStoreNode(config_of(tmp_path / "file", listen_admin="0.0.0.0:0")).start()
-    assert "who reaches it administers this node" in caplog.text
+        await KvStoreNode(make_config(tmp_path / "file", listen_admin="0.0.0.0:0")).start()
+    assert "without TLS" in caplog.text

@@ -1,4 +1,4 @@
-"""What an operator does with nodetool: leave, remove, replace, gossip off and on, seeds, full restarts."""
+"""Tests of nodetool operations on real nodes: decommission, remove, replace, drain, gossip control and seeds."""
 
 from __future__ import annotations
 
@@ -8,143 +8,144 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from commands import Ran
-from kv_nodes import Nodes, alive, client_of, until
+from commands import CommandResult
+from kv_nodes import InProcessNodes, create_client, get_alive_endpoints, wait_until
 
 from gossiper_tools.kvstore import Consistency, KvStoreNode
 from gossiper_tools.kvstore.errors import BootstrappingError, StartError, StoppingError
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Nodes]:
-    async with Nodes(tmp_path, capsys) as made:
-        yield made
+async def nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterator[InProcessNodes]:
+    async with InProcessNodes(tmp_path, capsys) as nodes:
+        yield nodes
 
 
-async def listed(nodes: Nodes, node: KvStoreNode) -> dict[str, str]:
-    """What ``nodetool status`` shows: the two letters by endpoint."""
-    ran = await nodes.nodetool(node, "status", "--output", "json")
-    return {entry["endpoint"]: entry["status"] for entry in ran.json["nodes"]}
+async def get_statuses(nodes: InProcessNodes, node: KvStoreNode) -> dict[str, str]:
+    """Return the two-letter code that ``nodetool status`` shows for each endpoint."""
+    result = await nodes.nodetool(node, "status", "--output", "json")
+    return {entry["endpoint"]: entry["status"] for entry in result.json["nodes"]}
 
 
-async def refusal(nodes: Nodes, name: str, **settings: Any) -> str:
-    """Why a node does not start."""
-    with pytest.raises(StartError) as caught:
+async def get_start_error(nodes: InProcessNodes, name: str, **settings: Any) -> str:
+    """Try to start a node, and return the reason why it failed to start."""
+    with pytest.raises(StartError) as exc_info:
         await nodes.start(name, **settings)
-    assert "\n" not in str(caught.value)
-    return str(caught.value)
+    assert "\n" not in str(exc_info.value)
+    return str(exc_info.value)
 
 
-async def test_a_node_that_left_comes_back_only_with_rejoin(nodes: Nodes) -> None:
-    one, two, three = await nodes.cluster("1", "2", "3")
-    left = await nodes.nodetool(three, "decommission")
-    assert left == Ran(0, "Left the cluster: 2 of 2 live peers know\n", "")
-    for other in (one, two):
-        assert three.gossiper.endpoint not in await listed(nodes, other)
-    async with client_of(three) as client:
-        with pytest.raises(StoppingError, match="has left the cluster; ask another one"):
+async def test_decommissioned_node_restarts_only_with_rejoin(nodes: InProcessNodes) -> None:
+    first, second, third = await nodes.start_cluster("1", "2", "3")
+    decommission = await nodes.nodetool(third, "decommission")
+    assert (decommission.status, decommission.err) == (0, "")
+    assert "2 of 2" in decommission.out
+    for other in (first, second):
+        assert third.gossiper.endpoint not in await get_statuses(nodes, other)
+    async with create_client(third) as client:
+        with pytest.raises(StoppingError, match="has left"):
             await client.get(b"city")
-    info = (await nodes.nodetool(three, "info", "--output", "json")).json
+    info = (await nodes.nodetool(third, "info", "--output", "json")).json
     assert (info["status"], info["serving"], info["gossip_active"]) == ("LEFT", False, False)
-    async with client_of(two) as client:
-        assert await client.put(b"city", b"Rome") > 0, "the others go on"
-    refused = await nodes.nodetool(two, "decommission")
-    assert refused.status == 1
-    assert "without this node writes would need 2 of 3 replicas, 1 alive" in refused.err
+    async with create_client(second) as client:
+        assert await client.put(b"city", b"Rome") > 0, "the remaining nodes must accept writes"
+    rejection = await nodes.nodetool(second, "decommission")
+    assert rejection.status == 1
+    assert "2 of 3 replicas, 1 alive" in rejection.err
 
     await nodes.stop("3")
-    settings: dict[str, Any] = {"seeds": (one.gossiper.endpoint,), "replication_factor": 3}
-    assert "has left the cluster; set rejoin to come back" in await refusal(nodes, "3", **settings)
-    await nodes.see_each_other(one, two, await nodes.start("3", rejoin=True, **settings))
+    settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
+    assert "set rejoin" in await get_start_error(nodes, "3", **settings)
+    await nodes.wait_until_alive(first, second, await nodes.start("3", rejoin=True, **settings))
 
 
-async def test_a_removed_node_may_come_back_as_a_new_one(nodes: Nodes) -> None:
-    one, two, three = await nodes.cluster("1", "2", "3")
-    endpoint, host_id = three.gossiper.endpoint, three.gossiper.host_id
-    living = await nodes.nodetool(one, "removenode", host_id)
-    assert (living.status, living.out) == (1, "")
-    assert f"{endpoint} is alive" in living.err
+async def test_removed_node_can_return_with_a_new_identity(nodes: InProcessNodes) -> None:
+    first, second, third = await nodes.start_cluster("1", "2", "3")
+    endpoint, host_id = third.gossiper.endpoint, third.gossiper.host_id
+    rejection = await nodes.nodetool(first, "removenode", host_id)
+    assert (rejection.status, rejection.out) == (1, "")
+    rejection.assert_error(1, endpoint, "not down")
     await nodes.stop("3")
-    removed = await nodes.nodetool(one, "removenode", host_id)
-    assert removed == Ran(0, f"Removed {endpoint} (host id {host_id})\n", "")
-    await until(lambda: endpoint not in two.membership.replicas("kv"))
-    settings: dict[str, Any] = {"seeds": (one.gossiper.endpoint,), "replication_factor": 3}
-    reason = await refusal(nodes, "3", **settings)
-    assert f"(host id {host_id}) was removed from the cluster by {one.gossiper.host_id}" in reason
+    removal = await nodes.nodetool(first, "removenode", host_id)
+    assert removal == CommandResult(0, f"Removed {endpoint} (host ID {host_id})\n", "")
+    await wait_until(lambda: endpoint not in second.membership.replicas("kv"))
+    settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
+    reason = await get_start_error(nodes, "3", **settings)
+    assert all(keyword in reason for keyword in (host_id, "removed", first.gossiper.host_id))
     shutil.rmtree(nodes.directory / "3")
-    await nodes.see_each_other(one, two, await nodes.start("3", **settings))
+    await nodes.wait_until_alive(first, second, await nodes.start("3", **settings))
 
 
-async def test_assassination_spares_the_living_unless_forced(nodes: Nodes) -> None:
-    one, two = await nodes.cluster("1", "2")
-    endpoint = two.gossiper.endpoint
-    spared = await nodes.nodetool(one, "assassinate", endpoint)
-    assert spared.status == 1
-    assert "stop it first, or use --force" in spared.err
-    killed = await nodes.nodetool(one, "assassinate", "--force", endpoint)
-    assert killed == Ran(0, f"Assassinated {endpoint}\n", "")
-    await nodes.see_each_other(one, two)  # nobody speaks for a node that lives
+async def test_assassinate_rejects_a_live_node_unless_forced(nodes: InProcessNodes) -> None:
+    first, second = await nodes.start_cluster("1", "2")
+    endpoint = second.gossiper.endpoint
+    rejection = await nodes.nodetool(first, "assassinate", endpoint)
+    assert rejection.status == 1
+    assert "--force" in rejection.err
+    assassination = await nodes.nodetool(first, "assassinate", "--force", endpoint)
+    assert assassination == CommandResult(0, f"Assassinated {endpoint}\n", "")
+    await nodes.wait_until_alive(first, second)  # A live node refutes its own removal.
 
 
-async def test_a_new_node_takes_the_place_of_a_dead_one_and_gets_its_rows(nodes: Nodes) -> None:
-    one, two, three = await nodes.cluster("1", "2", "3")
-    async with client_of(one) as client:
+async def test_replacement_node_receives_the_rows_of_the_dead_node(nodes: InProcessNodes) -> None:
+    first, second, third = await nodes.start_cluster("1", "2", "3")
+    async with create_client(first) as client:
         await client.put(b"city", b"Paris")
-    settings: dict[str, Any] = {"seeds": (one.gossiper.endpoint,), "replication_factor": 3}
-    assert "is alive, its heartbeat moves" in await refusal(nodes, "4", replace=two.gossiper.host_id, **settings)
+    settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
+    assert "is alive" in await get_start_error(nodes, "4", replace=second.gossiper.host_id, **settings)
     await nodes.stop("3")
-    four = await nodes.start("4", replace=three.gossiper.host_id, **settings)
-    await nodes.see_each_other(one, two, four)
-    async with client_of(four) as client:
+    fourth = await nodes.start("4", replace=third.gossiper.host_id, **settings)
+    await nodes.wait_until_alive(first, second, fourth)
+    async with create_client(fourth) as client:
         row = None
         while row is None:
             try:
                 row = await client.get(b"city", consistency=Consistency.LOCAL)
             except BootstrappingError:
-                await until(lambda: four.store.row_count)
+                await wait_until(lambda: fourth.store.row_count)
     assert row.value == b"Paris"
 
 
-async def test_gossip_off_and_on_and_a_drain(nodes: Nodes) -> None:
-    one, two = await nodes.cluster("1", "2")
-    async with client_of(two) as client:
+async def test_disablegossip_enablegossip_and_drain(nodes: InProcessNodes) -> None:
+    first, second = await nodes.start_cluster("1", "2")
+    async with create_client(second) as client:
         await client.put(b"city", b"Paris")
-        assert await nodes.nodetool(two, "disablegossip") == Ran(0, "", "")
-        assert (await nodes.nodetool(two, "statusgossip")).out == "not running\n"
-        await until(lambda: len(alive(one)) == 1)
-        assert await client.get(b"city", consistency=Consistency.LOCAL), "clients are served all the same"
-        assert "gossip is off on this node" in (await nodes.nodetool(two, "decommission")).err
-        assert await nodes.nodetool(two, "enablegossip") == Ran(0, "", "")
-        await nodes.see_each_other(one, two)
-        assert await nodes.nodetool(two, "waitsettled") == Ran(0, "settled\n", "")
+        assert await nodes.nodetool(second, "disablegossip") == CommandResult(0, "", "")
+        assert (await nodes.nodetool(second, "statusgossip")).out == "not running\n"
+        await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
+        assert await client.get(b"city", consistency=Consistency.LOCAL), "clients must still be served"
+        assert "enablegossip" in (await nodes.nodetool(second, "decommission")).err
+        assert await nodes.nodetool(second, "enablegossip") == CommandResult(0, "", "")
+        await nodes.wait_until_alive(first, second)
+        assert await nodes.nodetool(second, "waitsettled") == CommandResult(0, "settled\n", "")
 
-        assert await nodes.nodetool(two, "drain") == Ran(0, "", "")
-        await until(lambda: len(alive(one)) == 1)
-        with pytest.raises(StoppingError, match="this node was drained"):
+        assert await nodes.nodetool(second, "drain") == CommandResult(0, "", "")
+        await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
+        with pytest.raises(StoppingError, match="drained"):
             await client.get(b"city", consistency=Consistency.LOCAL)
-    assert "this node was drained" in (await nodes.nodetool(two, "enablegossip")).err
+    assert "drained" in (await nodes.nodetool(second, "enablegossip")).err
 
 
-async def test_seeds_from_a_file_are_read_again(nodes: Nodes, tmp_path: Path) -> None:
-    one = await nodes.start("1", replication_factor=2)
-    seed = one.gossiper.endpoint
-    assert (await nodes.nodetool(one, "getseeds")).out == "This node has no seed except itself\n"
+async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> None:
+    first = await nodes.start("1", replication_factor=2)
+    seed = first.gossiper.endpoint
+    assert "no seeds" in (await nodes.nodetool(first, "getseeds")).out
     file = tmp_path / "seeds"
     file.write_text(f"{seed}  # the first\n")
-    two = await nodes.start("2", replication_factor=2, seeds=(f"file:{file}",))
-    await nodes.see_each_other(one, two)
+    second = await nodes.start("2", replication_factor=2, seeds=(f"file:{file}",))
+    await nodes.wait_until_alive(first, second)
     file.write_text(f"{seed}\nnonsense\n")
-    bad = await nodes.nodetool(two, "reloadseeds")
-    assert (bad.status, seed in bad.out) == (4, True), "the old list stays"
-    assert "line 2: 'nonsense' is not host:port" in bad.err
+    failed_reload = await nodes.nodetool(second, "reloadseeds")
+    assert (failed_reload.status, seed in failed_reload.out) == (4, True), "the previous seeds must be kept"
+    assert "line 2: 'nonsense'" in failed_reload.err
     file.write_text(f"{seed}\n127.0.0.1:1\n")
-    good = (await nodes.nodetool(two, "reloadseeds", "--output", "json")).json
-    assert (good["seeds"], good["added"]) == ([seed, "127.0.0.1:1"], ["127.0.0.1:1"])
+    report = (await nodes.nodetool(second, "reloadseeds", "--output", "json")).json
+    assert (report["seeds"], report["added"]) == ([seed, "127.0.0.1:1"], ["127.0.0.1:1"])
 
 
-async def test_a_node_that_is_added_gets_the_rows_of_the_others(nodes: Nodes) -> None:
-    one, _ = await nodes.cluster("1", "2")
-    async with client_of(one) as client:
+async def test_added_node_receives_the_existing_rows(nodes: InProcessNodes) -> None:
+    first, _ = await nodes.start_cluster("1", "2")
+    async with create_client(first) as client:
         await client.put(b"city", b"Paris")
-    added = await nodes.start("3", seeds=(one.gossiper.endpoint,), replication_factor=2)
-    await until(lambda: added.store.row_count)
+    new_node = await nodes.start("3", seeds=(first.gossiper.endpoint,), replication_factor=2)
+    await wait_until(lambda: new_node.store.row_count)

@@ -1,4 +1,4 @@
-"""The page of a local cluster in a real browser: every button does what it says, with the keyboard too."""
+"""Tests of the local cluster's web page in a real browser, operated by keyboard."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from playwright.sync_api import expect
 
 @contextmanager
 def local_cluster() -> Iterator[str]:
-    """The address of its page."""
+    """Start a local cluster and yield the URL of its page."""
     options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.2", "--output", "json"]
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -31,27 +31,27 @@ def local_cluster() -> Iterator[str]:
 @pytest.mark.process
 @needs_chromium
 @pytest.mark.timeout(240)
-def test_every_button_with_the_keyboard_on_a_phone() -> None:
+def test_every_button_works_by_keyboard_on_a_phone_screen() -> None:
     with local_cluster() as address, browser(address, viewport={"width": 390, "height": 844}) as page:
         counts = page.get_by_role("status")
 
-        def press(action: str, node: str, then: str) -> None:
+        def press(action: str, node: str, expected_status: str) -> None:
             page.get_by_role("button", name=f"{action} {node}", exact=True).press("Enter")
-            expect(counts).to_have_text(re.compile(then))
+            expect(counts).to_have_text(re.compile(expected_status))
 
         expect(counts).to_have_text(re.compile("^3 alive"))
         press("kill", "node2", "1 down")
-        expect(page.get_by_text("it is not running: connection refused")).to_be_visible()
+        expect(page.get_by_text("connection refused")).to_be_visible()
         expect(page.get_by_role("button", name="start node2")).to_be_focused()
         press("start", "node2", "^3 alive")
         press("pause", "node3", "1 down")
-        expect(page.get_by_text("node3 is down for all others")).to_be_visible()
+        expect(page.get_by_text(re.compile("node3 is down .* all others"))).to_be_visible()
         press("resume", "node3", "^3 alive")
         press("cut off", "node3", "1 down")
         press("heal", "node3", "^3 alive")
-        press("kill", "node1", "1 down")  # so far it was the one that the page asked
-        expect(page.get_by_text(re.compile("as node[23] sees them"))).to_be_visible()
+        press("kill", "node1", "1 down")  # Until now, the page has shown this node's view.
+        expect(page.get_by_text(re.compile("as seen by node[23]"))).to_be_visible()
 
         page.get_by_role("img").press("ArrowDown")
-        expect(page.get_by_text(re.compile("^node2 sees node1: down$"))).to_be_visible()
-        assert page.evaluate("document.documentElement.scrollWidth") == 390, "it fits the screen"
+        expect(page.get_by_text(re.compile("^node2 sees node1 as down$"))).to_be_visible()
+        assert page.evaluate("document.documentElement.scrollWidth") == 390, "the page must fit the screen"

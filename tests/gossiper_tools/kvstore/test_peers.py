@@ -1,4 +1,4 @@
-"""Replica calls over real gRPC: what is checked, what is refused, and that a refused message changes nothing."""
+"""Tests of replica calls over real gRPC: validation, rejection, and that a rejected request changes nothing."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ROWS = [Row(b"key%d" % number, number + 1, b"value%d" % number) for number in ra
 
 
 class Peer:
-    """A replica behind a server, and the calls that reach it."""
+    """A replica behind a gRPC server, and a client for it."""
 
     def __init__(self, store: LmdbRowStore) -> None:
         self.store = store
@@ -46,9 +46,9 @@ class Peer:
         self.service.register(self.server)
         self.endpoint = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.transport = ReplicaTransport()
-        self.remote = self.replica_at(self.endpoint)
+        self.remote = self.connect_replica(self.endpoint)
 
-    def replica_at(self, endpoint: str, cluster_name: str = "test") -> RemoteReplica:
+    def connect_replica(self, endpoint: str, cluster_name: str = "test") -> RemoteReplica:
         config = KvStoreConfig(data_dir=Path("unused"), cluster_name=cluster_name, write_timeout_seconds=5.0)
         return RemoteReplica(endpoint, self.transport, config)
 
@@ -56,107 +56,107 @@ class Peer:
 @pytest.fixture
 async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
     with LmdbRowStore(tmp_path / "rows", durable=False) as store:
-        made = Peer(store)
-        await made.bootstrap.decide(host_id="a", generation=1, last_known=0)
-        await made.server.start()
-        yield made
-        await made.transport.close()
-        await made.server.stop(None)
-        await made.local.close()
+        peer = Peer(store)
+        await peer.bootstrap.initialize(host_id="a", generation=1, last_known=0)
+        await peer.server.start()
+        yield peer
+        await peer.transport.close()
+        await peer.server.stop(None)
+        await peer.local.close()
 
 
-async def test_rows_go_there_and_come_back(peer: Peer) -> None:
+async def test_rows_round_trip(peer: Peer) -> None:
     tombstone = Row(b"gone", 9, b"", deleted=True)
-    await peer.remote.apply_rows([*ROWS, tombstone], again=False)
-    found = await peer.remote.read_rows([b"key3", b"nothing", b"gone"])
-    assert found == [ROWS[3], None, tombstone]
+    await peer.remote.apply_rows([*ROWS, tombstone], is_read_repair=False)
+    rows = await peer.remote.read_rows([b"key3", b"nothing", b"gone"])
+    assert rows == [ROWS[3], None, tombstone]
     assert list(await peer.remote.read_versions([b"key3", b"nothing", b"gone"])) == [4, 0, 9]
 
 
 @pytest.mark.parametrize("is_local", [False, True])
 async def test_pages_cover_everything_once_in_order(peer: Peer, is_local: bool) -> None:
     replica = peer.local if is_local else peer.remote
-    await replica.apply_rows(ROWS, again=False)
-    found: list[Row] = []
+    await replica.apply_rows(ROWS, is_read_repair=False)
+    rows: list[Row] = []
     after_key: bytes | None = b""
     pages = 0
     while after_key is not None:
         page = await replica.scan_rows(after_key, 7)
-        found += page.rows
+        rows += page.rows
         after_key = page.next_after_key
         pages += 1
-    assert found == sorted(ROWS, key=lambda row: (row.token, row.key))
+    assert rows == sorted(ROWS, key=lambda row: (row.token, row.key))
     assert pages == 3
 
 
 async def test_a_page_is_bounded_by_bytes(peer: Peer) -> None:
-    large = [Row(b"key%d" % number, 1, bytes(200_000)) for number in range(6)]
-    await peer.local.apply_rows(large)
+    large_rows = [Row(b"key%d" % number, 1, bytes(200_000)) for number in range(6)]
+    await peer.local.apply_rows(large_rows)
     page = await peer.remote.scan_rows(b"", 1_000)
     assert len(page.rows) == 3
     assert page.next_after_key == page.rows[-1].key
 
 
-async def test_a_foreign_cluster_is_refused(peer: Peer) -> None:
-    foreign = peer.replica_at(peer.endpoint, "elsewhere")
+async def test_requests_from_another_cluster_are_rejected(peer: Peer) -> None:
+    foreign_replica = peer.connect_replica(peer.endpoint, "elsewhere")
     for call in (
-        foreign.apply_rows(ROWS, again=False),
-        foreign.read_rows([b"a"]),
-        foreign.read_versions([b"a"]),
-        foreign.scan_rows(b"", 1),
+        foreign_replica.apply_rows(ROWS, is_read_repair=False),
+        foreign_replica.read_rows([b"a"]),
+        foreign_replica.read_versions([b"a"]),
+        foreign_replica.scan_rows(b"", 1),
     ):
-        with pytest.raises(WrongClusterError, match="this is cluster 'test', not 'elsewhere'"):
+        with pytest.raises(WrongClusterError, match="'test', got 'elsewhere'"):
             await call
     assert peer.store.row_count == 0
 
 
-def row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", deleted: bool = False) -> pb.Row:
+def make_row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", deleted: bool = False) -> pb.Row:
     return pb.Row(key=key, version=version, value=value, deleted=deleted)
 
 
 @pytest.mark.parametrize(
     ("bad", "text"),
     [
-        ([row_message(key=b"")], "1 to 480 bytes, this one has 0"),
-        ([row_message(key=bytes(KEY_BYTES_MAX + 1))], "this one has 481"),
-        ([row_message(version=0)], "cannot have the version 0"),
-        ([row_message(version=2**64 - 1)], "cannot have the version 18446744073709551615"),
-        ([row_message(value=bytes(VALUE_BYTES_MAX + 1))], "a value has at most"),
-        ([row_message(value=b"x", deleted=True)], "a tombstone has no value"),
-        ([row_message()] * (ROWS_PER_CALL_MAX + 1), "at most 2048 rows"),
+        ([make_row_message(key=b"")], "key .* got 0"),
+        ([make_row_message(key=bytes(KEY_BYTES_MAX + 1))], "key .* got 481"),
+        ([make_row_message(version=0)], "version .* got 0"),
+        ([make_row_message(version=2**64 - 1)], "version .* got 18446744073709551615"),
+        ([make_row_message(value=bytes(VALUE_BYTES_MAX + 1))], "value must"),
+        ([make_row_message(value=b"x", deleted=True)], "tombstone"),
+        ([make_row_message()] * (ROWS_PER_CALL_MAX + 1), "at most 2048 rows"),
     ],
 )
-async def test_an_impossible_row_refuses_the_whole_message(peer: Peer, bad: list[pb.Row], text: str) -> None:
-    request = pb.ApplyRowsRequest(cluster_name="test", rows=[row_message(key=b"good"), *bad])
+async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, bad: list[pb.Row], text: str) -> None:
+    request = pb.ApplyRowsRequest(cluster_name="test", rows=[make_row_message(key=b"good"), *bad])
     async with grpc.aio.insecure_channel(peer.endpoint) as channel:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await pb_grpc.ReplicaServiceStub(channel).ApplyRows(request, timeout=10)
-    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert text in str(caught.value.details())
-    assert (REASON_KEY, "invalid_request") in [tuple(pair) for pair in caught.value.trailing_metadata()]
+    assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert text in str(exc_info.value.details())
+    assert (REASON_KEY, "invalid_request") in [tuple(pair) for pair in exc_info.value.trailing_metadata()]
     assert peer.store.row_count == 0
 
 
-async def test_what_is_no_protobuf_changes_nothing(peer: Peer) -> None:
+async def test_malformed_request_changes_nothing(peer: Peer) -> None:
     async with grpc.aio.insecure_channel(peer.endpoint) as channel:
         call: Any = channel.unary_unary("/kvstore.v1.ReplicaService/ApplyRows")
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await call(b"\xff\xff\xff\xff not protobuf", timeout=10)
-    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert peer.store.row_count == 0
 
 
 @pytest.mark.parametrize("keys", [[], [b""], [b"x"] * (ROWS_PER_CALL_MAX + 1)])
-async def test_impossible_reads_are_refused(peer: Peer, keys: list[bytes]) -> None:
+async def test_invalid_reads_are_rejected(peer: Peer, keys: list[bytes]) -> None:
     with pytest.raises(InvalidRequestError):
         await peer.remote.read_rows(keys)
 
 
-async def test_a_call_that_a_new_connection_cuts_off_is_a_failure_and_no_cancellation() -> None:
+async def test_call_interrupted_by_a_reconnect_fails_instead_of_being_cancelled() -> None:
     transport = ReplicaTransport()
     request = pb.ReadRowsRequest(cluster_name="test", keys=[b"key"])
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as silent_listener:
+        endpoint = f"127.0.0.1:{silent_listener.getsockname()[1]}"
         call = asyncio.create_task(transport.call(endpoint, "ReadRows", request, 30.0))
         await asyncio.sleep(0)
         transport.reconnect(endpoint)
@@ -165,32 +165,34 @@ async def test_a_call_that_a_new_connection_cuts_off_is_a_failure_and_no_cancell
     await transport.close()
 
 
-async def test_a_dead_peer_fails_at_once_and_a_returned_one_is_reached_at_once(peer: Peer) -> None:
+async def test_dead_peer_fails_immediately_and_is_reachable_immediately_after_a_restart(peer: Peer) -> None:
     port = int(peer.endpoint.rpartition(":")[2])
     await peer.server.stop(None)
     for _ in range(2):
         with pytest.raises(UnreachableError, match="connection"):
             await peer.remote.read_rows([b"a"])
-    again = new_server(calls_max=100)
-    peer.service.register(again)
-    assert again.add_insecure_port(f"127.0.0.1:{port}") == port
-    await again.start()
-    # The old channel would wait before it tries again.
+    restarted_server = new_server(calls_max=100)
+    peer.service.register(restarted_server)
+    assert restarted_server.add_insecure_port(f"127.0.0.1:{port}") == port
+    await restarted_server.start()
+    # Without a reconnect, the old channel would back off before retrying.
     peer.transport.reconnect(peer.endpoint)
     assert await peer.remote.read_rows([b"a"]) == [None]
-    await again.stop(None)
+    await restarted_server.stop(None)
 
 
-async def test_writes_to_a_peer_that_hangs_are_bounded(peer: Peer) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        replica = peer.replica_at(f"127.0.0.1:{silent.getsockname()[1]}")
-        large = [Row(b"key%d" % number, 1, bytes(VALUE_BYTES_MAX)) for number in range(4)]
+async def test_writes_to_a_hung_peer_are_bounded(peer: Peer) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent_listener:
+        replica = peer.connect_replica(f"127.0.0.1:{silent_listener.getsockname()[1]}")
+        large_rows = [Row(b"key%d" % number, 1, bytes(VALUE_BYTES_MAX)) for number in range(4)]
         calls_max = REPLICA_BYTES_IN_FLIGHT_MAX // (4 * VALUE_BYTES_MAX)
-        # Messages are a little longer than their values, so one less fits.
-        waiting = [asyncio.create_task(replica.apply_rows(large, again=False)) for _ in range(calls_max - 1)]
+        # A message is slightly larger than its values, so one call fewer fits in the budget.
+        pending_calls = [
+            asyncio.create_task(replica.apply_rows(large_rows, is_read_repair=False)) for _ in range(calls_max - 1)
+        ]
         await asyncio.sleep(0)
-        with pytest.raises(OverloadedError, match="has not answered writes of"):
-            await replica.apply_rows(large, again=False)
+        with pytest.raises(OverloadedError, match="unacknowledged"):
+            await replica.apply_rows(large_rows, is_read_repair=False)
         peer.transport.reconnect(replica.endpoint)
-        results = await asyncio.gather(*waiting, return_exceptions=True)
+        results = await asyncio.gather(*pending_calls, return_exceptions=True)
         assert all(isinstance(result, KvStoreError) for result in results)

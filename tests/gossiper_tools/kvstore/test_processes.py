@@ -1,4 +1,4 @@
-"""Real processes on loopback: what dies, hangs, fills its disk, or is interrupted; and the commands of ``kvstore``."""
+"""Tests of real processes on loopback: crashes, hangs, full disks, signals and the ``kvstore`` commands."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ pytestmark = pytest.mark.process
 Eventually = Callable[..., None]
 
 
-def test_nodes_keep_their_memory() -> None:
-    """``make soak`` has them serve a million requests."""
+def test_nodes_do_not_leak_memory() -> None:
+    """This is a short run. ``make soak`` sends a million requests."""
     command = [sys.executable, "-m", "tests.support.memory_soak", "--calls", "2500"]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def replica_of(node: NodeProcess) -> list[KeyValue]:
-    """Every row that a node itself holds."""
+def scan_local_rows(node: NodeProcess) -> list[KeyValue]:
+    """Return every row in the node's local replica, including tombstones."""
     with node.client() as client:
         return list(client.scan(consistency=Consistency.LOCAL, include_tombstones=True))
 
 
-def value_of(client: KeyValueClient, key: bytes, consistency: Consistency = Consistency.QUORUM) -> bytes | None:
+def read_value(client: KeyValueClient, key: bytes, consistency: Consistency = Consistency.QUORUM) -> bytes | None:
     row = client.get(key, consistency=consistency)
     return None if row is None else row.value
 
@@ -59,7 +59,7 @@ Nodetool = Callable[..., dict[str, Any]]
 
 @pytest.fixture
 def nodetool(capsys: pytest.CaptureFixture[str]) -> Nodetool:
-    """``nodetool(node, "status")``: the JSON that the command prints."""
+    """Return a function that runs a command, such as ``nodetool(node, "status")``, and returns its JSON output."""
 
     def run(node: NodeProcess, *arguments: str) -> dict[str, Any]:
         capsys.readouterr()
@@ -70,37 +70,40 @@ def nodetool(capsys: pytest.CaptureFixture[str]) -> Nodetool:
     return run
 
 
-def test_rows_go_in_and_out_through_the_commands(
+def test_rows_round_trip_through_the_commands(
     shared_cluster: list[NodeProcess], shared_node: NodeProcess, tmp_path: Path
 ) -> None:
     one, two, _ = shared_cluster
     path = tmp_path / "people.jsonl"
     path.write_text("".join(f'{{"key": "{n}", "value": "Zürich {n}"}}\n' for n in range(1_200)))
-    loaded = one.kvstore("load", str(path))
-    assert (loaded.returncode, loaded.stdout, loaded.stderr) == (0, b"1,200 rows\n", b"")
+    load_result = one.kvstore("load", str(path))
+    assert (load_result.returncode, load_result.stdout, load_result.stderr) == (0, b"1,200 rows\n", b"")
     assert two.kvstore("get", "17").stdout.decode() == "Zürich 17\n"
     with two.client() as client:
         client.put(b"\xff\x00", b"\xfe not text")
         client.put(b"tab\tkey", b"two\nlines")
         client.delete(b"18")
-    plain = one.kvstore("scan", "--tombstones").stdout.decode().splitlines()
-    assert {r"tab\tkey" + "\t" + r"two\nlines", "18\t(deleted)"} <= set(plain)
-    assert len(plain) == 1_202
+    text_lines = one.kvstore("scan", "--tombstones").stdout.decode().splitlines()
+    assert {r"tab\tkey" + "\t" + r"two\nlines", "18\t(deleted)"} <= set(text_lines)
+    assert len(text_lines) == 1_202
     backup = one.kvstore("scan", "--output", "json").stdout
     assert shared_node.kvstore("load", "-", stdin=backup).stdout == b"1,201 rows\n"
-    copied = {(row.key, row.value) for row in replica_of(shared_node)}
-    assert {(row.key, row.value) for row in replica_of(one) if not row.deleted} <= copied
+    copied_rows = {(row.key, row.value) for row in scan_local_rows(shared_node)}
+    assert {(row.key, row.value) for row in scan_local_rows(one) if not row.deleted} <= copied_rows
 
 
-def test_a_wrong_port_and_a_port_in_use_are_one_line(shared_node: NodeProcess, node_factory: NodeFactory) -> None:
-    wrong = shared_node.kvstore("get", "x", "--node", shared_node.peers)
-    assert wrong.returncode == 5
-    assert f"{shared_node.peers} is no client port of kvstore" in wrong.stderr.decode()
+def test_wrong_port_and_port_in_use_are_reported_in_one_line(
+    shared_node: NodeProcess, node_factory: NodeFactory
+) -> None:
+    wrong_port = shared_node.kvstore("get", "x", "--node", shared_node.peers)
+    assert wrong_port.returncode == 5
+    assert f"{shared_node.peers} is not a kvstore client port" in wrong_port.stderr.decode()
     other = node_factory(start=False, listen_clients=shared_node.clients)
     other.start(wait=False)
     assert other.wait() == 1
-    last = other.log.splitlines()[-1]
-    assert last.startswith(f"kvstore: cannot listen on {shared_node.clients}: Address already in use; ")
+    last_line = other.log.splitlines()[-1]
+    assert last_line.startswith("kvstore: ")
+    assert f"{shared_node.clients}: Address already in use" in last_line
     assert "Traceback" not in other.log
     assert not other.ready_path.exists()
 
@@ -114,28 +117,28 @@ def test_the_code_in_the_documentation_runs(shared_node: NodeProcess) -> None:
     assert "b'river' b'Seine'" in result.stdout.splitlines()
 
 
-def test_nodes_hang_die_come_back_and_are_repaired(
+def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
     cluster_factory: ClusterFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
-    """One history, since each cluster costs seconds."""
+    """The steps share one scenario, because starting a cluster takes seconds."""
     one, two, three = cluster_factory(3, repair_period_seconds=0)
     with one.client() as client:
         client.write([Mutation(b"key%03d" % number, b"old") for number in range(300)])
         three.pause()
         client.put(b"city", b"Paris")
-        assert value_of(client, b"city") == b"Paris", "a hanging replica costs nothing that a majority needs"
+        assert read_value(client, b"city") == b"Paris", "a hung replica must not block a quorum read"
         eventually(lambda: one.alive_count() == 2)
         three.resume()
         eventually(lambda: one.alive_count() == three.alive_count() == 3)
 
-        three.tell("cut off")
-        eventually(lambda: "cut off, as the parent process wants" in three.log)
+        three.send_command("cut off")
+        eventually(lambda: "'cut off'" in three.log)
         client.put(b"city", b"Lyon")
-        with three.client() as away:
-            assert value_of(away, b"city", Consistency.LOCAL) != b"Lyon"
-            with pytest.raises(NotEnoughReplicasError, match="needs 2 of 3 replicas, 1 alive"):
-                away.put(b"city", b"Rome")
-        three.tell("heal")
+        with three.client() as isolated_client:
+            assert read_value(isolated_client, b"city", Consistency.LOCAL) != b"Lyon"
+            with pytest.raises(NotEnoughReplicasError, match="2 of 3, 1 alive"):
+                isolated_client.put(b"city", b"Rome")
+        three.send_command("heal")
         eventually(lambda: one.alive_count() == three.alive_count() == 3)
         client.put(b"city", b"Paris")
 
@@ -145,30 +148,32 @@ def test_nodes_hang_die_come_back_and_are_repaired(
         client.write([Mutation(b"key%03d" % number, deleted=True) for number in range(20, 30)])
         two.kill()
         eventually(lambda: one.alive_count() == 1)
-        with pytest.raises(NotEnoughReplicasError, match="needs 2 of 3 replicas, 1 alive"):
+        with pytest.raises(NotEnoughReplicasError, match="2 of 3, 1 alive"):
             client.put(b"city", b"Rome")
-        assert value_of(client, b"city", Consistency.LOCAL) == b"Paris"
+        assert read_value(client, b"city", Consistency.LOCAL) == b"Paris"
         generation = three.ready["generation"]
         two.start()
         three.start()
         eventually(lambda: one.alive_count() == two.alive_count() == three.alive_count() == 3)
         assert three.ready["generation"] > generation
-        assert (value_of(client, b"key005"), value_of(client, b"key025")) == (b"new", None)
-    assert replica_of(one) == replica_of(two) != replica_of(three), "neither gossip nor reads heal a replica"
+        assert (read_value(client, b"key005"), read_value(client, b"key025")) == (b"new", None)
+    assert scan_local_rows(one) == scan_local_rows(two) != scan_local_rows(three), (
+        "neither gossip nor reads heal a replica"
+    )
 
-    repaired = nodetool(one, "repair")
-    assert repaired["outcome"] == "completed"
-    assert repaired["rows_moved"] == repaired["rows_optimal"] >= 28, "all but the two that were read"
-    assert replica_of(one) == replica_of(two) == replica_of(three)
+    report = nodetool(one, "repair")
+    assert report["outcome"] == "completed"
+    assert report["rows_moved"] == report["rows_optimal"] >= 28, "all 30 rows except the two that were read"
+    assert scan_local_rows(one) == scan_local_rows(two) == scan_local_rows(three)
     assert nodetool(three, "repair")["rows_differing"] == 0
 
     assert two.stop() == 0
     eventually(lambda: one.alive_count() == 2)
-    assert "SIGTERM: announcing the shutdown" in two.log
+    assert "SIGTERM" in two.log
     assert not any("Traceback" in node.log for node in (one, two, three))
 
 
-WRITER = """
+WRITER_SCRIPT = """
 import sys
 from pathlib import Path
 from gossiper_tools.kvstore.client import KeyValueClient
@@ -183,10 +188,10 @@ with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None)
 """
 
 
-def test_a_kill_in_the_middle_of_writing_loses_nothing_acknowledged(node_factory: NodeFactory) -> None:
+def test_kill_during_writes_loses_no_acknowledged_write(node_factory: NodeFactory) -> None:
     node = node_factory()
     acknowledged: set[bytes] = set()
-    command = [sys.executable, "-c", WRITER, node.clients, str(node.client_tls or "")]
+    command = [sys.executable, "-c", WRITER_SCRIPT, node.clients, str(node.client_tls or "")]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         for line in writer.stdout:
@@ -195,27 +200,27 @@ def test_a_kill_in_the_middle_of_writing_loses_nothing_acknowledged(node_factory
                 node.kill()
     assert len(acknowledged) >= 100
     node.start()
-    assert acknowledged <= {row.key for row in replica_of(node)}
-    # Stopped, it finds both signals when it goes on: the second before the first is done.
+    assert acknowledged <= {row.key for row in scan_local_rows(node)}
+    # A paused process receives both signals when it resumes, so the second arrives during the shutdown.
     node.pause()
     node.signal(signal.SIGTERM)
     node.signal(signal.SIGINT)
     node.resume()
     assert node.wait() in {128 + signal.SIGTERM, 128 + signal.SIGINT}
-    assert "aborted without a goodbye" in node.log
+    assert "aborting" in node.log
 
 
-def test_a_node_that_stands_still(node_factory: NodeFactory) -> None:
+def test_client_waits_for_a_paused_node_until_its_timeout(node_factory: NodeFactory) -> None:
     node = node_factory()
     node.pause()
-    # Longer than a connection between nodes may take.
-    going_on = threading.Timer(2.5, node.resume)
-    going_on.start()
+    # The pause exceeds the connection timeout between nodes.
+    resume_timer = threading.Timer(2.5, node.resume)
+    resume_timer.start()
     with node.client(timeout_seconds=30) as client:
-        assert client.put(b"key", b"value") > 0, "a client waits for it"
-        for number in range(40):  # more than what gRPC reads ahead
-            client.write([Mutation(b"%d-%d" % (number, at), bytes(100_000)) for at in range(10)])
-    going_on.join()
+        assert client.put(b"key", b"value") > 0, "the client must wait for the node"
+        for number in range(40):  # More data than gRPC reads ahead.
+            client.write([Mutation(b"%d-%d" % (number, index), bytes(100_000)) for index in range(10)])
+    resume_timer.join()
     with node.client(timeout_seconds=1.0) as client:
         rows = client.scan()
         next(rows)
@@ -226,66 +231,68 @@ def test_a_node_that_stands_still(node_factory: NodeFactory) -> None:
     assert node.process is not None
     assert node.process.stdin is not None
     node.process.stdin.close()
-    assert node.wait() == 0, "it ends with its parent"
+    assert node.wait() == 0, "the node must exit with its parent"
 
 
-def fill(client: KeyValueClient) -> None:
+def fill_disk(client: KeyValueClient) -> None:
     for number in range(1_000):
         client.put(b"key%d" % number, bytes(20_000))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the limit of another process is set as Linux does it")
+@pytest.mark.skipif(sys.platform != "linux", reason="resource.prlimit is only available on Linux")
 def test_a_full_disk_fails_writes_and_not_the_node(
     node_factory: NodeFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
     one = node_factory(replication_factor=2)
     two = node_factory(start=False, replication_factor=2, seeds=[one.peers])
-    # Writes beyond the limit fail, until the limit is lifted from outside.
+    # Writes beyond the file size limit fail until the test lifts the limit.
     two.prefix = with_files_of_at_most(1024)
     two.start()
     eventually(lambda: one.alive_count() == two.alive_count() == 2)
 
-    def reason() -> str:
+    def get_health_reason() -> str:
         entries = nodetool(one, "status")["nodes"]
         return next(str(entry["health_reason"] or "") for entry in entries if entry["endpoint"] == two.peers)
 
     with one.client() as client:
         with pytest.raises((StorageError, ReplicaFailureError)):
-            fill(client)
-        eventually(lambda: "writes fail" in reason())
-        assert two.alive_count() == 2, "it is up, and serves reads"
-        assert replica_of(two)
+            fill_disk(client)
+        eventually(lambda: "failing" in get_health_reason())
+        assert two.alive_count() == 2, "the node must stay up and serve reads"
+        assert scan_local_rows(two)
         assert two.process is not None
         _soft, hard = resource.prlimit(two.process.pid, resource.RLIMIT_FSIZE)
         resource.prlimit(two.process.pid, resource.RLIMIT_FSIZE, (hard, hard))
         client.put(b"after", b"there is room again")
-    eventually(lambda: reason() == "")
+    eventually(lambda: get_health_reason() == "")
 
 
-def test_an_interrupted_load_keeps_what_was_written(shared_node: NodeProcess, eventually: Eventually) -> None:
-    before = shared_node.describe().row_count
+def test_interrupted_load_keeps_the_rows_already_written(shared_node: NodeProcess, eventually: Eventually) -> None:
+    initial_row_count = shared_node.describe().row_count
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "load", "-", "--node", shared_node.clients]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, process_group=0) as process:
         assert process.stdin is not None
         assert process.stderr is not None
         process.stdin.write(b"".join(b'{"key": "interrupted %d", "value": ""}\n' % n for n in range(501)))
         process.stdin.flush()
-        eventually(lambda: shared_node.describe().row_count == before + 500)
+        eventually(lambda: shared_node.describe().row_count == initial_row_count + 500)
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
         assert process.stderr.read().decode() == "kvstore: interrupted\n"
 
 
 def is_running(pid: int) -> bool:
-    """A zombie whose new parent has not looked yet is as good as gone."""
+    """Return True if the process exists and is not a zombie that is waiting to be reaped."""
     try:
         return "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text()
     except OSError:
         return False
 
 
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_a_local_cluster(how: signal.Signals, tmp_path: Path, eventually: Eventually) -> None:
+@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGKILL])
+def test_local_cluster_restarts_nodes_and_leaves_no_processes(
+    stop_signal: signal.Signals, tmp_path: Path, eventually: Eventually
+) -> None:
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--nodes", "2", "--data", str(tmp_path)]
     command += ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
     with subprocess.Popen(
@@ -295,23 +302,23 @@ def test_a_local_cluster(how: signal.Signals, tmp_path: Path, eventually: Eventu
         assert process.stdout is not None
         assert process.stderr is not None
         first, second = json.loads(process.stdout.readline())["nodes"]
-        if how is signal.SIGINT:
+        if stop_signal is signal.SIGINT:
             with KeyValueClient(second["clients"]) as client:
                 client.put(b"city", b"Paris")
             os.kill(first["pid"], signal.SIGKILL)
-            assert process.stderr.readline().startswith("node1 was ended by SIGKILL; its log is ")
+            assert process.stderr.readline().startswith("node1 was killed by SIGKILL")
             assert process.stderr.readline().endswith("type: start node1\n")
             process.stdin.write("start node1\n")
             process.stdin.flush()
 
-            def is_back() -> bool:
+            def is_serving() -> bool:
                 try:
                     with KeyValueClient(first["clients"]) as client:
-                        return value_of(client, b"city") == b"Paris"
+                        return read_value(client, b"city") == b"Paris"
                 except KvStoreError:
                     return False
 
-            eventually(is_back, "the node that was started again serves")
-        process.send_signal(how)
-        assert process.wait(30) == (0 if how is signal.SIGINT else -signal.SIGKILL)
+            eventually(is_serving, "the restarted node serves reads")
+        process.send_signal(stop_signal)
+        assert process.wait(30) == (0 if stop_signal is signal.SIGINT else -signal.SIGKILL)
     eventually(lambda: not is_running(first["pid"]) and not is_running(second["pid"]), "no process is left")

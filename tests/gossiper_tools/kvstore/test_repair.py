@@ -1,4 +1,4 @@
-"""Repairs between whole nodes, in the test's own process."""
+"""Tests of repairs between complete in-process nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
-from kv_nodes import Nodes, client_of, until
+from kv_nodes import InProcessNodes, create_client, wait_until
 
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
@@ -20,46 +20,46 @@ from gossiper_tools.kvstore.versions import version_at
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with Nodes(tmp_path) as made:
-        yield made
+async def nodes(tmp_path: Path) -> AsyncIterator[InProcessNodes]:
+    async with InProcessNodes(tmp_path) as nodes:
+        yield nodes
 
 
-async def two_nodes(nodes: Nodes, **settings: object) -> list[KvStoreNode]:
-    """The first has 400 rows that the other lacks."""
-    first, second = await nodes.cluster("1", "2", repair_period_seconds=0.0, **settings)
-    await until(lambda: all(len(node.membership.ranges(KEYSPACE)) >= 2 for node in (first, second)))
-    old = version_at(time.time() - 60)
-    first.store.apply([Row(b"key%d" % number, old + number, bytes(200), False) for number in range(400)])
+async def start_diverged_nodes(nodes: InProcessNodes, **settings: object) -> list[KvStoreNode]:
+    """Start two nodes, and give the first one 400 rows that the second lacks."""
+    first, second = await nodes.start_cluster("1", "2", repair_period_seconds=0.0, **settings)
+    await wait_until(lambda: all(len(node.membership.ranges(KEYSPACE)) >= 2 for node in (first, second)))
+    base_version = version_at(time.time() - 60)
+    first.store.apply([Row(b"key%d" % number, base_version + number, bytes(200), False) for number in range(400)])
     return [first, second]
 
 
-async def repair(node: KvStoreNode) -> RepairUpdate:
+async def run_repair(node: KvStoreNode) -> RepairUpdate:
     async with aclosing(node.repair.repair(KEYSPACE)) as updates:
         return [update async for update in updates][-1]
 
 
-async def test_a_repair_brings_rows_and_the_node_tells_of_it(nodes: Nodes) -> None:
-    first, second = await two_nodes(nodes)
-    last = await repair(second)
-    assert last.state is RepairState.COMPLETED, last.message
-    assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (400, 400)
+async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProcessNodes) -> None:
+    first, second = await start_diverged_nodes(nodes)
+    final_update = await run_repair(second)
+    assert final_update.state is RepairState.COMPLETED, final_update.message
+    assert (final_update.statistics.rows_moved, final_update.statistics.rows_optimal) == (400, 400)
     series = dict(second.gossiper.metrics.snapshot())
     assert series["kvstore_rows"] == second.store.row_count == 400
     assert series['antientropy_rows_moved_total{keyspace="kv"}'] == 400
     assert all(summary.repaired_at is not None for summary in await second.repair.summarize(KEYSPACE))
-    async with client_of(second) as client:
+    async with create_client(second) as client:
         await client.put(b"written", b"")
-        assert (await repair(first)).state is RepairState.COMPLETED
+        assert (await run_repair(first)).state is RepairState.COMPLETED
 
 
-async def test_a_node_that_stops_during_a_repair_stops_cleanly(nodes: Nodes) -> None:
-    _, second = await two_nodes(nodes, repair_bytes_per_second=500.0)
-    repairing = asyncio.create_task(repair(second))
+async def test_node_stops_cleanly_during_a_repair(nodes: InProcessNodes) -> None:
+    _, second = await start_diverged_nodes(nodes, repair_bytes_per_second=500.0)
+    repair_task = asyncio.create_task(run_repair(second))
     async with asyncio.timeout(60):
         while not any(info.state is RepairState.STREAMING for info in await second.repair.active_repairs()):
             await asyncio.sleep(0.02)
         await nodes.stop("2")
         with pytest.raises(ServiceStoppedError):
-            await repairing
+            await repair_task
     assert not {task for task in asyncio.all_tasks() if "antientropy-session" in task.get_name()}

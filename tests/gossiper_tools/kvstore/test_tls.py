@@ -1,4 +1,4 @@
-"""Nodes, clients and operators of the key-value store with certificates."""
+"""Tests of the key-value store with TLS certificates for nodes, clients and operators."""
 
 from __future__ import annotations
 
@@ -16,55 +16,57 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 from commands import run_nodetool
-from kv_nodes import Nodes
+from kv_nodes import InProcessNodes
 
 from gossiper.cli.main import main as gossiper
-from gossiper.core.application_states import removed_value
+from gossiper.core.application_states import format_removed_status
 from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.wire.codec import encode
 from gossiper.wire.signatures import StateSignatures
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore
-from gossiper_tools.kvstore.devcluster.processes import give_certificates, start_cluster
+from gossiper_tools.kvstore.devcluster.processes import configure_tls, start_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.nodetool.main import main as nodetool
-from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
 
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory, NodeProcess
 
 
-def certificates(directory: Path) -> Path:
-    make_authority(directory, "test")
+def create_certificates(directory: Path) -> Path:
+    create_ca(directory, "test")
     for name in "a", "b":
-        issue(directory, directory / name, "node", hosts=["127.0.0.1"])
-    issue(directory, directory / "web", "client", name="web")
-    issue(directory, directory / "alice", "operator", name="alice")
+        issue_certificate(directory, directory / name, "node", hosts=["127.0.0.1"])
+    issue_certificate(directory, directory / "web", "client", name="web")
+    issue_certificate(directory, directory / "alice", "operator", name="alice")
     return directory
 
 
-async def test_each_certificate_opens_what_it_is_for(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    tls = certificates(tmp_path / "tls")
-    async with Nodes(tmp_path, capsys) as nodes:
+async def test_each_certificate_grants_only_the_access_of_its_role(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    tls = create_certificates(tmp_path / "tls")
+    async with InProcessNodes(tmp_path, capsys) as nodes:
         a = await nodes.start("a", tls=tls / "a", replication_factor=2)
-        b = await nodes.start("b", tls=tls / "b", replication_factor=2, seeds=(nodes.address("a"),))
-        await nodes.see_each_other(a, b)
+        b = await nodes.start("b", tls=tls / "b", replication_factor=2, seeds=(nodes.get_address("a"),))
+        await nodes.wait_until_alive(a, b)
         async with AsyncKeyValueClient(a.addresses.clients, tls=tls / "web") as client:
             await client.put(b"city", b"Paris")  # acknowledged by both nodes
             assert (await client.get(b"city")) is not None
-        for wrong, said in (None, "--tls must name"), (tls / "b", "PERMISSION_DENIED"):
-            async with AsyncKeyValueClient(a.addresses.clients, tls=wrong) as client:
-                with pytest.raises(KvStoreError, match=said):
+        for wrong_tls, keyword in (None, "--tls must name"), (tls / "b", "PERMISSION_DENIED"):
+            async with AsyncKeyValueClient(a.addresses.clients, tls=wrong_tls) as client:
+                with pytest.raises(KvStoreError, match=keyword):
                     await client.get(b"city")
         port = a.addresses.admin.rpartition(":")[2]
         for name, status in ("alice", 0), ("web", 1):
-            ran = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
-            assert ran.status == status, ran
-            assert ("you are spiffe://test/client/web" in ran.err) == bool(status)
+            result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
+            assert result.status == status, result
+            assert ("denied for spiffe://test/client/web" in result.err) == bool(status)
 
 
-def test_the_commands_of_the_guide_make_what_they_say(
+def test_commands_in_the_security_guide_create_the_documented_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -77,11 +79,11 @@ def test_the_commands_of_the_guide_make_what_they_say(
     assert Tls(tmp_path / "tls" / "10.0.0.1").identity.name == host_id
     capsys.readouterr()
     assert gossiper(["tls", "init", "shop"]) == 1
-    assert "has an authority already" in capsys.readouterr().err
+    assert "already contains a CA" in capsys.readouterr().err
 
 
 @pytest.mark.process
-def test_a_secure_cluster_is_one_command(
+def test_secure_cluster_starts_with_one_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     options = ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
@@ -90,10 +92,10 @@ def test_a_secure_cluster_is_one_command(
         try:
             assert cluster.stdout is not None
             node = json.loads(cluster.stdout.readline())["nodes"][0]
-            put = ["put", "city", "Paris", "--node", node["clients"]]
-            assert kvstore(put) == 5
+            put_command = ["put", "city", "Paris", "--node", node["clients"]]
+            assert kvstore(put_command) == 5
             monkeypatch.setenv("KVSTORE_TLS", str(tmp_path / "tls" / "operator"))
-            assert kvstore(put) == 0
+            assert kvstore(put_command) == 0
             assert nodetool(["-p", node["admin"].rpartition(":")[2], "status"]) == 0
             assert capfd.readouterr().out.count("\nUN ") == 3
         finally:
@@ -101,7 +103,7 @@ def test_a_secure_cluster_is_one_command(
 
 
 @pytest.mark.process
-def test_a_member_cannot_speak_for_others_and_operators_remove(
+def test_members_cannot_forge_state_and_only_operators_can_remove_nodes(
     node_factory: NodeFactory,
     eventually: Callable[..., None],
     tmp_path: Path,
@@ -109,45 +111,50 @@ def test_a_member_cannot_speak_for_others_and_operators_remove(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     a, b, c = nodes = [node_factory(start=False) for _ in range(3)]
-    give_certificates(nodes, tmp_path / "tls", "test")
+    configure_tls(nodes, tmp_path / "tls", "test")
     start_cluster(nodes)
-    liar = Tls(tmp_path / "tls" / c.name)
+    attacker = Tls(tmp_path / "tls" / c.name)
 
-    def seen(by: NodeProcess, of: NodeProcess) -> dict[str, Any]:
-        assert nodetool(["-p", by.admin, "--output", "json", "gossipinfo"]) == 0
-        told = json.loads(capfd.readouterr().out)["endpoints"]
-        found: dict[str, Any] = next(each for each in told if each["endpoint"] == of.peers)
-        return found | {state["key"]: state["value"] for state in found["states"]}
+    def get_gossip_state(observer: NodeProcess, subject: NodeProcess) -> dict[str, Any]:
+        assert nodetool(["-p", observer.admin, "--output", "json", "gossipinfo"]) == 0
+        entries = json.loads(capfd.readouterr().out)["endpoints"]
+        endpoint_info: dict[str, Any] = next(entry for entry in entries if entry["endpoint"] == subject.peers)
+        return endpoint_info | {state["key"]: state["value"] for state in endpoint_info["states"]}
 
-    # Whoever has the files of one node tells all others that another one is gone, removed, or somebody else.
-    victim, generation = seen(a, b), seen(a, c)["generation"]
+    # An attacker with one node's key claims that another node has shut down, restarted or been removed.
+    victim, generation = get_gossip_state(a, b), get_gossip_state(a, c)["generation"]
     host_id = victim["HOST_ID"]
-    lies = [
+    forgeries = [
         (victim["generation"], {"STATUS": "shutdown,true", "HOST_ID": host_id}),
         (victim["generation"] + 1, {"STATUS": "NORMAL", "HOST_ID": host_id}),
-        (victim["generation"] + 1, {"STATUS": removed_value(host_id, time.time()), "REMOVED_BY": liar.identity.name}),
+        (
+            victim["generation"] + 1,
+            {"STATUS": format_removed_status(host_id, time.time()), "REMOVED_BY": attacker.identity.name},
+        ),
     ]
     sender = Sender("test", 1, c.peers, generation)
-    for target, (wrong, values) in itertools.product((a, b), lies):
+    for target, (forged_generation, values) in itertools.product((a, b), forgeries):
         version = (victim["heartbeat"] + 1) << 4
         pairs = tuple((key, VersionedValue(version, value)) for key, value in values.items())
-        state = EndpointState(b.peers, wrong, 100, victim["heartbeat"] + 1, 0, version, pairs, version, reset=True)
-        message = encode(GossipDigestAck2(sender, (StateSignatures(liar).sign(state),)))
-        with grpc.secure_channel(target.peers, liar.credentials()) as channel:
-            told: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
-            told(message, timeout=10)
-    line = f"refused what {c.peers} (host id {liar.identity.name}) says of {b.peers}"
-    eventually(lambda: line in a.log and line in b.log)
+        state = EndpointState(
+            b.peers, forged_generation, 100, victim["heartbeat"] + 1, 0, version, pairs, version, reset=True
+        )
+        message = encode(GossipDigestAck2(sender, (StateSignatures(attacker).sign(state),)))
+        with grpc.secure_channel(target.peers, attacker.credentials()) as channel:
+            deliver: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
+            deliver(message, timeout=10)
+    pattern = re.compile(".*".join(map(re.escape, ("forged", c.peers, attacker.identity.name, b.peers))))
+    eventually(lambda: all(pattern.search(node.log) for node in (a, b)))
     for node in a, b:
-        assert seen(node, b)["generation"] == victim["generation"]
+        assert get_gossip_state(node, b)["generation"] == victim["generation"]
         assert node.alive_count() == 3
 
     c.kill()
     eventually(lambda: a.alive_count() == b.alive_count() == 2)
-    remove = ["-p", a.admin, "removenode", liar.identity.name]
-    assert nodetool(remove) == 1
-    assert "with TLS an operator has to sign this" in capfd.readouterr().err
+    remove_command = ["-p", a.admin, "removenode", attacker.identity.name]
+    assert nodetool(remove_command) == 1
+    assert "signed by an operator" in capfd.readouterr().err
     monkeypatch.setenv("KVSTORE_TLS", str(tmp_path / "tls" / "operator"))
-    assert nodetool(remove) == 0
+    assert nodetool(remove_command) == 0
     assert capfd.readouterr().out.startswith("Removed ")
-    eventually(lambda: seen(b, c)["STATUS"].startswith("removed,"))
+    eventually(lambda: get_gossip_state(b, c)["STATUS"].startswith("removed,"))

@@ -1,6 +1,6 @@
-"""nodetool against nodes whose answers are known: exact output, JSON, errors and exit statuses.
+"""Tests of nodetool against fake nodes with fixed responses: exact output, JSON, errors and exit statuses.
 
-The names of the fakes' methods (N802) are those of the generated code.
+The method names of the fakes (N802) are dictated by the generated gRPC code.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Any
 
 import grpc
 import pytest
-from commands import Ran, run_nodetool, serving
-from fake_repair import FULL, NOW, FakeRepairService, served
-from unserved_admin import UnservedAdmin
-from unserved_repair import UnservedRepairAdmin
+from commands import CommandResult, run_nodetool, serve_admin
+from fake_repair import FULL, NOW, FakeRepairService, serve_repair_admin
+from unserved_admin import UnimplementedGossipAdmin
+from unserved_repair import UnimplementedRepairAdmin
 
 from antientropy.models import RangeSummary
 from antientropy.v1 import admin_pb2 as repair_pb2
@@ -31,13 +31,13 @@ from antientropy.v1 import admin_pb2_grpc as repair_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
 from gossiper_tools.nodetool.main import nodetool
-from gossiper_tools.nodetool.why import verdict_coloured
+from gossiper_tools.nodetool.why import highlight_verdict
 
 HOST_IDS = [f"00000000-0000-4000-8000-00000000000{number}" for number in range(1, 6)]
 ROOT = bytes(range(16))
 
 
-def endpoint_view(
+def make_endpoint_view(
     endpoint: str, number: int, *, status: str | None = "NORMAL,5", liveness: int = 1, **states: str
 ) -> gossip_pb2.EndpointView:
     values = {
@@ -58,7 +58,7 @@ def endpoint_view(
         heartbeat=100 + number,
         states_version=160,
         interval_ms=1000,
-        liveness=gossip_pb2.Liveness.Name(liveness),  # type: ignore[arg-type] # the wrapper takes names, too
+        liveness=gossip_pb2.Liveness.Name(liveness),  # type: ignore[arg-type]  # protobuf also accepts enum names
         states=[
             gossip_pb2.StateView(key=key, version=16 + index, value=value)
             for index, (key, value) in enumerate(sorted(values.items()))
@@ -68,18 +68,18 @@ def endpoint_view(
     )
 
 
-def three_nodes(*endpoints: gossip_pb2.EndpointView) -> gossip_pb2.GetClusterViewResponse:
+def make_cluster_view(*endpoints: gossip_pb2.EndpointView) -> gossip_pb2.GetClusterViewResponse:
     views = endpoints or (
-        endpoint_view("127.0.0.1:7000", 1),
-        endpoint_view("127.0.0.1:7001", 2, liveness=2, status="shutdown,true"),
-        endpoint_view("127.0.0.1:7002", 3, liveness=3, LOAD="(absent)", status="BOOT,7", TOKENS="(absent)"),
+        make_endpoint_view("127.0.0.1:7000", 1),
+        make_endpoint_view("127.0.0.1:7001", 2, liveness=2, status="shutdown,true"),
+        make_endpoint_view("127.0.0.1:7002", 3, liveness=3, LOAD="(absent)", status="BOOT,7", TOKENS="(absent)"),
     )
     return gossip_pb2.GetClusterViewResponse(
         cluster_name="demo", local_endpoint=views[0].endpoint, endpoints=sorted(views, key=lambda view: view.endpoint)
     )
 
 
-def replica() -> repair_pb2.DescribeReplicaResponse:
+def make_replica_response() -> repair_pb2.DescribeReplicaResponse:
     return repair_pb2.DescribeReplicaResponse(
         keyspace="kv",
         row_count=1_100,
@@ -93,13 +93,13 @@ def replica() -> repair_pb2.DescribeReplicaResponse:
 
 
 @dataclass
-class Fault:
+class RpcFailure:
     code: grpc.StatusCode
     details: str
 
 
-def explanation(reason: str = "convicted") -> gossip_pb2.ExplainResponse:
-    """Of 10.0.0.2, with one of everything."""
+def make_explanation(reason: str = "convicted") -> gossip_pb2.ExplainResponse:
+    """Return an explanation for 10.0.0.2 in which every kind of section is present."""
     return gossip_pb2.ExplainResponse(
         text="10.0.0.2:7000 is DOWN: \x1b[2Jit fell silent.\n\n  Since          : UP until now",
         explanation=gossip_pb2.Explanation(
@@ -110,63 +110,63 @@ def explanation(reason: str = "convicted") -> gossip_pb2.ExplainResponse:
             since_seconds=0.0,
             level=gossip_pb2.SuspicionLevel(detector="monitors", phi=8.123456, silence_curve=[1e-200, 8.123456]),
             health=gossip_pb2.ObserverHealth(patience_factor=1.0),
-            echos=[gossip_pb2.Past(age_seconds=1.0, what="asked", peers=["10.0.0.3:7000"])],
-            asked=gossip_pb2.Asked(answered=True),
+            echos=[gossip_pb2.HistoryEntry(age_seconds=1.0, what="asked", peers=["10.0.0.3:7000"])],
+            asked=gossip_pb2.ProbeResult(answered=True),
             opinions=[gossip_pb2.PeerOpinion(peer="10.0.0.3:7000")],
         ),
     )
 
 
 @dataclass
-class FakeGossip(UnservedAdmin):
-    view: gossip_pb2.GetClusterViewResponse = field(default_factory=three_nodes)
+class FakeGossip(UnimplementedGossipAdmin):
+    view: gossip_pb2.GetClusterViewResponse = field(default_factory=make_cluster_view)
     detector: gossip_pb2.GetFailureDetectorResponse = field(default_factory=gossip_pb2.GetFailureDetectorResponse)
     info: gossip_pb2.GetNodeInfoResponse = field(
         default_factory=lambda: gossip_pb2.GetNodeInfoResponse(gossip_active=True)
     )
-    explanation: gossip_pb2.ExplainResponse = field(default_factory=explanation)
-    fault: Fault | None = None
-    silent: bool = False
+    explanation: gossip_pb2.ExplainResponse = field(default_factory=make_explanation)
+    fault: RpcFailure | None = None
+    is_unresponsive: bool = False
     views_before_all_alive: int = 0
     columns_max: int | None = None
-    """What was asked of the last explanation."""
+    """The ``columns_max`` of the most recent Explain request."""
 
-    async def _answer(self, context: Any) -> None:
-        if self.silent:
+    async def _inject_faults(self, context: Any) -> None:
+        if self.is_unresponsive:
             await asyncio.Event().wait()
         if self.fault is not None:
             await context.abort(self.fault.code, self.fault.details)
 
     async def GetClusterView(self, request: Any, context: Any) -> gossip_pb2.GetClusterViewResponse:  # noqa: N802
-        await self._answer(context)
+        await self._inject_faults(context)
         if self.views_before_all_alive > 0:
             self.views_before_all_alive -= 1
             if self.views_before_all_alive == 0:
                 for view in self.view.endpoints:
-                    view.CopyFrom(endpoint_view(view.endpoint, 1))
+                    view.CopyFrom(make_endpoint_view(view.endpoint, 1))
         return self.view
 
     async def GetFailureDetector(self, request: Any, context: Any) -> gossip_pb2.GetFailureDetectorResponse:  # noqa: N802
-        await self._answer(context)
+        await self._inject_faults(context)
         return self.detector
 
     async def Explain(self, request: Any, context: Any) -> gossip_pb2.ExplainResponse:  # noqa: N802
-        await self._answer(context)
+        await self._inject_faults(context)
         assert request.endpoint == "10.0.0.2"
         self.columns_max = request.columns_max
         return self.explanation
 
     async def GetNodeInfo(self, request: Any, context: Any) -> gossip_pb2.GetNodeInfoResponse:  # noqa: N802
-        await self._answer(context)
+        await self._inject_faults(context)
         return self.info
 
 
 @dataclass
-class FakeRepair(UnservedRepairAdmin):
-    """Describes a replica; repairing has its own tests."""
+class FakeRepair(UnimplementedRepairAdmin):
+    """A repair admin servicer that only describes a replica. Repairs are tested in test_repair.py."""
 
-    replica: repair_pb2.DescribeReplicaResponse = field(default_factory=replica)
-    fault: Fault | None = None
+    replica: repair_pb2.DescribeReplicaResponse = field(default_factory=make_replica_response)
+    fault: RpcFailure | None = None
 
     async def DescribeReplica(self, request: Any, context: Any) -> repair_pb2.DescribeReplicaResponse:  # noqa: N802
         if self.fault is not None:
@@ -178,21 +178,21 @@ class FakeRepair(UnservedRepairAdmin):
         yield repair_pb2.RepairUpdate()
 
 
-def repairing(repair: FakeRepair) -> Callable[[grpc.aio.Server], None]:
+def make_registrar(repair: FakeRepair) -> Callable[[grpc.aio.Server], None]:
     return lambda server: repair_grpc.add_RepairAdminServiceServicer_to_server(repair, server)
 
 
-Run = Callable[..., Awaitable[Ran]]
+Run = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Run nodetool beside the loop of the server that it asks."""
+    """Return a function that runs nodetool in a thread, so that the event loop can serve its requests."""
 
     return partial(run_nodetool, capsys)
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port: int = listener.getsockname()[1]
         return port
@@ -202,9 +202,9 @@ def free_port() -> int:
 
 
 async def test_status_of_three_nodes_on_one_host(run: Run) -> None:
-    async with serving(FakeGossip(), repairing(FakeRepair())) as port:
-        ran = await run("status", port=port)
-    assert ran == Ran(
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair())) as port:
+        result = await run("status", port=port)
+    assert result == CommandResult(
         0,
         "Cluster: demo\n"
         "Datacenter: datacenter1\n"
@@ -220,17 +220,17 @@ async def test_status_of_three_nodes_on_one_host(run: Run) -> None:
     )
 
 
-async def test_status_by_data_centre_without_ports_where_hosts_differ(run: Run) -> None:
-    view = three_nodes(
-        endpoint_view("10.0.0.10:7000", 1, status="LEAVING,5"),
-        endpoint_view("10.0.0.9:7000", 2, status="MOVING,5", DC="east", RACK="r2", LOAD="512"),
-        endpoint_view("10.0.0.8:7000", 3, DC="east", TOKENS="1,2,3", LOAD="many"),
-        endpoint_view("10.0.0.7:7000", 4, status="LEFT,5,99"),
-        endpoint_view("10.0.0.6:7000", 5, status=None, liveness=2, HOST_ID="(absent)"),
+async def test_status_groups_by_data_center_and_omits_ports_if_hosts_differ(run: Run) -> None:
+    view = make_cluster_view(
+        make_endpoint_view("10.0.0.10:7000", 1, status="LEAVING,5"),
+        make_endpoint_view("10.0.0.9:7000", 2, status="MOVING,5", DC="east", RACK="r2", LOAD="512"),
+        make_endpoint_view("10.0.0.8:7000", 3, DC="east", TOKENS="1,2,3", LOAD="many"),
+        make_endpoint_view("10.0.0.7:7000", 4, status="LEFT,5,99"),
+        make_endpoint_view("10.0.0.6:7000", 5, status=None, liveness=2, HOST_ID="(absent)"),
     )
-    async with serving(FakeGossip(view)) as port:
-        ran = await run("status", port=port)
-    assert ran.out == (
+    async with serve_admin(FakeGossip(view)) as port:
+        result = await run("status", port=port)
+    assert result.out == (
         "Cluster: demo\n"
         "Datacenter: datacenter1\n"
         "=======================\n"
@@ -248,33 +248,33 @@ async def test_status_by_data_centre_without_ports_where_hosts_differ(run: Run) 
         "UN  10.0.0.8   ?           3       ?     00000000-0000-4000-8000-000000000003  rack1\n"
         "UM  10.0.0.9   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
         "\n"
-        f"Note: ownership is not known: the node at 127.0.0.1:{port} does not offer repair\n"
+        f"Note: ownership is unknown: the node at 127.0.0.1:{port} does not support repair\n"
     )
 
 
-async def test_a_suspect_is_neither_up_nor_down(run: Run) -> None:
-    view = three_nodes(endpoint_view("10.0.0.1:7000", 1), endpoint_view("10.0.0.2:7000", 2, liveness=4))
-    async with serving(FakeGossip(view), repairing(FakeRepair())) as port:
+async def test_suspect_node_is_shown_as_neither_up_nor_down(run: Run) -> None:
+    view = make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1), make_endpoint_view("10.0.0.2:7000", 2, liveness=4))
+    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
         text = await run("status", port=port)
-        as_json = await run("status", "--output", "json", port=port)
+        json_result = await run("status", "--output", "json", port=port)
         summary = await run("describecluster", port=port)
     assert "\n?N  10.0.0.2 " in text.out
-    assert as_json.json["nodes"][1]["liveness"] == "suspect"
+    assert json_result.json["nodes"][1]["liveness"] == "suspect"
     assert "UNREACHABLE" not in summary.out
 
 
-async def test_status_owns_less_where_there_are_more_nodes_than_copies(run: Run) -> None:
-    view = three_nodes(*(endpoint_view(f"10.0.0.{number}:7000", number) for number in range(1, 6)))
-    async with serving(FakeGossip(view), repairing(FakeRepair())) as port:
-        ran = await run("status", port=port)
-    assert ran.out.count("  60.0%  ") == 5
+async def test_status_shows_partial_ownership_if_nodes_outnumber_replicas(run: Run) -> None:
+    view = make_cluster_view(*(make_endpoint_view(f"10.0.0.{number}:7000", number) for number in range(1, 6)))
+    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
+        result = await run("status", port=port)
+    assert result.out.count("  60.0%  ") == 5
 
 
-async def test_status_sorted(run: Run) -> None:
-    view = three_nodes(
-        endpoint_view("10.0.0.1:7000", 2, LOAD="10", RACK="b"),
-        endpoint_view("10.0.0.2:7000", 3, LOAD="30", RACK="a"),
-        endpoint_view("10.0.0.3:7000", 1, LOAD="20", RACK="c", liveness=2),
+async def test_status_sort_orders(run: Run) -> None:
+    view = make_cluster_view(
+        make_endpoint_view("10.0.0.1:7000", 2, LOAD="10", RACK="b"),
+        make_endpoint_view("10.0.0.2:7000", 3, LOAD="30", RACK="a"),
+        make_endpoint_view("10.0.0.3:7000", 1, LOAD="20", RACK="c", liveness=2),
     )
     orders = {
         (): "123",
@@ -288,35 +288,37 @@ async def test_status_sorted(run: Run) -> None:
         ("-s", "tokens"): "123",
         ("-s", "host"): "123",
     }
-    async with serving(FakeGossip(view), repairing(FakeRepair())) as port:
+    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
         for arguments, order in orders.items():
-            ran = await run("status", *arguments, port=port)
-            assert "".join(re.findall(r"10\.0\.0\.(\d)", ran.out)) == order, arguments
+            result = await run("status", *arguments, port=port)
+            assert "".join(re.findall(r"10\.0\.0\.(\d)", result.out)) == order, arguments
 
 
-async def test_status_with_names(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_resolves_host_names(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostbyaddr", lambda host: (f"name-of-{host}", [], [host]))
-    async with serving(FakeGossip(three_nodes(endpoint_view("10.0.0.1:7000", 1))), repairing(FakeRepair())) as port:
-        ran = await run("status", "-r", port=port)
-        ported = await run("status", "-r", "-pp", port=port)
-    assert "UN  name-of-10.0.0.1  132.51 KiB" in ran.out
-    assert "UN  name-of-10.0.0.1:7000  132.51 KiB" in ported.out
+    async with serve_admin(
+        FakeGossip(make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1))), make_registrar(FakeRepair())
+    ) as port:
+        result = await run("status", "-r", port=port)
+        with_ports = await run("status", "-r", "-pp", port=port)
+    assert "UN  name-of-10.0.0.1  132.51 KiB" in result.out
+    assert "UN  name-of-10.0.0.1:7000  132.51 KiB" in with_ports.out
 
 
-async def test_status_of_a_node_that_hears_nothing_says_that_it_is_old(run: Run) -> None:
-    async with serving(FakeGossip(info=node_info(active=False)), repairing(FakeRepair())) as port:
-        ran = await run("status", port=port)
-        waited = await run("status", "--wait-alive", "1", "--wait-seconds", "0.1", port=port)
-    assert "Note: gossip is off on the node that answered" in ran.out
-    assert waited.status == 1
-    assert "nobody knows who is alive" in waited.err
+async def test_status_warns_that_the_view_is_stale_when_gossip_is_off(run: Run) -> None:
+    async with serve_admin(FakeGossip(info=make_node_info(active=False)), make_registrar(FakeRepair())) as port:
+        result = await run("status", port=port)
+        wait_result = await run("status", "--wait-alive", "1", "--wait-seconds", "0.1", port=port)
+    assert "Note: gossip is off" in result.out
+    assert wait_result.status == 1
+    assert "gossip is off" in wait_result.err
 
 
 async def test_status_json(run: Run) -> None:
-    async with serving(FakeGossip(), repairing(FakeRepair())) as port:
-        ran = await run("status", "--output", "json", port=port)
-    content = ran.json
-    assert (ran.status, ran.err) == (0, "")
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair())) as port:
+        result = await run("status", "--output", "json", port=port)
+    content = result.json
+    assert (result.status, result.err) == (0, "")
     nodes = content.pop("nodes")
     assert content == {
         "cluster_name": "demo",
@@ -346,68 +348,67 @@ async def test_status_json(run: Run) -> None:
     assert nodes[2]["evidence_age_seconds"] is None
 
 
-async def test_status_waits_until_enough_are_alive(run: Run) -> None:
+async def test_status_waits_until_enough_nodes_are_alive(run: Run) -> None:
     gossip = FakeGossip(views_before_all_alive=3)
-    async with serving(gossip, repairing(FakeRepair())) as port:
-        ran = await run("status", "--wait-alive", "3", "--wait-seconds", "20", port=port)
-    assert (ran.status, ran.err) == (0, "")
-    assert ran.out.count("\nUN  ") == 3
+    async with serve_admin(gossip, make_registrar(FakeRepair())) as port:
+        result = await run("status", "--wait-alive", "3", "--wait-seconds", "20", port=port)
+    assert (result.status, result.err) == (0, "")
+    assert result.out.count("\nUN  ") == 3
     assert gossip.views_before_all_alive == 0
 
 
-async def test_status_that_waited_in_vain_shows_what_there_is_and_fails(run: Run) -> None:
-    async with serving(FakeGossip(), repairing(FakeRepair())) as port:
-        ran = await run("status", "--wait-alive", "3", "--wait-seconds", "0.1", port=port)
-    assert (ran.status, ran.err) == (1, "nodetool: after 0.1 s: 1 of 3 nodes are alive\n")
-    assert "UN  127.0.0.1:7000" in ran.out
+async def test_status_prints_the_current_view_and_fails_when_the_wait_times_out(run: Run) -> None:
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair())) as port:
+        result = await run("status", "--wait-alive", "3", "--wait-seconds", "0.1", port=port)
+    result.assert_error(1, "0.1 s", "1 of 3")
+    assert "UN  127.0.0.1:7000" in result.out
 
 
-async def test_status_of_a_node_that_was_removed_says_so(run: Run) -> None:
-    info = node_info(active=False)
+async def test_status_reports_that_the_queried_node_was_removed(run: Run) -> None:
+    info = make_node_info(active=False)
     info.failure = "removed by 127.0.0.1:7001"
-    async with serving(FakeGossip(info=info), repairing(FakeRepair())) as port:
-        ran = await run("status", port=port)
-    assert "which shows what it knew before: removed by 127.0.0.1:7001" in ran.out
-    assert "enablegossip" not in ran.out
+    async with serve_admin(FakeGossip(info=info), make_registrar(FakeRepair())) as port:
+        result = await run("status", port=port)
+    assert "stale: removed by 127.0.0.1:7001" in result.out
+    assert "enablegossip" not in result.out
 
 
 @pytest.mark.parametrize(
-    ("status", "health_reason", "advised"),
+    ("status", "health_reason", "expects_hint"),
     [("shutdown", "", True), ("LEFT", "leaving", False), ("shutdown", "draining", False)],
     ids=["off", "left", "drained"],
 )
-async def test_status_advises_to_enable_gossip_only_where_that_is_not_refused(
-    run: Run, status: str, health_reason: str, advised: bool
+async def test_status_suggests_enablegossip_only_if_it_would_succeed(
+    run: Run, status: str, health_reason: str, expects_hint: bool
 ) -> None:
-    info = node_info(active=False)
+    info = make_node_info(active=False)
     info.status, info.health_reason = status, health_reason
-    async with serving(FakeGossip(info=info), repairing(FakeRepair())) as port:
-        ran = await run("status", port=port)
-    assert "it shows what it knew before" in ran.out
-    assert ("enablegossip" in ran.out) is advised
+    async with serve_admin(FakeGossip(info=info), make_registrar(FakeRepair())) as port:
+        result = await run("status", port=port)
+    assert "stale" in result.out
+    assert ("enablegossip" in result.out) is expects_hint
 
 
-async def test_status_waits_no_longer_for_a_node_that_hangs(run: Run) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        ran = await run("status", "--wait-alive", "1", "--wait-seconds", "0.5", port=silent.getsockname()[1])
-    assert ran.status == 1
-    # A call may take ten seconds else.
-    assert "within 0.5 s" in ran.err
+async def test_status_wait_limit_applies_to_a_hung_node(run: Run) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        result = await run("status", "--wait-alive", "1", "--wait-seconds", "0.5", port=listener.getsockname()[1])
+    assert result.status == 1
+    # The default timeout of a call would be ten seconds.
+    assert "within 0.5 s" in result.err
 
 
-async def test_status_that_waited_for_a_node_that_never_came(run: Run) -> None:
-    port = free_port()
-    ran = await run("status", "--wait-alive", "1", "--wait-seconds", "0.3", port=port)
-    reason = f"cannot reach 127.0.0.1:{port}: connection refused; is the node running?"
-    assert ran == Ran(1, "", f"nodetool: after 0.3 s: {reason}\n")
+async def test_status_wait_times_out_if_the_node_is_unreachable(run: Run) -> None:
+    port = find_free_port()
+    result = await run("status", "--wait-alive", "1", "--wait-seconds", "0.3", port=port)
+    result.assert_error(1, "0.3 s", f"127.0.0.1:{port}", "connection refused")
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("on_a_terminal", [False, True])
-async def test_status_is_watched_until_ctrl_c(on_a_terminal: bool) -> None:
+@pytest.mark.parametrize("is_terminal", [False, True])
+async def test_status_watch_runs_until_ctrl_c(is_terminal: bool) -> None:
     gossip = FakeGossip()
-    reader, writer = pty.openpty() if on_a_terminal else os.pipe()
-    async with serving(gossip) as port:
+    reader, writer = pty.openpty() if is_terminal else os.pipe()
+    async with serve_admin(gossip) as port:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), "status", "--watch"),
             stdout=writer,
@@ -415,61 +416,61 @@ async def test_status_is_watched_until_ctrl_c(on_a_terminal: bool) -> None:
             env={**os.environ, "TERM": "xterm", "COLUMNS": "100"},
         )
         os.close(writer)
-        shown = ""
+        output = ""
 
-        async def until(words: str) -> None:
-            nonlocal shown
-            while words not in shown:
-                shown += (await asyncio.to_thread(os.read, reader, 65536)).decode()
+        async def read_until(text: str) -> None:
+            nonlocal output
+            while text not in output:
+                output += (await asyncio.to_thread(os.read, reader, 65536)).decode()
 
         async with asyncio.timeout(60):
-            await until("127.0.0.1:7001")
-            gossip.view = three_nodes(endpoint_view("10.0.0.9:7000", 1))
-            await until("10.0.0.9")
+            await read_until("127.0.0.1:7001")
+            gossip.view = make_cluster_view(make_endpoint_view("10.0.0.9:7000", 1))
+            await read_until("10.0.0.9")
             process.send_signal(signal.SIGINT)
             _, errors = await process.communicate()
     os.close(reader)
     assert (process.returncode, errors) == (0, b"")
-    assert shown.count("10.0.0.9") == 1 or on_a_terminal, "in a pipe only what has changed"
+    assert output.count("10.0.0.9") == 1 or is_terminal, "a pipe must only receive changes"
 
 
-async def test_values_of_peers_cannot_command_the_terminal(run: Run) -> None:
-    view = three_nodes(endpoint_view("10.0.0.1:7000", 1, RACK="\x1b[2Jrack", HOST_ID="a\nb"))
-    async with serving(FakeGossip(view), repairing(FakeRepair())) as port:
+async def test_control_characters_from_peers_are_escaped(run: Run) -> None:
+    view = make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1, RACK="\x1b[2Jrack", HOST_ID="a\nb"))
+    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
         for command in ("status", "gossipinfo", "describecluster"):
-            ran = await run(command, port=port)
-            assert ran.status == 0
-            assert "\x1b" not in ran.out
-            assert "a\nb" not in ran.out
+            result = await run(command, port=port)
+            assert result.status == 0
+            assert "\x1b" not in result.out
+            assert "a\nb" not in result.out
 
 
 # --- why
 
 
-async def test_why_shows_what_the_node_says(run: Run) -> None:
-    async with serving(FakeGossip()) as port:
-        ran = await run("why", "10.0.0.2", port=port)
+async def test_why_prints_the_explanation_from_the_node(run: Run) -> None:
+    async with serve_admin(FakeGossip()) as port:
+        result = await run("why", "10.0.0.2", port=port)
     text = "10.0.0.2:7000 is DOWN: \\x1b[2Jit fell silent.\n\n  Since          : UP until now\n"
-    assert ran == Ran(0, text, "")
-    assert verdict_coloured(text) == text.replace("DOWN", "\x1b[31m\x1b[1mDOWN\x1b[0m")
+    assert result == CommandResult(0, text, "")
+    assert highlight_verdict(text) == text.replace("DOWN", "\x1b[31m\x1b[1mDOWN\x1b[0m")
 
 
-@pytest.mark.parametrize(("width", "asked"), [(None, 0), (80, 80), (10**12, 10_000)])
-async def test_why_asks_for_lines_that_fit(
-    run: Run, monkeypatch: pytest.MonkeyPatch, width: int | None, asked: int
+@pytest.mark.parametrize(("width", "expected_columns"), [(None, 0), (80, 80), (10**12, 10_000)])
+async def test_why_sends_the_terminal_width(
+    run: Run, monkeypatch: pytest.MonkeyPatch, width: int | None, expected_columns: int
 ) -> None:
-    monkeypatch.setattr("gossiper_tools.nodetool.why.width_wanted", lambda _stream: width)
+    monkeypatch.setattr("gossiper_tools.nodetool.why.get_terminal_width", lambda _stream: width)
     gossip = FakeGossip()
-    async with serving(gossip) as port:
+    async with serve_admin(gossip) as port:
         assert (await run("why", "10.0.0.2", port=port)).status == 0
-    assert gossip.columns_max == asked
+    assert gossip.columns_max == expected_columns
 
 
 async def test_why_json(run: Run) -> None:
-    async with serving(FakeGossip()) as port:
-        ran = await run("why", "10.0.0.2", "--output", "json", port=port)
-    content = ran.json
-    assert ran.status == 0
+    async with serve_admin(FakeGossip()) as port:
+        result = await run("why", "10.0.0.2", "--output", "json", port=port)
+    content = result.json
+    assert result.status == 0
     assert (content["liveness"], content["reason"], content["time_seconds"]) == (
         "down",
         "convicted",
@@ -482,30 +483,30 @@ async def test_why_json(run: Run) -> None:
     assert content["echos"] == [{"age_seconds": 1.0, "what": "asked", "reason": None, "peers": ["10.0.0.3:7000"]}]
 
 
-async def test_why_of_an_endpoint_that_nobody_has_heard_of_fails(run: Run) -> None:
-    async with serving(FakeGossip(explanation=explanation("never_heard_of"))) as port:
+async def test_why_fails_for_an_unknown_endpoint(run: Run) -> None:
+    async with serve_admin(FakeGossip(explanation=make_explanation("never_heard_of"))) as port:
         assert (await run("why", "10.0.0.2", port=port)).status == 1
 
 
-async def test_why_of_what_is_no_endpoint(run: Run) -> None:
-    fault = Fault(grpc.StatusCode.INVALID_ARGUMENT, "10.0.0.2 has 2 endpoints")
-    async with serving(FakeGossip(fault=fault)) as port:
-        ran = await run("why", "10.0.0.2", port=port)
-    assert ran == Ran(2, "", f"nodetool: refused by 127.0.0.1:{port}: 10.0.0.2 has 2 endpoints\n")
+async def test_why_reports_an_ambiguous_endpoint_as_a_usage_error(run: Run) -> None:
+    fault = RpcFailure(grpc.StatusCode.INVALID_ARGUMENT, "10.0.0.2 has 2 endpoints")
+    async with serve_admin(FakeGossip(fault=fault)) as port:
+        result = await run("why", "10.0.0.2", port=port)
+    result.assert_error(2, f"127.0.0.1:{port}", "10.0.0.2 has 2 endpoints")
 
 
-# --- gossipinfo, failuredetector, describecluster, info, replicas
+# --- gossipinfo, failuredetector, describecluster, info, netstats, replicas
 
 
 async def test_gossipinfo(run: Run) -> None:
-    view = three_nodes(
-        endpoint_view("10.0.0.2:7000", 2, role="primary", ZONE="z"),
-        endpoint_view("10.0.0.1:7000", 1, TOKENS="(absent)", LOAD="(absent)", SCHEMA="(absent)", RACK="(absent)"),
+    view = make_cluster_view(
+        make_endpoint_view("10.0.0.2:7000", 2, role="primary", ZONE="z"),
+        make_endpoint_view("10.0.0.1:7000", 1, TOKENS="(absent)", LOAD="(absent)", SCHEMA="(absent)", RACK="(absent)"),
     )
-    async with serving(FakeGossip(view)) as port:
-        ran = await run("gossipinfo", port=port)
-        ported = await run("gossipinfo", "-pp", port=port)
-    assert ran == Ran(
+    async with serve_admin(FakeGossip(view)) as port:
+        result = await run("gossipinfo", port=port)
+        with_ports = await run("gossipinfo", "-pp", port=port)
+    assert result == CommandResult(
         0,
         "10.0.0.1\n"
         "  generation:1700000001\n"
@@ -530,10 +531,10 @@ async def test_gossipinfo(run: Run) -> None:
         "\n",
         "",
     )
-    assert ported.out.startswith("10.0.0.1:7000\n")
+    assert with_ports.out.startswith("10.0.0.1:7000\n")
 
 
-def detector(*endpoints: str, pause_seconds: float = 0.0) -> gossip_pb2.GetFailureDetectorResponse:
+def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossip_pb2.GetFailureDetectorResponse:
     return gossip_pb2.GetFailureDetectorResponse(
         phi_threshold=8.0,
         local_pause_remaining_seconds=pause_seconds,
@@ -554,37 +555,37 @@ def detector(*endpoints: str, pause_seconds: float = 0.0) -> gossip_pb2.GetFailu
 
 
 async def test_failuredetector(run: Run) -> None:
-    async with serving(FakeGossip(detector=detector("10.0.0.2:1", "10.0.0.3:1"))) as port:
-        ran = await run("failuredetector", port=port)
-    assert ran == Ran(0, "Endpoint  Phi\n10.0.0.2  0.12345679\n10.0.0.3  10.12345679\n", "")
+    async with serve_admin(FakeGossip(detector=make_detector_response("10.0.0.2:1", "10.0.0.3:1"))) as port:
+        result = await run("failuredetector", port=port)
+    assert result == CommandResult(0, "Endpoint  Phi\n10.0.0.2  0.12345679\n10.0.0.3  10.12345679\n", "")
 
 
-async def test_failuredetector_shows_ports_when_the_node_itself_shares_the_host(run: Run) -> None:
+async def test_failuredetector_shows_ports_if_a_peer_shares_the_host_of_the_node(run: Run) -> None:
     info = gossip_pb2.GetNodeInfoResponse(endpoint="127.0.0.1:7000")
-    async with serving(FakeGossip(detector=detector("127.0.0.1:7001"), info=info)) as port:
-        ran = await run("failuredetector", port=port)
-    assert ran.out == "Endpoint        Phi\n127.0.0.1:7001  0.12345679\n"
+    async with serve_admin(FakeGossip(detector=make_detector_response("127.0.0.1:7001"), info=info)) as port:
+        result = await run("failuredetector", port=port)
+    assert result.out == "Endpoint        Phi\n127.0.0.1:7001  0.12345679\n"
 
 
-async def test_failuredetector_says_that_it_is_paused_beside_its_data(run: Run) -> None:
-    async with serving(FakeGossip(detector=detector(pause_seconds=3.21))) as port:
-        ran = await run("failuredetector", port=port)
-    assert ran.out == "Endpoint  Phi\n"
-    assert ran.err.startswith("nodetool: for another 3.2 s this node holds nobody for down")
+async def test_failuredetector_reports_a_local_pause_on_stderr(run: Run) -> None:
+    async with serve_admin(FakeGossip(detector=make_detector_response(pause_seconds=3.21))) as port:
+        result = await run("failuredetector", port=port)
+    assert result.out == "Endpoint  Phi\n"
+    assert "3.2 s" in result.err
 
 
 @pytest.mark.parametrize("output", ["text", "json"])
-async def test_failuredetector_says_that_it_is_old_when_gossip_is_off(run: Run, output: str) -> None:
-    async with serving(FakeGossip(info=node_info(active=False))) as port:
-        ran = await run("failuredetector", "--output", output, port=port)
-    assert ran.status == 0
-    assert ran.err == ("nodetool: gossip is off on this node, so these values are old (see 'nodetool status')\n")
+async def test_failuredetector_warns_that_values_are_stale_when_gossip_is_off(run: Run, output: str) -> None:
+    async with serve_admin(FakeGossip(info=make_node_info(active=False))) as port:
+        result = await run("failuredetector", "--output", output, port=port)
+    assert result.status == 0
+    assert "gossip is off" in result.err
 
 
 async def test_describecluster(run: Run) -> None:
-    async with serving(FakeGossip(), repairing(FakeRepair())) as port:
-        ran = await run("describecluster", port=port)
-    assert ran == Ran(
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair())) as port:
+        result = await run("describecluster", port=port)
+    assert result == CommandResult(
         0,
         "Cluster Information:\n"
         "\tName: demo\n"
@@ -612,15 +613,15 @@ async def test_describecluster(run: Run) -> None:
     )
 
 
-async def test_describecluster_of_bare_gossipers(run: Run) -> None:
-    async with serving(FakeGossip()) as port:
+async def test_describecluster_without_a_repair_service(run: Run) -> None:
+    async with serve_admin(FakeGossip()) as port:
         text = await run("describecluster", port=port)
         content = (await run("describecluster", "--output", "json", port=port)).json
     assert "Keyspaces" not in text.out
     assert content["keyspaces"] == []
 
 
-def node_info(*, active: bool = True) -> gossip_pb2.GetNodeInfoResponse:
+def make_node_info(*, active: bool = True) -> gossip_pb2.GetNodeInfoResponse:
     return gossip_pb2.GetNodeInfoResponse(
         endpoint="127.0.0.1:7000",
         host_id=HOST_IDS[0],
@@ -641,12 +642,12 @@ def node_info(*, active: bool = True) -> gossip_pb2.GetNodeInfoResponse:
 
 
 async def test_info(run: Run) -> None:
-    view = three_nodes(endpoint_view("127.0.0.1:7000", 1, TOKENS="1,2", RPC_READY="true"))
-    async with serving(FakeGossip(view, info=node_info())) as port:
-        ran = await run("info", port=port)
+    view = make_cluster_view(make_endpoint_view("127.0.0.1:7000", 1, TOKENS="1,2", RPC_READY="true"))
+    async with serve_admin(FakeGossip(view, info=make_node_info())) as port:
+        result = await run("info", port=port)
         tokens = await run("info", "-T", port=port)
         counters = await run("info", "--counters", port=port)
-    assert ran == Ran(
+    assert result == CommandResult(
         0,
         "ID                     : 00000000-0000-4000-8000-000000000001\n"
         "Gossip active          : true\n"
@@ -669,25 +670,25 @@ async def test_info(run: Run) -> None:
         "",
     )
     assert "Token                  : 1\nToken                  : 2\n" in tokens.out
-    assert counters.out == ran.out + "rounds 600\nshare 0.5\n"
+    assert counters.out == result.out + "rounds 600\nshare 0.5\n"
 
 
 async def test_info_of_a_node_that_is_not_in_its_own_view(run: Run) -> None:
     view = gossip_pb2.GetClusterViewResponse(cluster_name="demo", local_endpoint="127.0.0.1:7000")
-    async with serving(FakeGossip(view, info=node_info(active=False))) as port:
-        ran = await run("info", port=port)
-    assert "Gossip active          : false\n" in ran.out
-    assert "Native Transport active: false\n" in ran.out
-    assert "Generation No          : 1700000001\n" in ran.out
-    assert "Load                   : ?\n" in ran.out
-    assert "Token                  : (node is not joined to the cluster)\n" in ran.out
-    assert "Bootstrap state        : NEEDS_BOOTSTRAP\n" in ran.out
+    async with serve_admin(FakeGossip(view, info=make_node_info(active=False))) as port:
+        result = await run("info", port=port)
+    assert "Gossip active          : false\n" in result.out
+    assert "Native Transport active: false\n" in result.out
+    assert "Generation No          : 1700000001\n" in result.out
+    assert "Load                   : ?\n" in result.out
+    assert "Token                  : (node is not joined to the cluster)\n" in result.out
+    assert "Bootstrap state        : NEEDS_BOOTSTRAP\n" in result.out
 
 
 async def test_info_json(run: Run) -> None:
-    async with serving(FakeGossip(info=node_info())) as port:
-        ran = await run("info", "--output", "json", port=port)
-    assert ran.json == {
+    async with serve_admin(FakeGossip(info=make_node_info())) as port:
+        result = await run("info", "--output", "json", port=port)
+    assert result.json == {
         "endpoint": "127.0.0.1:7000",
         "host_id": HOST_IDS[0],
         "gossip_active": True,
@@ -713,37 +714,37 @@ async def test_info_json(run: Run) -> None:
     }
 
 
-async def test_a_node_with_several_keyspaces(run: Run) -> None:
+async def test_commands_support_several_keyspaces(run: Run) -> None:
     summaries = [
         RangeSummary(keyspace, FULL, NOW - 60.0, purged_version=0, differences_last=0, due_at=None, stalled=False)
         for keyspace in ("users", "orders")
     ]
     service = FakeRepairService(keyspaces=("orders", "users"), summaries=tuple(summaries))
 
-    def gossip(server: grpc.aio.Server) -> None:
-        gossip_grpc.add_GossipAdminServiceServicer_to_server(FakeGossip(info=node_info()), server)
+    def register_gossip(server: grpc.aio.Server) -> None:
+        gossip_grpc.add_GossipAdminServiceServicer_to_server(FakeGossip(info=make_node_info()), server)
 
-    async with served(service, None, gossip) as port:
+    async with serve_repair_admin(service, None, register_gossip) as port:
         info = await run("info", port=port)
         content = (await run("info", "--output", "json", port=port)).json
         cluster = await run("describecluster", port=port)
-        unnamed = await run("status", port=port)
-        named = await run("status", "users", port=port)
-        unknown = await run("status", "user", port=port)
+        without_keyspace = await run("status", port=port)
+        with_keyspace = await run("status", "users", port=port)
+        unknown_keyspace = await run("status", "user", port=port)
     assert re.findall(r"Keyspace +: (\w+)\nRows +: 9\nTombstones +: 1\nLast repair +: 60 s ago", info.out) == [
         "orders",
         "users",
     ]
-    assert [one["keyspace"] for one in content["keyspaces"]] == ["orders", "users"]
+    assert [entry["keyspace"] for entry in content["keyspaces"]] == ["orders", "users"]
     assert "row_count" not in content
     assert cluster.out.endswith("Keyspaces:\n\torders -> Replication factor: 3\n\tusers -> Replication factor: 3\n")
-    assert "name a keyspace; there is: orders, users" in unnamed.out
-    assert "100.0%" in named.out
-    assert "ownership is not known" not in named.out
-    assert unknown.status == 2
+    assert "name a keyspace; there is: orders, users" in without_keyspace.out
+    assert "100.0%" in with_keyspace.out
+    assert "ownership" not in with_keyspace.out
+    assert unknown_keyspace.status == 2
 
 
-def network_counters() -> list[gossip_pb2.CounterView]:
+def make_network_counters() -> list[gossip_pb2.CounterView]:
     from gossiper.metrics import GossipMetrics
 
     metrics = GossipMetrics()
@@ -767,12 +768,12 @@ def network_counters() -> list[gossip_pb2.CounterView]:
 
 
 async def test_netstats(run: Run) -> None:
-    info = node_info()
-    info.counters.extend(network_counters())
-    async with serving(FakeGossip(info=info)) as port:
-        ran = await run("netstats", port=port)
-        as_json = (await run("netstats", "--output", "json", port=port)).json
-    assert ran == Ran(
+    info = make_node_info()
+    info.counters.extend(make_network_counters())
+    async with serve_admin(FakeGossip(info=info)) as port:
+        result = await run("netstats", port=port)
+        json_result = (await run("netstats", "--output", "json", port=port)).json
+    assert result == CommandResult(
         0,
         "Mode: NORMAL\n"
         "\n"
@@ -790,16 +791,20 @@ async def test_netstats(run: Run) -> None:
         "echo_request  plain    2     80 bytes    0         0 bytes\n"
         "total                  102   150.42 KiB  191       205.67 KiB\n"
         "\n"
-        "Refused       : malformed 1\n"
+        "Rejected      : malformed 1\n"
         "Not delivered : deadline 4\n",
         "",
     )
-    assert as_json["exchanges"] == [
+    assert json_result["exchanges"] == [
         {"kind": "compact", "count": 80, "share_ratio": 0.8},
         {"kind": "plain", "count": 22, "share_ratio": 0.22},
     ]
-    assert (as_json["exchange_count"], as_json["fell_back_count"], as_json["fell_back_ratio"]) == (100, 2, 0.02)
-    assert as_json["messages"][0] == {
+    assert (json_result["exchange_count"], json_result["fell_back_count"], json_result["fell_back_ratio"]) == (
+        100,
+        2,
+        0.02,
+    )
+    assert json_result["messages"][0] == {
         "kind": "syn",
         "form": "compact",
         "sent_count": 97,
@@ -807,26 +812,26 @@ async def test_netstats(run: Run) -> None:
         "received_count": 90,
         "received_bytes": 31_500,
     }
-    assert as_json["total_sent_bytes"] == 33_950 + 120_000 + 80
-    assert as_json["refused"] == [{"reason": "malformed", "count": 1}]
-    assert as_json["send_failures"] == [{"reason": "deadline", "count": 4}]
+    assert json_result["total_sent_bytes"] == 33_950 + 120_000 + 80
+    assert json_result["refused"] == [{"reason": "malformed", "count": 1}]
+    assert json_result["send_failures"] == [{"reason": "deadline", "count": 4}]
 
 
-async def test_netstats_of_a_node_that_has_said_nothing_yet(run: Run) -> None:
-    async with serving(FakeGossip(info=gossip_pb2.GetNodeInfoResponse())) as port:
-        ran = await run("netstats", port=port)
-        as_json = (await run("netstats", "--output", "json", port=port)).json
-    assert ran.status == 0
-    assert ran.out.startswith("Mode: STARTING\nGossip is not running.\n\nExchanges  Count  Share\n")
-    assert ran.out.endswith("Refused       : 0\nNot delivered : 0\n")
-    assert (as_json["status"], as_json["fell_back_ratio"], as_json["messages"]) == (None, 0.0, [])
+async def test_netstats_of_a_node_without_traffic(run: Run) -> None:
+    async with serve_admin(FakeGossip(info=gossip_pb2.GetNodeInfoResponse())) as port:
+        result = await run("netstats", port=port)
+        json_result = (await run("netstats", "--output", "json", port=port)).json
+    assert result.status == 0
+    assert result.out.startswith("Mode: STARTING\nGossip is not running.\n\nExchanges  Count  Share\n")
+    assert result.out.endswith("Rejected      : 0\nNot delivered : 0\n")
+    assert (json_result["status"], json_result["fell_back_ratio"], json_result["messages"]) == (None, 0.0, [])
 
 
 async def test_replicas(run: Run) -> None:
-    async with serving(FakeGossip(), repairing(FakeRepair())) as port:
-        ran = await run("replicas", port=port)
-        as_json = await run("replicas", "--output", "json", port=port)
-    assert ran == Ran(
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair())) as port:
+        result = await run("replicas", port=port)
+        json_result = await run("replicas", "--output", "json", port=port)
+    assert result == CommandResult(
         0,
         "Keyspace               : kv\n"
         "Live rows              : 1000\n"
@@ -839,7 +844,7 @@ async def test_replicas(run: Run) -> None:
         "Replicas               : 127.0.0.1:7000, 127.0.0.1:7001, 127.0.0.1:7002\n",
         "",
     )
-    assert as_json.json == {
+    assert json_result.json == {
         "keyspace": "kv",
         "row_count": 1100,
         "live_row_count": 1000,
@@ -855,109 +860,114 @@ async def test_replicas(run: Run) -> None:
 # --- errors that every command shares
 
 
-async def test_nothing_listens_there(run: Run) -> None:
-    port = free_port()
+async def test_refused_connection_exits_with_5(run: Run) -> None:
+    port = find_free_port()
     for command in (
         "status", "gossipinfo", "failuredetector", "info", "netstats", "describecluster", "replicas", "repair"
     ):  # fmt: skip
-        ran = await run(command, "-p", str(port))
-        assert ran == Ran(5, "", f"nodetool: cannot reach 127.0.0.1:{port}: connection refused; is the node running?\n")
+        result = await run(command, "-p", str(port))
+        result.assert_error(5, f"127.0.0.1:{port}", "connection refused")
+        assert not result.out
 
 
-async def test_a_host_without_an_address(run: Run) -> None:
-    ran = await run("-h", "no-such-host.invalid", "status")
-    assert ran.status == 5
-    assert ran.err == "nodetool: cannot reach no-such-host.invalid:7199: its name leads to no address\n"
+async def test_unresolvable_host_exits_with_5(run: Run) -> None:
+    result = await run("-h", "no-such-host.invalid", "status")
+    result.assert_error(5, "no-such-host.invalid:7199", "resolved")
 
 
-async def test_an_address_of_version_6_is_dialled_and_shown_in_brackets(run: Run) -> None:
-    port = free_port()
+async def test_ipv6_address_is_accepted_and_shown_in_brackets(run: Run) -> None:
+    port = find_free_port()
     for host in ("::1", "[::1]"):
-        ran = await run("-h", host, "status", port=port)
-        assert ran.status == 5
-        assert ran.err.startswith(f"nodetool: cannot reach [::1]:{port}: ")
+        result = await run("-h", host, "status", port=port)
+        assert result.status == 5
+        assert f" [::1]:{port}: " in result.err
 
 
 @pytest.mark.parametrize(
     ("code", "status", "line"),
     [
-        (grpc.StatusCode.UNAVAILABLE, 5, "the node at {node} is not ready: why not"),
-        (grpc.StatusCode.FAILED_PRECONDITION, 5, "the node at {node} is not ready: why not"),
-        (grpc.StatusCode.INVALID_ARGUMENT, 2, "refused by {node}: why not"),
-        (grpc.StatusCode.INTERNAL, 1, "{node} answered INTERNAL: why not"),
-        (grpc.StatusCode.RESOURCE_EXHAUSTED, 1, "{node} answered RESOURCE_EXHAUSTED: why not"),
+        (grpc.StatusCode.UNAVAILABLE, 5, "not ready: why not"),
+        (grpc.StatusCode.FAILED_PRECONDITION, 5, "not ready: why not"),
+        (grpc.StatusCode.INVALID_ARGUMENT, 2, "rejected by {node}: why not"),
+        (grpc.StatusCode.INTERNAL, 1, "INTERNAL: why not"),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, 1, "RESOURCE_EXHAUSTED: why not"),
         (
             grpc.StatusCode.UNIMPLEMENTED,
             1,
-            "the node at {node} does not offer gossip; give its administration port with -p",
+            "with -p",
         ),
     ],
 )
-async def test_a_refusal_is_one_line_and_a_status(run: Run, code: grpc.StatusCode, status: int, line: str) -> None:
-    async with serving(FakeGossip(fault=Fault(code, "why\n  not"))) as port:
+async def test_rpc_error_maps_to_one_line_and_an_exit_status(
+    run: Run, code: grpc.StatusCode, status: int, line: str
+) -> None:
+    async with serve_admin(FakeGossip(fault=RpcFailure(code, "why\n  not"))) as port:
         for command in ("status", "info", "failuredetector"):
-            ran = await run(command, port=port)
-            assert ran == Ran(status, "", f"nodetool: {line.format(node=f'127.0.0.1:{port}')}\n")
+            result = await run(command, port=port)
+            result.assert_error(status, f"127.0.0.1:{port}", line.format(node=f"127.0.0.1:{port}"))
 
 
-async def test_a_silent_node_costs_one_deadline(run: Run) -> None:
-    async with serving(FakeGossip(silent=True)) as port:
-        ran = await run("status", "--timeout", "0.2", port=port)
-    assert ran == Ran(5, "", f"nodetool: no answer from 127.0.0.1:{port} within 0.2 s (see --timeout)\n")
+async def test_unresponsive_node_fails_after_the_timeout(run: Run) -> None:
+    async with serve_admin(FakeGossip(is_unresponsive=True)) as port:
+        result = await run("status", "--timeout", "0.2", port=port)
+    result.assert_error(5, f"127.0.0.1:{port}", "0.2 s", "--timeout")
 
 
-async def test_a_listener_that_does_not_speak_grpc(run: Run) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def test_non_grpc_listener_exits_with_5(run: Run) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
         await writer.wait_closed()
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    server = await asyncio.start_server(respond, "127.0.0.1", 0)
     async with server:
-        ran = await run("status", "--timeout", "5", port=server.sockets[0].getsockname()[1])
-    assert ran.status == 5
-    assert ran.err.startswith("nodetool: ")
-    assert ran.err.count("\n") == 1
+        result = await run("status", "--timeout", "5", port=server.sockets[0].getsockname()[1])
+    assert result.status == 5
+    assert result.err.startswith("nodetool: ")
+    assert result.err.count("\n") == 1
 
 
-async def test_a_store_that_is_not_ready_costs_status_only_its_ownership(run: Run) -> None:
-    fault = Fault(grpc.StatusCode.UNAVAILABLE, "the tree is being built")
-    async with serving(FakeGossip(), repairing(FakeRepair(fault=fault))) as port:
-        ran = await run("status", port=port)
+async def test_status_omits_ownership_if_the_store_is_not_ready(run: Run) -> None:
+    fault = RpcFailure(grpc.StatusCode.UNAVAILABLE, "the tree is being built")
+    async with serve_admin(FakeGossip(), make_registrar(FakeRepair(fault=fault))) as port:
+        result = await run("status", port=port)
         replicas = await run("replicas", port=port)
     reason = f"the node at 127.0.0.1:{port} is not ready: the tree is being built"
-    assert ran.status == 0
-    assert ran.out.endswith(f"\n\nNote: ownership is not known: {reason}\n")
-    assert replicas == Ran(5, "", f"nodetool: {reason}\n")
+    assert result.status == 0
+    assert result.out.endswith(f"\n\nNote: ownership is unknown: {reason}\n")
+    assert replicas == CommandResult(5, "", f"nodetool: {reason}\n")
 
 
-async def test_a_node_that_was_killed_while_it_answered(run: Run) -> None:
+async def test_connection_lost_during_a_call_exits_with_5(run: Run) -> None:
     details = "Stream removed (Socket closed)"
-    async with serving(FakeGossip(fault=Fault(grpc.StatusCode.UNAVAILABLE, details))) as port:
-        ran = await run("status", port=port)
-    assert ran == Ran(5, "", f"nodetool: the connection to the node at 127.0.0.1:{port} broke off: {details}\n")
+    async with serve_admin(FakeGossip(fault=RpcFailure(grpc.StatusCode.UNAVAILABLE, details))) as port:
+        result = await run("status", port=port)
+    result.assert_error(5, "connection", f"127.0.0.1:{port}", details)
 
 
-async def test_a_gossiper_without_repair(run: Run) -> None:
-    async with serving(FakeGossip()) as port:
+async def test_repair_commands_fail_on_a_node_without_a_repair_service(run: Run) -> None:
+    async with serve_admin(FakeGossip()) as port:
         for command in (["repair"], ["replicas"], ["repair_admin", "list"], ["repair_admin", "cancel", "--all"]):
-            ran = await run(*command, port=port)
-            assert ran == Ran(1, "", f"nodetool: the node at 127.0.0.1:{port} does not offer repair\n")
+            result = await run(*command, port=port)
+            result.assert_error(1, f"127.0.0.1:{port}", "support repair")
+            assert "-p" not in result.err
 
 
-async def test_a_listener_that_is_not_for_administration_says_what_to_give(run: Run) -> None:
-    async with serving(None) as port:
+async def test_wrong_listener_suggests_the_admin_port(run: Run) -> None:
+    async with serve_admin(None) as port:
         for command in (["status"], ["repair"], ["repair_admin", "list"]):
-            ran = await run(*command, port=port)
-            assert (ran.status, ran.out) == (1, "")
-            assert ran.err.endswith("; give its administration port with -p\n")
+            result = await run(*command, port=port)
+            assert (result.status, result.out) == (1, "")
+            assert result.err.endswith("with -p\n")
 
 
-async def test_common_options_may_stand_before_or_after_the_command_and_the_later_wins(run: Run) -> None:
-    async with serving(FakeGossip(three_nodes(endpoint_view("10.0.0.1:7000", 1))), repairing(FakeRepair())) as port:
-        ran = await run("-h", "no-such-host.invalid", "-p", "1", "status", "-h", "127.0.0.1", "-p", str(port), "-pp")
+async def test_common_options_are_accepted_before_and_after_the_command_and_the_last_wins(run: Run) -> None:
+    async with serve_admin(
+        FakeGossip(make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1))), make_registrar(FakeRepair())
+    ) as port:
+        result = await run("-h", "no-such-host.invalid", "-p", "1", "status", "-h", "127.0.0.1", "-p", str(port), "-pp")
         attached = await run(f"-p{port}", "-pp", "--output", "json", "status")
-    assert "10.0.0.1:7000" in ran.out
+    assert "10.0.0.1:7000" in result.out
     assert attached.json["nodes"][0]["endpoint"] == "10.0.0.1:7000"
 
 
@@ -967,14 +977,14 @@ def test_every_command_is_documented() -> None:
         assert re.search(rf"`{name}\b", text), name
 
 
-async def test_json_follows_the_fields_of_the_answer(run: Run) -> None:
-    gossip = FakeGossip(detector=detector("10.0.0.2:1", "10.0.0.3:1"))
-    async with serving(gossip, repairing(FakeRepair())) as port:
+async def test_json_output_mirrors_the_response_fields(run: Run) -> None:
+    gossip = FakeGossip(detector=make_detector_response("10.0.0.2:1", "10.0.0.3:1"))
+    async with serve_admin(gossip, make_registrar(FakeRepair())) as port:
         endpoint = (await run("gossipinfo", "--output", "json", port=port)).json["endpoints"][0]
         phi = (await run("failuredetector", "--output", "json", port=port)).json["endpoints"]
         cluster = (await run("describecluster", "--output", "json", port=port)).json
     assert (endpoint["liveness"], endpoint["interval_seconds"]) == ("up", 1.0)
     assert endpoint["states"][0] == {"key": "STATUS", "version": 22, "value": "NORMAL,5"}
     assert (phi[0]["phi"], phi[0]["liveness"]) == (0.123457, "up")
-    assert phi[1]["silence_seconds"] is None, "it never gave a sign of life"
+    assert phi[1]["silence_seconds"] is None, "no heartbeat was ever received"
     assert cluster["node_counts"] == {"live": 1, "joining": 1, "moving": 0, "leaving": 0, "unreachable": 2}

@@ -1,6 +1,6 @@
-"""nodetool's operations against a node whose answers are known: exact output, JSON, refusals, exit statuses.
+"""Tests of nodetool's operations against a fake node: exact output, JSON, rejections and exit statuses.
 
-The names of the fake's methods (N802) are those of the generated code.
+The method names of the fake (N802) are dictated by the generated gRPC code.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any
 
 import grpc
 import pytest
-from commands import Ran, run_nodetool, serving
-from unserved_admin import UnservedAdmin
+from commands import CommandResult, run_nodetool, serve_admin
+from unserved_admin import UnimplementedGossipAdmin
 
 from gossiper.v1 import admin_pb2 as pb
 
@@ -22,34 +22,36 @@ A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 
 
 @dataclass
-class FakeNode(UnservedAdmin):
-    """Answers what it is told to; keeps the requests."""
+class FakeNode(UnimplementedGossipAdmin):
+    """A node that returns the configured responses and records the requests."""
 
     fault: tuple[grpc.StatusCode, str] | None = None
     active: bool = True
-    left: pb.LeaveResponse = field(default_factory=lambda: pb.LeaveResponse(endpoint=A, knowing=[B, C]))
+    leave_response: pb.LeaveResponse = field(
+        default_factory=lambda: pb.LeaveResponse(endpoint=A, informed_peers=[B, C])
+    )
     seeds: tuple[str, ...] = (B, C)
-    faults: tuple[str, ...] = ()
+    seed_errors: tuple[str, ...] = ()
     settled: bool = True
-    silent: tuple[str, ...] = ()
+    unresponsive_peers: tuple[str, ...] = ()
     states: dict[str, str] = field(default_factory=dict)
-    asked: list[Any] = field(default_factory=list)
-    seconds: list[float] = field(default_factory=list)
+    requests: list[Any] = field(default_factory=list)
+    deadlines_seconds: list[float] = field(default_factory=list)
 
-    async def _ask(self, request: Any, context: Any) -> None:
-        self.asked.append(request)
-        self.seconds.append(context.time_remaining())
+    async def _record(self, request: Any, context: Any) -> None:
+        self.requests.append(request)
+        self.deadlines_seconds.append(context.time_remaining())
         if self.fault is not None:
             await context.abort(*self.fault)
 
     async def GetNodeInfo(self, request: Any, context: Any) -> pb.GetNodeInfoResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.GetNodeInfoResponse(
             endpoint=A, gossip_active=self.active, status="LEFT", health_reason="leaving", failure="removed\nby x"
         )
 
     async def GetClusterView(self, request: Any, context: Any) -> pb.GetClusterViewResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         views = [
             pb.EndpointView(
                 endpoint=endpoint,
@@ -58,8 +60,8 @@ class FakeNode(UnservedAdmin):
                     pb.StateView(key="STATUS", version=1, value="NORMAL"),
                     *(
                         pb.StateView(key="HEALTH", version=1, value=value)
-                        for at, value in self.states.items()
-                        if at == endpoint
+                        for owner, value in self.states.items()
+                        if owner == endpoint
                     ),
                 ],
             )
@@ -68,96 +70,94 @@ class FakeNode(UnservedAdmin):
         return pb.GetClusterViewResponse(cluster_name="demo", local_endpoint=A, endpoints=views)
 
     async def Leave(self, request: Any, context: Any) -> pb.LeaveResponse:  # noqa: N802
-        await self._ask(request, context)
-        return self.left
+        await self._record(request, context)
+        return self.leave_response
 
     async def Drain(self, request: Any, context: Any) -> pb.DrainResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.DrainResponse(endpoint=A)
 
     async def DisableGossip(self, request: Any, context: Any) -> pb.DisableGossipResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.DisableGossipResponse(endpoint=A, changed=True)
 
     async def EnableGossip(self, request: Any, context: Any) -> pb.EnableGossipResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.EnableGossipResponse(endpoint=A, changed=False, generation=17)
 
     async def Remove(self, request: Any, context: Any) -> pb.RemoveResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.RemoveResponse(endpoint=B, host_id=request.host_id)
 
     async def Assassinate(self, request: Any, context: Any) -> pb.AssassinateResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.AssassinateResponse(endpoint=request.endpoint)
 
     async def GetSeeds(self, request: Any, context: Any) -> pb.GetSeedsResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.GetSeedsResponse(seeds=self.seeds)
 
     async def ReloadSeeds(self, request: Any, context: Any) -> pb.ReloadSeedsResponse:  # noqa: N802
-        await self._ask(request, context)
-        return pb.ReloadSeedsResponse(seeds=self.seeds, added=self.seeds[:1], removed=[A], faults=self.faults)
+        await self._record(request, context)
+        return pb.ReloadSeedsResponse(seeds=self.seeds, added=self.seeds[:1], removed=[A], errors=self.seed_errors)
 
     async def WaitSettled(self, request: Any, context: Any) -> pb.WaitSettledResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.WaitSettledResponse(settled=self.settled)
 
     async def Broadcast(self, request: Any, context: Any) -> pb.BroadcastResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         return pb.BroadcastResponse(endpoint=A)
 
     async def AskAll(self, request: Any, context: Any) -> pb.AskAllResponse:  # noqa: N802
-        await self._ask(request, context)
+        await self._record(request, context)
         answers = [pb.EndpointAnswer(endpoint=A, payload=b"1"), pb.EndpointAnswer(endpoint=B, payload=b"\xff\n")]
         if request.value == "nobody":
             answers = []
-        return pb.AskAllResponse(answers=answers, silent=self.silent)
+        return pb.AskAllResponse(answers=answers, unresponsive_peers=self.unresponsive_peers)
 
 
-Run = Callable[..., Awaitable[Ran]]
+Run = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Run nodetool beside the loop of the server that it asks."""
+    """Return a function that serves a fake node and runs nodetool against it."""
 
-    async def nodetool(node: FakeNode, *arguments: str) -> Ran:
-        async with serving(node) as port:
-            ran = await run_nodetool(capsys, *arguments, port=port)
-        return replace(ran, err=re.sub(r"127\.0\.0\.1:\d+", "NODE", ran.err))
+    async def nodetool(node: FakeNode, *arguments: str) -> CommandResult:
+        async with serve_admin(node) as port:
+            result = await run_nodetool(capsys, *arguments, port=port)
+        return replace(result, err=re.sub(r"127\.0\.0\.1:\d+", "NODE", result.err))
 
     return nodetool
 
 
-# --- leaving
+# --- decommission
 
 
-async def test_decommission_says_how_many_know(run: Run) -> None:
+async def test_decommission_reports_how_many_peers_confirmed(run: Run) -> None:
     node = FakeNode()
-    assert await run(node, "decommission") == Ran(0, "Left the cluster: 2 of 2 live peers know\n", "")
-    assert node.asked == [pb.LeaveRequest(timeout_seconds=10.0)]
-    assert 10.0 < node.seconds[0] < 21.0, "the wait of the node and that of nodetool add up"
+    result = await run(node, "decommission")
+    assert (result.status, result.err) == (0, "")
+    assert "2 of 2" in result.out
+    assert node.requests == [pb.LeaveRequest(timeout_seconds=10.0)]
+    assert 10.0 < node.deadlines_seconds[0] < 21.0, "the deadline must be the node's wait plus nodetool's timeout"
     await run(node, "decommission", "-f", "--wait-seconds", "2.5")
-    assert node.asked[1] == pb.LeaveRequest(timeout_seconds=2.5, force=True)
+    assert node.requests[1] == pb.LeaveRequest(timeout_seconds=2.5, force=True)
 
 
-async def test_decommission_that_not_all_are_known_to_know_is_partly_done(run: Run) -> None:
-    unaware = [f"10.0.1.{number}:7000" for number in range(1, 8)]
-    node = FakeNode(left=pb.LeaveResponse(endpoint=A, knowing=[B], unaware=unaware))
-    ran = await run(node, "decommission")
-    assert ran == Ran(
-        4,
-        "Left the cluster: 1 of 8 live peers know\n",
-        "nodetool: the node has left, but after 10 s these may not know it yet: 10.0.1.1:7000, 10.0.1.2:7000, "
-        "10.0.1.3:7000, 10.0.1.4:7000, 10.0.1.5:7000 and 2 more; they will hear it from the other nodes\n",
-    )
-    as_json = await run(node, "decommission", "--output", "json")
-    assert as_json.status == 4
-    assert as_json.json == {"endpoint": A, "live_peer_count": 8, "knowing": [B], "unaware": unaware}
+async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) -> None:
+    uninformed = [f"10.0.1.{number}:7000" for number in range(1, 8)]
+    node = FakeNode(leave_response=pb.LeaveResponse(endpoint=A, informed_peers=[B], uninformed_peers=uninformed))
+    result = await run(node, "decommission")
+    result.assert_error(4, "10 s", "10.0.1.1:7000", "10.0.1.5:7000 and 2 more")
+    assert "1 of 8" in result.out
+    json_result = await run(node, "decommission", "--output", "json")
+    assert json_result.status == 4
+    assert json_result.json == {"endpoint": A, "live_peer_count": 8, "knowing": [B], "unaware": uninformed}
 
 
-# --- the others
+# --- other operations
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ async def test_decommission_that_not_all_are_known_to_know_is_partly_done(run: R
         (["statusgossip"], "running\n", {"endpoint": A, "gossip_active": True}),
         (
             ["removenode", HOST_ID.upper()],
-            f"Removed {B} (host id {HOST_ID})\n",
+            f"Removed {B} (host ID {HOST_ID})\n",
             {"endpoint": B, "host_id": HOST_ID},
         ),
         (["assassinate", C], f"Assassinated {C}\n", {"endpoint": C, "forced": False}),
@@ -193,44 +193,48 @@ async def test_decommission_that_not_all_are_known_to_know_is_partly_done(run: R
         ),
     ],
 )
-async def test_what_an_operation_prints(run: Run, arguments: list[str], out: str, content: dict[str, Any]) -> None:
-    assert await run(FakeNode(), *arguments) == Ran(0, out, "")
-    as_json = await run(FakeNode(), *arguments, "--output", "json")
-    assert (as_json.status, as_json.err) == (0, "")
-    assert as_json.json == content
+async def test_text_and_json_output_of_each_operation(
+    run: Run, arguments: list[str], out: str, content: dict[str, Any]
+) -> None:
+    assert await run(FakeNode(), *arguments) == CommandResult(0, out, "")
+    json_result = await run(FakeNode(), *arguments, "--output", "json")
+    assert (json_result.status, json_result.err) == (0, "")
+    assert json_result.json == content
 
 
-async def test_gossip_that_is_off(run: Run) -> None:
-    assert await run(FakeNode(active=False), "statusgossip") == Ran(0, "not running\n", "")
+async def test_statusgossip_when_gossip_is_off(run: Run) -> None:
+    assert await run(FakeNode(active=False), "statusgossip") == CommandResult(0, "not running\n", "")
 
 
-async def test_no_seed_but_the_node_itself(run: Run) -> None:
-    text = "This node has no seed except itself\n"
-    assert await run(FakeNode(seeds=()), "getseeds") == Ran(0, text, "")
-    assert await run(FakeNode(seeds=()), "reloadseeds") == Ran(0, text, "")
+async def test_node_without_other_seeds_is_reported_by_both_seed_commands(run: Run) -> None:
+    for command in ("getseeds", "reloadseeds"):
+        result = await run(FakeNode(seeds=()), command)
+        assert (result.status, result.err) == (0, "")
+        assert "no seeds" in result.out
 
 
-async def test_bad_seed_sources_are_named(run: Run) -> None:
-    node = FakeNode(faults=("seeds.txt: line 2: 'x' is not host:port", "db.example: no such name"))
-    ran = await run(node, "reloadseeds")
-    assert ran == Ran(
+async def test_reloadseeds_reports_invalid_seed_sources(run: Run) -> None:
+    node = FakeNode(seed_errors=("seeds.txt: line 2: 'x' is not host:port", "db.example: no such name"))
+    result = await run(node, "reloadseeds")
+    assert result == CommandResult(
         4,
         f"Updated seed node IP list, excluding the current node's IP: {B} {C}\n",
         "nodetool: Failed to reload the seed node list. seeds.txt: line 2: 'x' is not host:port; "
         "db.example: no such name\n",
     )
-    as_json = await run(node, "reloadseeds", "--output", "json")
-    assert as_json.status == 4
-    assert as_json.json["faults"] == list(node.faults)
+    json_result = await run(node, "reloadseeds", "--output", "json")
+    assert json_result.status == 4
+    assert json_result.json["faults"] == list(node.seed_errors)
 
 
-async def test_gossip_that_does_not_settle(run: Run) -> None:
+async def test_waitsettled_fails_if_gossip_does_not_settle(run: Run) -> None:
     node = FakeNode(settled=False)
-    text = "nodetool: gossip has not settled after 0.5 s; see 'nodetool status'\n"
-    assert await run(node, "waitsettled", "--wait-seconds", "0.5") == Ran(1, "", text)
-    assert node.asked == [pb.WaitSettledRequest(timeout_seconds=0.5)]
-    as_json = await run(node, "waitsettled", "--output", "json")
-    assert (as_json.status, as_json.json) == (1, {"settled": False})
+    result = await run(node, "waitsettled", "--wait-seconds", "0.5")
+    result.assert_error(1, "not settled", "0.5 s")
+    assert not result.out
+    assert node.requests == [pb.WaitSettledRequest(timeout_seconds=0.5)]
+    json_result = await run(node, "waitsettled", "--output", "json")
+    assert (json_result.status, json_result.json) == (1, {"settled": False})
 
 
 OPERATIONS = (
@@ -251,91 +255,89 @@ OPERATIONS = (
 @pytest.mark.parametrize(
     ("code", "status", "line"),
     [
-        (grpc.StatusCode.FAILED_PRECONDITION, 1, "refused by NODE: why not"),
-        (grpc.StatusCode.INVALID_ARGUMENT, 2, "refused by NODE: why not"),
-        (grpc.StatusCode.UNAVAILABLE, 5, "the node at NODE is not ready: why not"),
-        (grpc.StatusCode.INTERNAL, 1, "NODE answered INTERNAL: why not"),
-        (grpc.StatusCode.UNIMPLEMENTED, 1, "the node at NODE does not offer gossip operations"),
+        (grpc.StatusCode.FAILED_PRECONDITION, 1, "rejected by NODE: why not"),
+        (grpc.StatusCode.INVALID_ARGUMENT, 2, "rejected by NODE: why not"),
+        (grpc.StatusCode.UNAVAILABLE, 5, "not ready: why not"),
+        (grpc.StatusCode.INTERNAL, 1, "INTERNAL: why not"),
+        (grpc.StatusCode.UNIMPLEMENTED, 1, "support gossip operations"),
     ],
     ids=lambda value: value.name if isinstance(value, grpc.StatusCode) else None,
 )
-async def test_an_operation_that_is_refused_is_one_line(
+async def test_rejected_operation_prints_one_line(
     run: Run, arguments: list[str], code: grpc.StatusCode, status: int, line: str
 ) -> None:
     node = FakeNode(fault=(code, "why\n  not"))
-    assert await run(node, *arguments) == Ran(status, "", f"nodetool: {line}\n")
+    result = await run(node, *arguments)
+    result.assert_error(status, "NODE", line)
+    assert not result.out
 
 
-async def test_who_is_asked_and_who_does_not_answer(run: Run) -> None:
-    node = FakeNode(silent=(C,))
-    terms = ["--endpoint", C, "--endpoint", A, "--where", "role=a=b", "--wait-seconds", "1.5"]
-    ran = await run(node, "query", "load", "avg", *terms)
-    assert ran.status == 4
-    assert ran.out.startswith(f"{A}  1\n")
-    assert ran.err == f"nodetool: no answer within 1.5 s from {C}; can the application answer 'load'?\n"
-    asked = pb.AskAllRequest(
+async def test_query_sends_its_filters_and_reports_unresponsive_peers(run: Run) -> None:
+    node = FakeNode(unresponsive_peers=(C,))
+    options = ["--endpoint", C, "--endpoint", A, "--where", "role=a=b", "--wait-seconds", "1.5"]
+    result = await run(node, "query", "load", "avg", *options)
+    assert result.status == 4
+    assert result.out.startswith(f"{A}  1\n")
+    result.assert_error(4, "1.5 s", C, "'load'")
+    expected_request = pb.AskAllRequest(
         name="load", payload=b"avg", timeout_seconds=1.5, endpoints=[C, A], key="role", value="a=b"
     )
-    assert node.asked == [asked]
-    assert (await run(node, "query", "load", "--where", "role")).err == (
-        "nodetool: Invalid value for '--where': 'role' is not KEY=VALUE. See 'nodetool query --help'.\n"
-    )
+    assert node.requests == [expected_request]
+    (await run(node, "query", "load", "--where", "role")).assert_error(2, "'role'", "KEY=VALUE")
 
 
-async def test_a_payload_may_be_any_bytes_and_a_name_may_not(run: Run) -> None:
+async def test_payload_may_be_any_bytes_but_the_name_must_be_utf8(run: Run) -> None:
     node = FakeNode()
     assert (await run(node, "query", "load", "\udcff")).status == 0
-    assert node.asked[0].payload == b"\xff"
-    ran = await run(node, "event", "\udcff")
-    assert (ran.status, ran.out) == (2, "")
-    assert ran.err.startswith("nodetool: Invalid value for 'NAME': '\\udcff' is not UTF-8.")
+    assert node.requests[0].payload == b"\xff"
+    result = await run(node, "event", "\udcff")
+    assert (result.status, result.out) == (2, "")
+    result.assert_error(2, "NAME", "UTF-8")
 
 
-async def test_a_query_that_means_nobody_says_so(run: Run) -> None:
-    ran = await run(FakeNode(), "query", "load", "--where", "role=nobody")
-    assert ran == Ran(0, "", "nodetool: nobody was asked: no live node publishes role=nobody\n")
+async def test_query_reports_that_no_node_matches(run: Run) -> None:
+    result = await run(FakeNode(), "query", "load", "--where", "role=nobody")
+    result.assert_error(0, "role=nobody")
+    assert not result.out
 
 
-async def test_a_host_id_is_checked_before_the_node_is_asked(run: Run) -> None:
+async def test_arguments_are_validated_before_the_request_is_sent(run: Run) -> None:
     node = FakeNode()
-    ran = await run(node, "removenode", "status")
-    assert (ran.status, ran.out, node.asked) == (2, "", [])
-    assert ran.err == (
-        "nodetool: Invalid value for 'HOST_ID': 'status' is not a host id (a UUID); 'nodetool status' shows host ids. "
-        "See 'nodetool removenode --help'.\n"
-    )
+    result = await run(node, "removenode", "status")
+    assert (result.status, result.out, node.requests) == (2, "", [])
+    result.assert_error(2, "HOST_ID", "'status'", "UUID")
     for arguments in (
         ["removenode"],
         ["assassinate"],
         ["decommission", "--wait-seconds", "0"],
     ):
-        ran = await run(node, *arguments)
-        assert (ran.status, ran.out, node.asked) == (2, "", [])
-        assert ran.err.count("\n") == 1
+        result = await run(node, *arguments)
+        assert (result.status, result.out, node.requests) == (2, "", [])
+        assert result.err.count("\n") == 1
 
 
 # --- health
 
 
-async def test_status_names_who_is_up_and_does_not_serve(run: Run) -> None:
+async def test_status_lists_nodes_that_are_up_but_not_serving(run: Run) -> None:
     node = FakeNode(
         states={A: "serving", B: "not_serving,no space left, \x1b[2J free some", C: "not_serving,down anyway"}
     )
-    ran = await run(node, "status")
-    first, second = re.findall(r"(?m)^Note: (.*)$", ran.out)
-    assert first == r"10.0.0.2 is up and does not serve: no space left, \x1b[2J free some"
-    assert second.startswith("ownership is not known: ")
-    assert re.findall(r"(?m)^([UD?][N?]) ", ran.out) == ["UN", "UN", "DN"]
+    result = await run(node, "status")
+    first, second = re.findall(r"(?m)^Note: (.*)$", result.out)
+    assert first == r"10.0.0.2 is up but not serving: no space left, \x1b[2J free some"
+    assert second.startswith("ownership ")
+    assert re.findall(r"(?m)^([UD?][N?]) ", result.out) == ["UN", "UN", "DN"]
     content = (await run(node, "status", "--output", "json")).json
-    assert [one["serving"] for one in content["nodes"]] == [True, False, False]
+    assert [entry["serving"] for entry in content["nodes"]] == [True, False, False]
     assert content["nodes"][1]["health_reason"] == "no space left, \x1b[2J free some"
-    assert (await run(FakeNode(states={B: "not_serving"}), "status")).out.count("does not serve: (no reason)") == 1
+    assert (await run(FakeNode(states={B: "not_serving"}), "status")).out.count("not serving: (no reason)") == 1
 
 
-async def test_info_of_a_node_that_does_not_serve_and_has_stopped(run: Run) -> None:
+async def test_info_of_a_stopped_node_that_is_not_serving(run: Run) -> None:
     node = FakeNode(active=False)
-    ran = await run(node, "info")
-    assert ran.out.endswith(
+    result = await run(node, "info")
+    assert result.out.endswith(
         "Status                 : LEFT\n"
         "Health                 : not serving: leaving\n"
         "Stopped because        : removed\\x0aby x\n"

@@ -1,4 +1,4 @@
-"""How nodetool writes numbers, addresses, tables and JSON."""
+"""Tests of how nodetool formats numbers, addresses, tables and JSON."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper_tools.nodetool import render
-from gossiper_tools.nodetool.render import AddressBook
-from peerkit.cli import json_line
-from peerkit.logs import printable, rfc3339
+from gossiper_tools.nodetool.render import AddressFormatter
+from peerkit.cli import format_json_line
+from peerkit.logs import escape_unprintable, format_rfc3339
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ from peerkit.logs import printable, rfc3339
     ],
 )
 def test_byte_size(size_bytes: float | None, text: str) -> None:
-    assert render.byte_size(size_bytes) == text
+    assert render.format_bytes(size_bytes) == text
 
 
 IDS = ("6a0c0b0e-6d0f-4c8e-9a55-0d6a1c8f2b11", "b1946ac9-2f8e-4f0a-8d0c-3a1d5e7f9c22")
@@ -49,52 +49,53 @@ NODES: list[tuple[str, ...]] = [
         (109, f"UN  127.0.0.1:7000  132.51 KiB  5       100.0%  {IDS[0]}  rack1"),
         (97, f"UN  127.0.0.1:7000  132.51 KiB  100.0%  {IDS[0]}  rack1"),
         (80, f"UN  127.0.0.1:7000  132.51 KiB  100.0%  {IDS[0]}"),
-        (1, f"UN  127.0.0.1:7000  132.51 KiB  {IDS[0]}"),  # people copy what is left, so it is never cut
+        (1, f"UN  127.0.0.1:7000  132.51 KiB  {IDS[0]}"),  # Users copy these values, so they are never cut.
     ],
 )
 def test_a_narrow_terminal_gets_fewer_columns(width: int | None, line: str) -> None:
-    lines = render.table(
-        NODES, width, short_titles={"Owns (effective)": "Owns"}, spare=("Tokens", "Rack", "Owns (effective)")
+    lines = render.format_table(
+        NODES, width, short_titles={"Owns (effective)": "Owns"}, optional_columns=("Tokens", "Rack", "Owns (effective)")
     )
     assert lines[1] == line
     assert width in {None, 1} or max(map(len, lines)) <= width
-    assert len({found.index(name) for found, name in zip(lines, ("Host", *IDS), strict=True)}) == 1, "they are columns"
+    offsets = {row.index(name) for row, name in zip(lines, ("Host", *IDS), strict=True)}
+    assert len(offsets) == 1, "the column must be aligned"
 
 
 def test_labels_are_padded_as_in_info() -> None:
-    assert render.labelled("ID", "x") == "ID                     : x"
+    assert render.format_field("ID", "x") == "ID                     : x"
 
 
-def test_ports_are_printed_when_asked_for_or_when_a_host_is_shared() -> None:
-    apart = AddressBook(["10.0.0.1:7000", "10.0.0.2:7000"], print_port=False)
-    assert apart.plain("10.0.0.1:7000") == "10.0.0.1"
-    asked = AddressBook(["10.0.0.1:7000"], print_port=True)
-    assert asked.plain("10.0.0.1:7000") == "10.0.0.1:7000"
-    shared = AddressBook(["127.0.0.1:7000", "127.0.0.1:7001"], print_port=False)
-    assert shared.plain("127.0.0.1:7001") == "127.0.0.1:7001"
+def test_ports_are_printed_on_request_or_when_a_host_is_shared() -> None:
+    distinct_hosts = AddressFormatter(["10.0.0.1:7000", "10.0.0.2:7000"], print_port=False)
+    assert distinct_hosts.format("10.0.0.1:7000") == "10.0.0.1"
+    with_ports = AddressFormatter(["10.0.0.1:7000"], print_port=True)
+    assert with_ports.format("10.0.0.1:7000") == "10.0.0.1:7000"
+    shared_host = AddressFormatter(["127.0.0.1:7000", "127.0.0.1:7001"], print_port=False)
+    assert shared_host.format("127.0.0.1:7001") == "127.0.0.1:7001"
 
 
 def test_ipv6_addresses() -> None:
-    plain = AddressBook(["[::1]:7000"], print_port=False)
-    assert plain.plain("[::1]:7000") == "::1"
-    ported = AddressBook(["[::1]:7000"], print_port=True)
-    assert ported.plain("[::1]:7000") == "[::1]:7000"
+    formatter = AddressFormatter(["[::1]:7000"], print_port=False)
+    assert formatter.format("[::1]:7000") == "::1"
+    with_ports = AddressFormatter(["[::1]:7000"], print_port=True)
+    assert with_ports.format("[::1]:7000") == "[::1]:7000"
 
 
-def test_names_replace_addresses_where_there_are_any() -> None:
+def test_resolved_host_names_replace_addresses() -> None:
     names = {"10.0.0.1": "db1.example"}
-    book = AddressBook(["10.0.0.1:7000"], print_port=False, resolve=lambda host: names.get(host, host))
-    assert book.plain("10.0.0.1:7000") == "db1.example"
-    assert book.plain("10.0.0.2:7000") == "10.0.0.2"
+    formatter = AddressFormatter(["10.0.0.1:7000"], print_port=False, resolve=lambda host: names.get(host, host))
+    assert formatter.format("10.0.0.1:7000") == "db1.example"
+    assert formatter.format("10.0.0.2:7000") == "10.0.0.2"
 
 
-def test_an_address_without_a_name_stays() -> None:
-    assert render.resolved_name("not a host\0") == "not a host\0"
+def test_unresolvable_address_is_returned_unchanged() -> None:
+    assert render.resolve_host_name("not a host\0") == "not a host\0"
 
 
-def test_addresses_sort_as_people_count() -> None:
+def test_addresses_sort_numerically() -> None:
     endpoints = ["node-b:1", "10.0.0.10:7000", "10.0.0.9:7000", "[::1]:7000", "10.0.0.9:999", "node-a:1", "odd"]
-    assert sorted(endpoints, key=render.address_order) == [
+    assert sorted(endpoints, key=render.address_sort_key) == [
         "10.0.0.9:999",
         "10.0.0.9:7000",
         "10.0.0.10:7000",
@@ -106,47 +107,47 @@ def test_addresses_sort_as_people_count() -> None:
 
 
 @given(st.text(max_size=40))
-def test_nothing_from_a_peer_reaches_the_terminal_as_a_control(text: str) -> None:
-    assert printable(text).isprintable()
-    assert "\n" not in render.one_line(text)
+def test_control_characters_are_escaped(text: str) -> None:
+    assert escape_unprintable(text).isprintable()
+    assert "\n" not in render.to_single_line(text)
 
 
-def test_a_long_reason_is_cut() -> None:
-    assert len(render.one_line("x" * 10_000)) == 403
+def test_long_reason_is_truncated() -> None:
+    assert len(render.to_single_line("x" * 10_000)) == 403
 
 
-def test_json_has_its_version_first_and_no_numbers_that_json_lacks() -> None:
-    text = json_line({"phi": float("inf"), "list": [float("nan"), 1.5], "large": 2**63, "none": None})
+def test_json_starts_with_the_schema_version_and_replaces_non_finite_numbers() -> None:
+    text = format_json_line({"phi": float("inf"), "list": [float("nan"), 1.5], "large": 2**63, "none": None})
     assert text.startswith('{"schema_version": 1,')
     assert json.loads(text) == {"schema_version": 1, "phi": None, "list": [None, 1.5], "large": 2**63, "none": None}
 
 
-def test_json_moves_no_cursor() -> None:
-    text = json_line({"role": "Łódź \u202e\x9b2J \udcff"})
+def test_json_escapes_non_ascii_characters() -> None:
+    text = format_json_line({"role": "Łódź \u202e\x9b2J \udcff"})
     assert text.isascii()
     assert json.loads(text)["role"] == "Łódź \u202e\x9b2J \udcff"
 
 
 def test_times_are_rfc_3339_in_utc() -> None:
-    assert rfc3339(1_700_000_000.6789) == "2023-11-14T22:13:20.678Z"
-    assert rfc3339(0) is None
-    assert rfc3339(2**62) is None
+    assert format_rfc3339(1_700_000_000.6789) == "2023-11-14T22:13:20.678Z"
+    assert format_rfc3339(0) is None
+    assert format_rfc3339(2**62) is None
 
 
-class Terminal(io.StringIO):
+class FakeTerminal(io.StringIO):
     def isatty(self) -> bool:
         return True
 
 
-def test_colour_only_on_a_terminal_and_never_against_no_color(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_color_is_used_only_on_a_terminal_without_no_color(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("TERM", "xterm")
-    assert render.colour_wanted(Terminal())
-    assert not render.colour_wanted(io.StringIO())
+    assert render.should_use_color(FakeTerminal())
+    assert not render.should_use_color(io.StringIO())
     monkeypatch.setenv("COLUMNS", "97")
-    assert (render.width_wanted(Terminal()), render.width_wanted(io.StringIO())) == (97, None)
+    assert (render.get_terminal_width(FakeTerminal()), render.get_terminal_width(io.StringIO())) == (97, None)
     monkeypatch.setenv("TERM", "dumb")
-    assert not render.colour_wanted(Terminal())
+    assert not render.should_use_color(FakeTerminal())
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("NO_COLOR", "1")
-    assert not render.colour_wanted(Terminal())
+    assert not render.should_use_color(FakeTerminal())

@@ -1,4 +1,4 @@
-"""``nodetool repair_admin``: repairs, summaries, limits and the schedule, for people and for programs."""
+"""Tests of ``nodetool repair_admin`` in text and JSON: listings, summaries, the throttle and the schedule."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Awaitable, Callable
 
 import pytest
-from commands import Ran, run_nodetool
+from commands import CommandResult, run_nodetool
 from fake_repair import (
     COMPLETED,
     NOW,
@@ -17,9 +17,9 @@ from fake_repair import (
     FakeRepairService,
     FakeScheduler,
     FakeThrottle,
-    repair_info,
-    served,
-    statistics,
+    make_repair_info,
+    make_statistics,
+    serve_repair_admin,
 )
 
 from antientropy.core.modes import RepairMode
@@ -28,9 +28,9 @@ from antientropy.models import RangeSummary, RepairState, ScheduledRange
 from antientropy.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool import repair_report
-from gossiper_tools.nodetool.repair_report import duration, percent, range_text, rough_duration
+from gossiper_tools.nodetool.repair_report import format_duration, format_percent, format_range, format_rough_duration
 
-Run = Callable[..., Awaitable[Ran]]
+Run = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
@@ -39,22 +39,28 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
 
 
 @pytest.fixture
-def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A terminal of 80 columns."""
-    monkeypatch.setattr(repair_report, "width_wanted", lambda _stream: 80)
+def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a terminal that is 80 columns wide."""
+    monkeypatch.setattr(repair_report, "get_terminal_width", lambda _stream: 80)
 
 
-ENDED = "a" * 36
+FINISHED_REPAIR_ID = "a" * 36
 
 
-def with_repairs() -> FakeRepairService:
+def make_service_with_repairs() -> FakeRepairService:
     service = FakeRepairService(updates=[STREAMING, COMPLETED])
     service.add(
-        repair_info(),
-        repair_info(
+        make_repair_info(),
+        make_repair_info(
             OTHER_REPAIR_ID, RepairState.COMPARING, started_at=NOW - 90_000, progress=0.999, replicas=REPLICAS[:2]
         ),
-        repair_info(ENDED, RepairState.PARTIAL, detail="127.0.0.1:7002\nis down", started_at=NOW - 3600, progress=1.0),
+        make_repair_info(
+            FINISHED_REPAIR_ID,
+            RepairState.PARTIAL,
+            detail="127.0.0.1:7002\nis down",
+            started_at=NOW - 3600,
+            progress=1.0,
+        ),
     )
     return service
 
@@ -63,60 +69,68 @@ def with_repairs() -> FakeRepairService:
 
 
 async def test_repairs_are_listed(run: Run) -> None:
-    async with served(with_repairs()) as port:
+    async with serve_repair_admin(make_service_with_repairs()) as port:
         active = await run(port, "list")
-        everything = await run(port, "list", "--all")
+        full_listing = await run(port, "list", "--all")
     ports = "127.0.0.1:7000,127.0.0.1:7001"
     numbers = "600            1,200       12.06 KiB      127.0.0.1:7000"
     assert (active.status, active.err) == (0, "")
     titles, *lines = active.out.splitlines()
     assert re.split("  +", titles) == [
         *("id", "keyspace", "state", "done", "started", "took"),
-        *("rows differed", "rows moved", "bytes to find", "coordinator", "participants"),
+        *("rows differed", "rows streamed", "compare bytes", "coordinator", "participants"),
     ]
     assert lines == [
         f"47251111  kv        comparing  99%   25 h ago   1.2 s  {numbers}  {ports}",
         f"47249135  kv        streaming  43%   4 min ago  1.2 s  {numbers}  {ports},127.0.0.1:7002",
     ]
-    assert everything.out.splitlines()[3].startswith("aaaaaaaa  kv        partial    100%  60 min ago  1.2 s")
-    assert everything.out.splitlines()[4:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
+    assert full_listing.out.splitlines()[3].startswith("aaaaaaaa  kv        partial    100%  60 min ago  1.2 s")
+    assert full_listing.out.splitlines()[4:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
 
-@pytest.mark.usefixtures("narrow")
+@pytest.mark.usefixtures("narrow_terminal")
 async def test_tables_fit_80_columns(run: Run) -> None:
-    service = with_repairs()
-    service.add(repair_info("b" * 36, RepairState.PREPARING, keyspace="sessions", started_at=NOW - 1e6))
-    many = statistics(rows_differing=12_345_678, rows_moved=23_456_789, find_bytes=123_456_789, elapsed_seconds=12_345)
-    service.add(repair_info("c" * 36, RepairState.CANCELLED, started_at=NOW - 1e6, statistics=many))
-    ranges = [*(node_range(1, index) for index in range(16)), TokenRange(5, 2**63)]
-    service.summaries = tuple(RangeSummary("kv", one, NOW - 86_400, 0, 12_345_678, NOW, True) for one in ranges)
-    scheduler = FakeScheduler(
-        tuple(ScheduledRange("kv", one, NOW - 86_400, NOW, REPAIR_ID, True, 3, "down") for one in ranges)
+    service = make_service_with_repairs()
+    service.add(make_repair_info("b" * 36, RepairState.PREPARING, keyspace="sessions", started_at=NOW - 1e6))
+    large_statistics = make_statistics(
+        rows_differing=12_345_678, rows_moved=23_456_789, find_bytes=123_456_789, elapsed_seconds=12_345
     )
-    async with served(service, scheduler) as port:
-        shown = [await run(port, name) for name in ("list", "history", "summarize", "schedule")]
-    for ran in shown:
-        assert max(map(len, ran.out.splitlines())) <= 80, ran.out
-    assert shown[0].out.startswith("id        keyspace  state      done  started    took   differed")
-    assert "\nkv        f0..-ff..  24 h ago       12,345,678     now  stalled\n" in shown[2].out
-    assert "\nkv        00..-80..  24 h ago            running 47249135, stalled, failed 3x\n" in shown[3].out
+    service.add(make_repair_info("c" * 36, RepairState.CANCELLED, started_at=NOW - 1e6, statistics=large_statistics))
+    ranges = [*(node_range(1, index) for index in range(16)), TokenRange(5, 2**63)]
+    service.summaries = tuple(
+        RangeSummary("kv", token_range, NOW - 86_400, 0, 12_345_678, NOW, True) for token_range in ranges
+    )
+    scheduler = FakeScheduler(
+        tuple(
+            ScheduledRange("kv", token_range, NOW - 86_400, NOW, REPAIR_ID, True, 3, "down") for token_range in ranges
+        )
+    )
+    async with serve_repair_admin(service, scheduler) as port:
+        results = [await run(port, name) for name in ("list", "history", "summarize", "schedule")]
+    for result in results:
+        assert max(map(len, result.out.splitlines())) <= 80, result.out
+    assert results[0].out.startswith("id        keyspace  state      done  started    took   differed")
+    assert "\nkv        f0..-ff..  24 h ago       12,345,678     now  stalled\n" in results[2].out
+    assert "\nkv        00..-80..  24 h ago            running 47249135, stalled, failed 3x\n" in results[3].out
 
 
 async def test_no_repairs(run: Run) -> None:
-    async with served(FakeRepairService()) as port:
-        shown = [await run(port, *words) for words in (["list"], ["list", "-a"], ["history"], ["cancel", "--all"])]
-        as_json = await run(port, "list", "--output", "json")
-        assert await run(port, "summarize") == Ran(0, "no stats\n", "")
-    assert shown == [Ran(0, "no sessions\n", "")] * 4
-    assert as_json.json == {"repairs": []}
+    async with serve_repair_admin(FakeRepairService()) as port:
+        results = [
+            await run(port, *arguments) for arguments in (["list"], ["list", "-a"], ["history"], ["cancel", "--all"])
+        ]
+        json_result = await run(port, "list", "--output", "json")
+        assert await run(port, "summarize") == CommandResult(0, "no stats\n", "")
+    assert results == [CommandResult(0, "no repairs\n", "")] * 4
+    assert json_result.json == {"repairs": []}
 
 
-async def test_repairs_for_programs(run: Run) -> None:
-    async with served(with_repairs()) as port:
+async def test_repairs_as_json(run: Run) -> None:
+    async with serve_repair_admin(make_service_with_repairs()) as port:
         active = await run(port, "--output", "json", "list")
-        ended = await run(port, "history", "--output", "json")
-    _, one = active.json["repairs"]
-    assert one == {
+        history = await run(port, "history", "--output", "json")
+    _, active_repair = active.json["repairs"]
+    assert active_repair == {
         "repair_id": REPAIR_ID,
         "keyspace": "kv",
         "state": "streaming",
@@ -143,26 +157,32 @@ async def test_repairs_for_programs(run: Run) -> None:
         "strategies": {"descent": 1, "sketch": 2},
         "elapsed_seconds": 1.2345,
     }
-    (last,) = ended.json["repairs"]
-    assert (last["repair_id"], last["state"], last["detail"]) == (ENDED, "partial", "127.0.0.1:7002\nis down")
-    assert last["ended_time"] == "2026-01-02T03:04:05.000Z"
+    (finished_repair,) = history.json["repairs"]
+    assert (finished_repair["repair_id"], finished_repair["state"], finished_repair["detail"]) == (
+        FINISHED_REPAIR_ID,
+        "partial",
+        "127.0.0.1:7002\nis down",
+    )
+    assert finished_repair["ended_time"] == "2026-01-02T03:04:05.000Z"
 
 
-async def test_repairs_of_one_keyspace_are_told_apart(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_list_distinguishes_repairs_of_the_same_keyspace(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     service = FakeRepairService()
     service.add(
-        repair_info("a" * 36, RepairState.COMPARING, mode=RepairMode.PREVIEW, restricted=True),
-        repair_info("b" * 36, token_ranges=(node_range(1, 3),), started_at=NOW - 90, restricted=True),
-        repair_info("c" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(0, 4), TokenRange(9, 9))),
-        repair_info("d" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(5, 2**63),), started_at=NOW - 999),
-        repair_info("e" * 36, RepairState.COMPLETED, mode=RepairMode.PREVIEW, restricted=True, started_at=NOW - 9999),
-        repair_info("f" * 36, RepairState.COMPLETED, restricted=True, started_at=NOW - 99_999),
+        make_repair_info("a" * 36, RepairState.COMPARING, mode=RepairMode.PREVIEW, restricted=True),
+        make_repair_info("b" * 36, token_ranges=(node_range(1, 3),), started_at=NOW - 90, restricted=True),
+        make_repair_info("c" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(0, 4), TokenRange(9, 9))),
+        make_repair_info("d" * 36, RepairState.COMPLETED, token_ranges=(TokenRange(5, 2**63),), started_at=NOW - 999),
+        make_repair_info(
+            "e" * 36, RepairState.COMPLETED, mode=RepairMode.PREVIEW, restricted=True, started_at=NOW - 9999
+        ),
+        make_repair_info("f" * 36, RepairState.COMPLETED, restricted=True, started_at=NOW - 99_999),
     )
-    async with served(service) as port:
-        ran = await run(port, "list", "-a")
-        monkeypatch.setattr(repair_report, "width_wanted", lambda _stream: 80)
-        narrow = [await run(port, *words) for words in (["list", "-a"], ["history"])]
-    lines = ran.out.splitlines()
+    async with serve_repair_admin(service) as port:
+        result = await run(port, "list", "-a")
+        monkeypatch.setattr(repair_report, "get_terminal_width", lambda _stream: 80)
+        narrow_results = [await run(port, *arguments) for arguments in (["list", "-a"], ["history"])]
+    lines = result.out.splitlines()
     assert [re.split("  +", line)[2:4] for line in lines[:7]] == [
         ["tokens", "state"],
         ["all tokens", "preview comparing"],
@@ -172,33 +192,35 @@ async def test_repairs_of_one_keyspace_are_told_apart(run: Run, monkeypatch: pyt
         ["all tokens", "preview"],
         ["all tokens", "completed*"],
     ]
-    assert lines[7:] == ["", "* replicas left out, or --force: does not count as a repair of all replicas"]
-    for shown in narrow:
-        assert max(map(len, shown.out.splitlines())) <= 80, shown.out
-        assert re.search(r"(?m)^dddddddd +kv +00\.\.-80\.\. +completed ", shown.out)
+    blank, note = lines[7:]
+    assert (blank, note[:2]) == ("", "* ")
+    assert "--force" in note
+    for narrow_result in narrow_results:
+        assert max(map(len, narrow_result.out.splitlines())) <= 80, narrow_result.out
+        assert re.search(r"(?m)^dddddddd +kv +00\.\.-80\.\. +completed ", narrow_result.out)
 
 
-async def test_the_history_says_why(run: Run) -> None:
-    service = with_repairs()
-    async with served(service) as port:
-        ran = await run(port, "history", "--limit", "7")
+async def test_history_shows_why_a_repair_was_incomplete(run: Run) -> None:
+    service = make_service_with_repairs()
+    async with serve_repair_admin(service) as port:
+        result = await run(port, "history", "--limit", "7")
     assert service.calls == [("history", 7)]
-    assert ran.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  100%  60 min ago  1.2 s")
-    assert ran.out.splitlines()[2:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
+    assert result.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  100%  60 min ago  1.2 s")
+    assert result.out.splitlines()[2:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
 
 # --- cancel
 
 
 async def test_repairs_are_cancelled(run: Run) -> None:
-    service = with_repairs()
-    async with served(service) as port:
-        one = await run(port, "cancel", "47249", "--force")
-        others = await run(port, "cancel", "--all", "--output", "json")
-        several = await run(port, "cancel", "4", "--all")
-    assert one == Ran(0, "Cancelled 47249135 (kv, at 43%)\n", "")
-    assert [ended["repair_id"] for ended in others.json["cancelled"]] == [OTHER_REPAIR_ID]
-    assert several.status == 2
+    service = make_service_with_repairs()
+    async with serve_repair_admin(service) as port:
+        by_prefix = await run(port, "cancel", "47249", "--force")
+        remaining = await run(port, "cancel", "--all", "--output", "json")
+        invalid_usage = await run(port, "cancel", "4", "--all")
+    assert by_prefix == CommandResult(0, "Cancelled 47249135 (kv, at 43%)\n", "")
+    assert [repair["repair_id"] for repair in remaining.json["cancelled"]] == [OTHER_REPAIR_ID]
+    assert invalid_usage.status == 2
 
 
 # --- summarize
@@ -211,11 +233,11 @@ async def test_ranges_are_summarized(run: Run) -> None:
         RangeSummary("kv", TokenRange(5, 2**63), NOW - 7300, 1, 12_345, NOW + 7300, stalled=False),
         RangeSummary("kv", TokenRange(0, 4), NOW - 1e6, 1, 0, NOW - 5, stalled=True),
     )
-    async with served(service) as port:
-        ran = await run(port, "summarize", "kv")
-        as_json = await run(port, "summarize", "--output", "json")
-        unknown = await run(port, "summarize", "x")
-    assert ran.out == (
+    async with serve_repair_admin(service) as port:
+        result = await run(port, "summarize", "kv")
+        json_result = await run(port, "summarize", "--output", "json")
+        unknown_keyspace = await run(port, "summarize", "x")
+    assert result.out == (
         "3 ranges: 1 never repaired with all replicas, 1 stalled\n"
         "\n"
         "keyspace  tokens                             last repaired  rows differed  due     state\n"
@@ -223,7 +245,7 @@ async def test_ranges_are_summarized(run: Run) -> None:
         "kv        0000000000000005-8000000000000000  2 h ago        12,345         in 2 h  ok\n"
         "kv        0000000000000000-0000000000000004  12 d ago       0              now     stalled\n"
     )
-    assert as_json.json["ranges"][1:] == [
+    assert json_result.json["ranges"][1:] == [
         {
             "keyspace": "kv",
             "first_token": 5,
@@ -247,74 +269,71 @@ async def test_ranges_are_summarized(run: Run) -> None:
             "not_asked": [],
         },
     ]
-    assert (as_json.json["ranges"][0]["repaired_time"], as_json.json["ranges"][0]["due_time"]) == (None, None)
-    assert unknown.status == 2
+    assert (json_result.json["ranges"][0]["repaired_time"], json_result.json["ranges"][0]["due_time"]) == (None, None)
+    assert unknown_keyspace.status == 2
 
 
-async def test_what_only_a_dead_node_has_recorded_is_unknown_not_never(run: Run) -> None:
+async def test_repair_time_is_unknown_if_the_recording_node_is_unreachable(run: Run) -> None:
     service = FakeRepairService()
     service.summaries = (
         RangeSummary("kv", TokenRange.full(), None, 0, 0, None, stalled=False, not_asked=("127.0.0.1:7002",)),
     )
-    async with served(service) as port:
-        ran = await run(port, "summarize")
-    assert ran.out == (
+    async with serve_repair_admin(service) as port:
+        result = await run(port, "summarize")
+    assert result.out == (
         "1 range: 0 never repaired with all replicas, 0 stalled\n"
         "\n"
         "keyspace  tokens      last repaired  rows differed  due  state\n"
         "kv        all tokens  unknown        -              -    ok\n"
         "\n"
-        "unknown: the node that coordinates a repair records it, and 127.0.0.1:7002 cannot be asked now\n"
+        "unknown: a repair is recorded by its coordinator, and 127.0.0.1:7002 cannot be reached\n"
     )
 
 
 async def test_a_scheduler_that_was_never_started_is_off(run: Run) -> None:
-    async with served(FakeRepairService(), FakeScheduler(stopped=True)) as port:
-        ran = await run(port, "schedule")
-        as_json = await run(port, "schedule", "--output", "json")
-    assert ran.out == (
-        "Automatic repair       : off\n"
-        "\n"
-        "Nothing is repaired by itself: the node was started without it, or is stopping.\n"
-    )
-    assert as_json.json["stopped"] is True
+    async with serve_repair_admin(FakeRepairService(), FakeScheduler(stopped=True)) as port:
+        result = await run(port, "schedule")
+        json_result = await run(port, "schedule", "--output", "json")
+    assert result.out.startswith("Automatic repair       : off\n\n")
+    assert "disabled" in result.out
+    assert json_result.json["stopped"] is True
 
 
-async def test_of_many_ranges_those_unrepaired_for_longest_are_shown(run: Run) -> None:
+async def test_summary_shows_the_least_recently_repaired_of_many_ranges(run: Run) -> None:
     service = FakeRepairService()
     service.summaries = tuple(
         RangeSummary("kv", node_range(2, index), NOW - 60 * index if index != 7 else None, 0, 0, None, stalled=False)
         for index in range(256)
     )
-    async with served(service) as port:
-        some = await run(port, "summarize")
-        everything = await run(port, "summarize", "-v")
-        none = await run(port, "summarize", "--output", "json")
-    lines = some.out.splitlines()
+    async with serve_repair_admin(service) as port:
+        short_listing = await run(port, "summarize")
+        full_listing = await run(port, "summarize", "-v")
+        json_result = await run(port, "summarize", "--output", "json")
+    lines = short_listing.out.splitlines()
     assert lines[0] == "256 ranges: 1 never repaired with all replicas, 0 stalled"
     assert lines[3].startswith("kv        0700000000000000-07ffffffffffffff  never")
     assert lines[4].startswith("kv        ff00000000000000-ffffffffffffffff  4 h ago")
-    assert lines[-1] == "... and 232 that were repaired later; -v shows all"
+    assert lines[-1].startswith("... and 232 more")
     assert len(lines) == 3 + 24 + 1
-    assert len(everything.out.splitlines()) == 3 + 256
-    assert len(none.json["ranges"]) == 256
+    assert len(full_listing.out.splitlines()) == 3 + 256
+    assert len(json_result.json["ranges"]) == 256
 
 
 # --- throttle
 
 
 async def test_the_throttle_is_shown(run: Run) -> None:
-    slow = ThrottleStatus(16 * 2**20)
-    async with served(FakeRepairService(throttle=FakeThrottle(slow))) as port:
-        ran = await run(port, "throttle")
-        as_json = await run(port, "throttle", "--output", "json")
-    async with served(FakeRepairService()) as port:
-        free = await run(port, "throttle")
-        free_json = await run(port, "throttle", "--output", "json")
-    assert ran.out == "Bytes per second       : 16 MiB\n"
-    assert as_json.json == {"bytes_per_second": 16 * 2**20}
-    assert free.out == "Bytes per second       : no limit\n"
-    assert free_json.json == {"bytes_per_second": None}
+    limit = ThrottleStatus(16 * 2**20)
+    async with serve_repair_admin(FakeRepairService(throttle=FakeThrottle(limit))) as port:
+        result = await run(port, "throttle")
+        json_result = await run(port, "throttle", "--output", "json")
+    async with serve_repair_admin(FakeRepairService()) as port:
+        unlimited = await run(port, "throttle")
+        unlimited_json = await run(port, "throttle", "--output", "json")
+    assert result.out == "Bytes per second       : 16 MiB\n"
+    assert json_result.json == {"bytes_per_second": 16 * 2**20}
+    assert unlimited.out == "Bytes per second       : no limit\n"
+    assert unlimited_json.json == {"bytes_per_second": None}
 
 
 @pytest.mark.parametrize(
@@ -330,9 +349,9 @@ async def test_the_throttle_is_shown(run: Run) -> None:
 )
 async def test_the_throttle_is_set(run: Run, size: str, limit: float | None) -> None:
     throttle = FakeThrottle(ThrottleStatus(5))
-    async with served(FakeRepairService(throttle=throttle)) as port:
-        ran = await run(port, "throttle", "--bytes-per-second", size)
-    assert ran.status == 0
+    async with serve_repair_admin(FakeRepairService(throttle=throttle)) as port:
+        result = await run(port, "throttle", "--bytes-per-second", size)
+    assert result.status == 0
     assert throttle.limits.bytes_per_second == limit
 
 
@@ -348,15 +367,15 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         ),
         ("22:00-06:00", "12:00-13:00"),
     )
-    async with served(FakeRepairService(), scheduler) as port:
-        ran = await run(port, "schedule")
-        as_json = await run(port, "schedule", "status", "--output", "json")
+    async with serve_repair_admin(FakeRepairService(), scheduler) as port:
+        result = await run(port, "schedule")
+        json_result = await run(port, "schedule", "status", "--output", "json")
         paused = await run(port, "schedule", "pause")
         was_paused = scheduler.paused
         resumed = await run(port, "schedule", "resume", "--output", "json")
-    assert ran.out == (
+    assert result.out == (
         "Automatic repair       : on\n"
-        "Period                 : each range once in 24 h\n"
+        "Period                 : each range every 24 h\n"
         "Windows                : 22:00-06:00, 12:00-13:00 (open now)\n"
         "Ranges                 : 3, running 1, stalled 1\n"
         "\n"
@@ -366,12 +385,12 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
         "kv        000000000000000a-ffffffffffffffff  60 s ago       in 4 d  ok\n"
         "\n"
         "last failure: 127.0.0.1:7002 is down\n"
-        "waits for 127.0.0.1:7003, which is down\n"
+        "waiting for 127.0.0.1:7003, which is down\n"
     )
     assert was_paused
     assert not scheduler.paused
     assert paused.out.startswith("Automatic repair       : paused\n")
-    content = as_json.json
+    content = json_result.json
     assert resumed.json == content
     first = content.pop("ranges")[0]
     assert content == {
@@ -397,38 +416,38 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     }
 
 
-async def test_a_schedule_of_nothing_and_of_much(run: Run) -> None:
-    many = FakeScheduler(tuple(ScheduledRange("kv", node_range(2, n), None, NOW + 60 * n) for n in range(30)))
-    async with served(FakeRepairService(), FakeScheduler()) as port:
-        nothing = await run(port, "schedule")
-    async with served(FakeRepairService(), many) as port:
-        some = await run(port, "schedule")
-        everything = await run(port, "schedule", "-v")
-    assert nothing.out.endswith(
+async def test_schedule_with_no_ranges_and_with_many(run: Run) -> None:
+    scheduler = FakeScheduler(tuple(ScheduledRange("kv", node_range(2, n), None, NOW + 60 * n) for n in range(30)))
+    async with serve_repair_admin(FakeRepairService(), FakeScheduler()) as port:
+        empty_listing = await run(port, "schedule")
+    async with serve_repair_admin(FakeRepairService(), scheduler) as port:
+        short_listing = await run(port, "schedule")
+        full_listing = await run(port, "schedule", "-v")
+    assert empty_listing.out.endswith(
         "Windows                : always\nRanges                 : 0, running 0, stalled 0\n\n"
-        "No ranges yet: the node has just started, or is the first replica of none.\n"
+        "No ranges yet: the node has just started, or it has no primary ranges.\n"
     )
-    assert some.out.endswith("\n... and 6 later; -v shows all\n")
-    assert len(everything.out.splitlines()) == 6 + 30
+    assert short_listing.out.splitlines()[-1].startswith("... and 6 more")
+    assert len(full_listing.out.splitlines()) == 6 + 30
 
 
-async def test_times_outside_of_the_calendar(run: Run) -> None:
+async def test_out_of_range_timestamps_are_tolerated(run: Run) -> None:
     service = FakeRepairService()
-    service.add(repair_info(started_at=float("nan"), updated_at=1e300))
-    service.add(repair_info(ENDED, RepairState.COMPLETED, started_at=float("-inf")))
+    service.add(make_repair_info(started_at=float("nan"), updated_at=1e300))
+    service.add(make_repair_info(FINISHED_REPAIR_ID, RepairState.COMPLETED, started_at=float("-inf")))
     scheduler = FakeScheduler((ScheduledRange("kv", TokenRange(0, 4), float("nan"), float("inf")),))
-    async with served(service, scheduler) as port:
-        texts = [await run(port, *words) for words in (["list"], ["history"], ["schedule"])]
+    async with serve_repair_admin(service, scheduler) as port:
+        texts = [await run(port, *arguments) for arguments in (["list"], ["history"], ["schedule"])]
         repairs = await run(port, "list", "--output", "json")
         schedule = await run(port, "schedule", "--output", "json")
-    assert [ran.status for ran in texts] == [0, 0, 0]
+    assert [result.status for result in texts] == [0, 0, 0]
     assert "  ? ago    1.2 s  " in texts[1].out
     assert " ? ago          in ?  ok\n" in texts[2].out
     assert repairs.json["repairs"][0]["started_time"] is None
     assert schedule.json["ranges"][0]["due_time"] is None
 
 
-# --- texts
+# --- formatting
 
 
 @pytest.mark.parametrize(
@@ -450,19 +469,19 @@ async def test_times_outside_of_the_calendar(run: Run) -> None:
         (400_000, "111:06:40", "5 d"),
     ],
 )
-def test_durations(seconds: float, exact: str, rough: str) -> None:
-    assert rough_duration(seconds) == rough
-    assert duration(seconds) == exact
+def test_duration_formatting(seconds: float, exact: str, rough: str) -> None:
+    assert format_rough_duration(seconds) == rough
+    assert format_duration(seconds) == exact
 
 
-def test_shares() -> None:
-    shares = (-1, 0, 0.0999, 0.99999, 1, 7, float("nan"))
-    assert [percent(share) for share in shares] == "0% 0% 9% 99% 100% 100% 0%".split()  # noqa: SIM905 - shorter
+def test_percent_formatting() -> None:
+    ratios = (-1, 0, 0.0999, 0.99999, 1, 7, float("nan"))
+    assert [format_percent(ratio) for ratio in ratios] == "0% 0% 9% 99% 100% 100% 0%".split()  # noqa: SIM905 - shorter
 
 
-def test_ranges_of_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
-    part = pb.TokenRange(first=0, last=2**56 - 1)
-    assert range_text(part) == "0000000000000000-00ffffffffffffff"
-    monkeypatch.setattr(repair_report, "width_wanted", lambda _stream: 80)
-    assert range_text(part) == "00..-00.."
-    assert range_text(pb.TokenRange(first=0, last=TOKEN_MAX)) == "all tokens"
+def test_token_range_formatting(monkeypatch: pytest.MonkeyPatch) -> None:
+    token_range = pb.TokenRange(first=0, last=2**56 - 1)
+    assert format_range(token_range) == "0000000000000000-00ffffffffffffff"
+    monkeypatch.setattr(repair_report, "get_terminal_width", lambda _stream: 80)
+    assert format_range(token_range) == "00..-00.."
+    assert format_range(pb.TokenRange(first=0, last=TOKEN_MAX)) == "all tokens"

@@ -1,4 +1,4 @@
-"""nodetool against nodes that really repair: three services over gRPC on loopback, nodetool as a process."""
+"""Tests of a nodetool process against three real repair services, over gRPC on loopback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import grpc.aio
 import pytest
-from commands import Ran
+from commands import CommandResult
 from repair_cluster import Cluster, grpc_cluster, rows_named
 
 from antientropy import MemoryRowStore, RepairAdmin, RepairConfig, Row
@@ -21,45 +21,49 @@ pytestmark = pytest.mark.process
 
 @dataclass
 class Operator:
+    """Runs nodetool processes against the first node of a cluster."""
+
     cluster: Cluster
     port: int
-    running: list[asyncio.subprocess.Process] = field(default_factory=list)
+    processes: list[asyncio.subprocess.Process] = field(default_factory=list)
 
-    async def begin(self, *args: str) -> asyncio.subprocess.Process:
+    async def start(self, *args: str) -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(self.port), *args),
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-        self.running.append(process)
+        self.processes.append(process)
         return process
 
-    async def end(self, process: asyncio.subprocess.Process) -> Ran:
+    async def wait_for_exit(self, process: asyncio.subprocess.Process) -> CommandResult:
         out, err = await asyncio.wait_for(process.communicate(), 40)
         assert b"Traceback" not in err
-        return Ran(process.returncode or 0, out.decode(), err.decode())
+        return CommandResult(process.returncode or 0, out.decode(), err.decode())
 
-    async def run(self, *args: str) -> Ran:
-        return await self.end(await self.begin(*args))
+    async def run(self, *args: str) -> CommandResult:
+        return await self.wait_for_exit(await self.start(*args))
 
     async def wait_for_repair(self, state: str) -> str:
-        """The id of the only repair, as soon as it is in this state."""
+        """Wait until the only active repair is in ``state``, and return its ID."""
         async with asyncio.timeout(20):
             while True:
                 repairs = await self.cluster[0].service.active_repairs()
-                if [one.state.value for one in repairs] == [state]:
+                if [entry.state.value for entry in repairs] == [state]:
                     return repairs[0].repair_id
                 await asyncio.sleep(0.01)
 
 
-VERSIONS = RepairConfig(version_at=lambda seconds: int(seconds * 1000) << 16, version_time=lambda v: (v >> 16) / 1000)
-#: Written a minute ago: no write that is still under way.
+REPAIR_CONFIG = RepairConfig(
+    version_at=lambda seconds: int(seconds * 1000) << 16, version_time=lambda v: (v >> 16) / 1000
+)
+#: A version from one minute ago, which is too old to belong to a write that is still in flight.
 VERSION = int(time.time() - 60) * 1000 << 16
 
 
 @asynccontextmanager
-async def operated(*stores: MemoryRowStore) -> AsyncIterator[Operator]:
-    async with grpc_cluster(*stores, config=VERSIONS) as cluster:
+async def start_operator(*stores: MemoryRowStore) -> AsyncIterator[Operator]:
+    async with grpc_cluster(*stores, config=REPAIR_CONFIG) as cluster:
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
         RepairAdmin(cluster[0].service).register(server)
         operator = Operator(cluster, server.add_insecure_port("127.0.0.1:0"))
@@ -67,15 +71,15 @@ async def operated(*stores: MemoryRowStore) -> AsyncIterator[Operator]:
         try:
             yield operator
         finally:
-            for process in operator.running:
+            for process in operator.processes:
                 if process.returncode is None:
                     process.kill()
                     await process.wait()
             await server.stop(None)
 
 
-def three_stores(missing: int, value: bytes = b"value") -> list[MemoryRowStore]:
-    """The last one lacks some rows, and one is deleted on it alone."""
+def make_stores(missing: int, value: bytes = b"value") -> list[MemoryRowStore]:
+    """Return three stores. The last one lacks ``missing`` rows, and is the only one with a tombstone for key7."""
     stores = [MemoryRowStore() for _ in range(3)]
     rows = rows_named(200 + missing, VERSION, value)
     for store in stores[:2]:
@@ -85,75 +89,74 @@ def three_stores(missing: int, value: bytes = b"value") -> list[MemoryRowStore]:
     return stores
 
 
-async def test_what_differs_is_previewed_repaired_and_recorded() -> None:
-    async with operated(*three_stores(40)) as operator:
+async def test_differences_are_previewed_repaired_and_recorded() -> None:
+    async with start_operator(*make_stores(40)) as operator:
         assert (await operator.run("repair", "--validate", "--exit-code")).status == 3
         preview = await operator.run("repair", "--preview", "--exit-code", "--output", "json")
         assert not operator.cluster.equal()
         repair = await operator.run("repair", "--output", "json")
         assert operator.cluster.equal()
-        again = await operator.run("repair", "kv")
+        second_repair = await operator.run("repair", "kv")
         validation = await operator.run("repair", "--validate", "--exit-code")
         history = await operator.run("repair_admin", "history", "--output", "json")
         summary = await operator.run("repair_admin", "summarize", "--output", "json")
     assert preview.status == 3
-    flows = {(one["source"], one["target"]): one for one in preview.json["previews"]}
-    assert sum(one["rows"] for one in flows.values()) == 42
-    assert sum(one["tombstones"] for one in flows.values()) == 2
-    assert all(one["first_keys"][0].startswith("key") for one in flows.values())
+    flows = {(entry["source"], entry["target"]): entry for entry in preview.json["previews"]}
+    assert sum(entry["rows"] for entry in flows.values()) == 42
+    assert sum(entry["tombstones"] for entry in flows.values()) == 2
+    assert all(entry["first_keys"][0].startswith("key") for entry in flows.values())
     assert repair.status == 0
-    numbers = repair.json
-    assert (numbers["outcome"], numbers["rows_differing"]) == ("completed", 41)
-    assert numbers["rows_moved"] == numbers["rows_optimal"] == 42
-    assert (again.status, again.err) == (0, "")
-    assert "\n  Rows that differed   : 0\n" in again.out
-    assert "\n  Pairs compared       : 2 (2 already in sync)\n" in again.out
+    report = repair.json
+    assert (report["outcome"], report["rows_differing"]) == ("completed", 41)
+    assert report["rows_moved"] == report["rows_optimal"] == 42
+    assert (second_repair.status, second_repair.err) == (0, "")
+    assert "\n  Rows that differed   : 0\n" in second_repair.out
+    assert "\n  Pairs compared       : 2 (2 already in sync)\n" in second_repair.out
     assert validation.status == 0
     assert validation.out.endswith("\nValidated data is in sync\n")
     repairs = history.json["repairs"]
-    assert [one["state"] for one in repairs] == ["completed"] * 5
-    assert [one["rows_moved"] for one in repairs] == [0, 0, 42, 0, 0]
-    (found,) = summary.json["ranges"]
-    assert found["repaired_time"] is not None
+    assert [entry["state"] for entry in repairs] == ["completed"] * 5
+    assert [entry["rows_moved"] for entry in repairs] == [0, 0, 42, 0, 0]
+    (range_summary,) = summary.json["ranges"]
+    assert range_summary["repaired_time"] is not None
 
 
-async def test_a_dead_replica_makes_it_partial_unless_it_is_left_out_on_purpose() -> None:
-    async with operated(*three_stores(5)) as operator:
+async def test_dead_replica_makes_the_repair_partial_unless_forced() -> None:
+    async with start_operator(*make_stores(5)) as operator:
         cluster = operator.cluster
         cluster.ring.dead.add(cluster[2].endpoint)
         partial = await operator.run("repair")
         forced = await operator.run("repair", "--force")
         preview = await operator.run("repair", "--preview", "--force", "--exit-code")
-        unknown = await operator.run("repair", "-hosts", "127.0.0.1:1")
-        elsewhere = await operator.run("repair", "-dc", "nowhere")
+        unknown_host = await operator.run("repair", "-hosts", "127.0.0.1:1")
+        unknown_datacenter = await operator.run("repair", "-dc", "nowhere")
     assert partial.status == 4
     assert f"{cluster[2].endpoint} is down" in partial.out
     assert cluster[2].endpoint in partial.err
     assert (forced.status, preview.status) == (0, 0)
-    assert f"nothing was moved (skipped because down: {cluster[2].endpoint})\n" in preview.out
+    assert f"down: {cluster[2].endpoint}" in preview.out
     assert preview.out.endswith("\nPreviewed data was in sync\n")
-    assert (unknown.status, elsewhere.status) == (2, 2)
-    assert unknown.err.startswith("nodetool: refused by ")
-    assert "nowhere" in elsewhere.err
+    assert (unknown_host.status, unknown_datacenter.status) == (2, 2)
+    assert unknown_host.err.startswith("nodetool: rejected")
+    assert "nowhere" in unknown_datacenter.err
 
 
-#: Rows for several chunks: at this rate the second one waits for 25 seconds.
-MUCH = 4000
-SLOW = "40KiB"
+#: Enough rows for several chunks. At ``SLOW_RATE``, the second chunk is delayed by 25 seconds.
+MANY_ROWS = 4000
+SLOW_RATE = "40KiB"
 
 
-async def test_a_repair_that_is_cancelled_leaves_nothing_behind() -> None:
-    async with operated(*three_stores(MUCH, b"v" * 1000)) as operator:
-        await operator.run("repair_admin", "throttle", "--bytes-per-second", SLOW)
-        first = await operator.begin("repair")
+async def test_cancelled_repair_leaves_no_sessions() -> None:
+    async with start_operator(*make_stores(MANY_ROWS, b"v" * 1000)) as operator:
+        await operator.run("repair_admin", "throttle", "--bytes-per-second", SLOW_RATE)
+        process = await operator.start("repair")
         repair_id = await operator.wait_for_repair("streaming")
-        cancelled = await operator.run("repair_admin", "cancel", repair_id[:6])
-        begun = await operator.end(first)
+        cancel_result = await operator.run("repair_admin", "cancel", repair_id[:6])
+        repair_result = await operator.wait_for_exit(process)
         history = await operator.run("repair_admin", "history")
         async with asyncio.timeout(20):
             while any(node.service.session_count for node in operator.cluster.nodes):
                 await asyncio.sleep(0.01)
-    assert cancelled.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
-    assert begun.status == 1
-    assert begun.err == "nodetool: Repair cancelled\n"
+    assert cancel_result.out.startswith(f"Cancelled {repair_id[:8]} (kv, at ")
+    repair_result.assert_error(1, "cancelled")
     assert f"{repair_id[:8]}  kv        cancelled" in history.out

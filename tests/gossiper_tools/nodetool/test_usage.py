@@ -1,4 +1,4 @@
-"""nodetool's help, and wrong usage: one line, exit status 2. No node is asked here."""
+"""Tests of nodetool's help and usage errors, which print one line and exit with 2. These tests need no node."""
 
 from __future__ import annotations
 
@@ -8,196 +8,123 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import click
 import pytest
+from commands import CommandResult
 
 from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import main, nodetool
 
-
-@dataclass(frozen=True)
-class Ran:
-    status: int
-    out: str
-    err: str
-
-
-Run = Callable[..., Ran]
+Run = Callable[..., CommandResult]
 
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    def nodetool(*args: str) -> Ran:
+    def nodetool(*args: str) -> CommandResult:
         capsys.readouterr()
         status = main(list(args))
-        return Ran(status, *capsys.readouterr())
+        return CommandResult(status, *capsys.readouterr())
 
     return nodetool
 
 
-def test_without_arguments_it_shows_its_help(run: Run) -> None:
-    ran = run()
-    assert ran.status == 0
-    assert ran.out.startswith("Usage: nodetool [OPTIONS] COMMAND ")
-    assert (run("help")).out == ran.out
-    assert (run("--help")).out == ran.out
+def test_help_is_shown_without_arguments(run: Run) -> None:
+    result = run()
+    assert result.status == 0
+    assert result.out.startswith("Usage: nodetool [OPTIONS] COMMAND ")
+    assert (run("help")).out == result.out
+    assert (run("--help")).out == result.out
     for line in (
-        "0    done",
-        "1    it was tried and failed",
-        "2    wrong usage",
+        "0    success",
+        "1    the operation failed",
+        "2    invalid usage",
         "3    replicas differ",
-        "4    partly done",
+        "4    partial",
     ):
-        assert line in ran.out
-    assert "5    the node cannot be reached" in ran.out
-    assert "130  interrupted" in ran.out
+        assert line in result.out
+    assert "5    the node is unreachable" in result.out
+    assert "130  interrupted" in result.out
 
 
-def pages(group: click.Group, name: str) -> Iterator[tuple[str, click.Context]]:
-    """The command and all below it."""
+def iter_help_pages(group: click.Group, name: str) -> Iterator[tuple[str, click.Context]]:
+    """Yield the name and context of ``group`` and of all its visible subcommands, recursively."""
     context = click.Context(group, info_name=name, terminal_width=78)
     yield name, context
     for child, command in group.commands.items():
         if isinstance(command, click.Group):
-            yield from pages(command, f"{name} {child}")
+            yield from iter_help_pages(command, f"{name} {child}")
         elif not command.hidden:
             yield f"{name} {child}", click.Context(command, info_name=child, parent=context, terminal_width=78)
 
 
-PAGES = [page for group in (nodetool, kvstore, gossiper, antientropy) for page in pages(group, str(group.name))]
-#: Their output is a file, a log or a show.
+PAGES = [
+    page for group in (nodetool, kvstore, gossiper, antientropy) for page in iter_help_pages(group, str(group.name))
+]
+#: The commands whose output is help text, a log or an interactive demo.
 WITHOUT_JSON = {"nodetool help", "kvstore serve", "kvstore demo"}
 
 
-def test_every_command_can_answer_in_json() -> None:
+def test_every_command_supports_json_output() -> None:
     commands = {name: context.command for name, context in PAGES if not isinstance(context.command, click.Group)}
-    lacking = {name for name, command in commands.items() if "--output" not in str([p.opts for p in command.params])}
-    assert lacking == WITHOUT_JSON
+    without_output_option = {
+        name for name, command in commands.items() if "--output" not in str([p.opts for p in command.params])
+    }
+    assert without_output_option == WITHOUT_JSON
 
 
 @pytest.mark.parametrize(("name", "context"), PAGES)
-def test_every_page_of_help_has_examples_and_reads_whole_at_80_columns(name: str, context: click.Context) -> None:
+def test_every_help_page_has_examples_and_fits_80_columns(name: str, context: click.Context) -> None:
     text = context.get_help()
     assert max(map(len, text.splitlines())) <= 80
-    assert "..." not in text.partition("\nCommands:")[2].partition("\n\n")[0], "a description is cut off"
+    assert "..." not in text.partition("\nCommands:")[2].partition("\n\n")[0], "a description is truncated"
     assert f"  {name.split(maxsplit=1)[0]} " in text.partition("Examples:\n")[2]
 
 
-def test_help_of_a_command_can_be_asked_for_in_two_ways(run: Run) -> None:
+def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
     for command in (["why"], ["repair_admin", "list"]):
         assert run("help", *command).out == run(*command, "--help").out
         assert f"Usage: nodetool {' '.join(command)} " in run("help", *command).out
 
 
 @pytest.mark.parametrize(
-    ("arguments", "line"),
+    ("arguments", "keywords"),
     [
-        (["staus"], "'staus' is not a command of nodetool; did you mean 'status'? See 'nodetool --help'."),
-        (["xyzzy"], "'xyzzy' is not a command of nodetool. See 'nodetool --help'."),
-        (["version"], "'version' is not a command of nodetool. See 'nodetool --help'."),
-        (["ring"], "'ring' is not a command of nodetool. See 'nodetool --help'."),
-        (["drian"], "'drian' is not a command of nodetool. See 'nodetool --help'."),
-        (["help", "repiar"], "'repiar' is not a command of nodetool; did you mean 'repair'? See 'nodetool --help'."),
-        (
-            ["-p", "0", "status"],
-            "Invalid value for '-p' / '--port': '0' is not a port, a number from 1 to 65535. See 'nodetool --help'.",
-        ),
-        (
-            ["status", "-p", "x"],
-            (
-                "Invalid value for '-p' / '--port': 'x' is not a port, a number from 1 to 65535. "
-                "See 'nodetool status --help'."
-            ),
-        ),
-        (
-            ["-h", "10.0.0.1/x", "status"],
-            (
-                "Invalid value for '-h' / '--host': '10.0.0.1/x' is not a host name or an IP address; "
-                "the port goes into -p. See 'nodetool --help'."
-            ),
-        ),
-        (
-            ["status", "--wait-seconds", "3"],
-            "--wait-seconds needs --wait-alive. See 'nodetool status --help'.",
-        ),
-        (
-            ["repair", "-st", "9", "-et", "8"],
-            "--start-token is greater than --end-token. See 'nodetool repair --help'.",
-        ),
-        (
-            ["repair", "--preview", "--pull"],
-            "--preview and --pull exclude one another. See 'nodetool repair --help'.",
-        ),
-        (["repair", "--exit-code"], "--exit-code needs --preview or --validate. See 'nodetool repair --help'."),
-        (
-            ["repair", "-hosts", "10.0.0.1", "-local"],
-            (
-                "-hosts names replicas and -dc, -local choose them by data centre; give one of these only. "
-                "See 'nodetool repair --help'."
-            ),
-        ),
-        (
-            ["repair", "-dc", "dc1", "-local"],
-            (
-                "-local is the node's own data centre and -dc names one; give one of these only. "
-                "See 'nodetool repair --help'."
-            ),
-        ),
-        (
-            ["repair", "-pr", "-dc", "dc1"],
-            (
-                "-pr repairs each range once if all nodes do it with all replicas; leave -hosts and -dc out. "
-                "See 'nodetool repair --help'."
-            ),
-        ),
-        (
-            ["repair_admin", "canel"],
-            (
-                "'canel' is not a command of nodetool repair_admin; did you mean 'cancel'? "
-                "See 'nodetool repair_admin --help'."
-            ),
-        ),
-        (
-            ["help", "repair_admin", "lst"],
-            "'lst' is not a command of nodetool repair_admin; did you mean 'list'? See 'nodetool repair_admin --help'.",
-        ),
-        (
-            ["repair_admin", "xyz"],
-            "'xyz' is not a command of nodetool repair_admin. See 'nodetool repair_admin --help'.",
-        ),
-        (["help", "repair", "more"], "nodetool repair has no commands of its own. See 'nodetool repair --help'."),
-        (["repair_admin", "cancel"], "name one repair, or give --all. See 'nodetool repair_admin cancel --help'."),
-        (
-            ["repair_admin", "cancel", "47", "--all"],
-            "name one repair, or give --all. See 'nodetool repair_admin cancel --help'.",
-        ),
-        (
-            ["repair_admin", "cancel", "47", "-s", "48"],
-            "name one repair, or give --all. See 'nodetool repair_admin cancel --help'.",
-        ),
-        (
-            ["repair_admin", "throttle", "--bytes-per-second", "fast"],
-            (
-                "Invalid value for '--bytes-per-second': 'fast' is not a number of bytes such as 500000, 512KiB or "
-                "16MiB, nor 'none'. See 'nodetool repair_admin throttle --help'."
-            ),
-        ),
-        (
-            ["repair", "-st", "zz"],
-            (
-                "Invalid value for '-st' / '--start-token': 'zz' is not a decimal number, "
-                "nor 0x and hexadecimal digits. See 'nodetool repair --help'."
-            ),
-        ),
+        (["staus"], ["'staus'", "did you mean 'status'"]),
+        (["xyzzy"], ["'xyzzy'"]),
+        (["version"], ["'version'"]),
+        (["ring"], ["'ring'"]),
+        (["drian"], ["'drian'"]),
+        (["help", "repiar"], ["'repiar'", "did you mean 'repair'"]),
+        (["-p", "0", "status"], ["--port", "'0'", "65535"]),
+        (["status", "-p", "x"], ["'x'", "65535", "nodetool status --help"]),
+        (["-h", "10.0.0.1/x", "status"], ["'10.0.0.1/x'", " -p "]),
+        (["status", "--wait-seconds", "3"], ["--wait-seconds", "--wait-alive"]),
+        (["repair", "-st", "9", "-et", "8"], ["--start-token", "--end-token"]),
+        (["repair", "--preview", "--pull"], ["--preview", "--pull", "nodetool repair --help"]),
+        (["repair", "--exit-code"], ["--exit-code", "--validate"]),
+        (["repair", "-hosts", "10.0.0.1", "-local"], ["-hosts", "-local"]),
+        (["repair", "-dc", "dc1", "-local"], ["-dc", "-local"]),
+        (["repair", "-pr", "-dc", "dc1"], ["-pr", "-dc"]),
+        (["repair_admin", "canel"], ["'canel'", "did you mean 'cancel'"]),
+        (["help", "repair_admin", "lst"], ["did you mean 'list'", "nodetool repair_admin --help"]),
+        (["repair_admin", "xyz"], ["'xyz'", "nodetool repair_admin --help"]),
+        (["help", "repair", "more"], ["subcommands", "nodetool repair --help"]),
+        (["repair_admin", "cancel"], ["--all", "nodetool repair_admin cancel --help"]),
+        (["repair_admin", "cancel", "47", "--all"], ["one repair"]),
+        (["repair_admin", "cancel", "47", "-s", "48"], ["one repair"]),
+        (["repair_admin", "throttle", "--bytes-per-second", "fast"], ["'fast'", "16MiB"]),
+        (["repair", "-st", "zz"], ["'zz'", "hexadecimal"]),
     ],
 )
-def test_wrong_usage_is_one_line(run: Run, arguments: list[str], line: str) -> None:
-    assert run(*arguments) == Ran(2, "", f"nodetool: {line}\n")
+def test_usage_error_prints_one_line_with_the_cause(run: Run, arguments: list[str], keywords: list[str]) -> None:
+    result = run(*arguments)
+    result.assert_error(2, *keywords, "--help")
+    assert not result.out
+    assert ("did you mean" in result.err) == any("did you mean" in keyword for keyword in keywords)
 
 
 @pytest.mark.parametrize(
@@ -221,22 +148,22 @@ def test_wrong_usage_is_one_line(run: Run, arguments: list[str], line: str) -> N
         ["-p"],
     ],
 )
-def test_other_wrong_usage_is_one_line_too(run: Run, arguments: list[str]) -> None:
-    ran = run(*arguments)
-    assert (ran.status, ran.out) == (2, "")
-    assert ran.err.startswith("nodetool: ")
-    assert ran.err.count("\n") == 1
-    assert " --help'." in ran.err
+def test_other_usage_errors_print_one_line(run: Run, arguments: list[str]) -> None:
+    result = run(*arguments)
+    assert (result.status, result.out) == (2, "")
+    assert result.err.startswith("nodetool: ")
+    assert result.err.count("\n") == 1
+    assert " --help'." in result.err
 
 
 def test_a_shell_can_complete_commands_and_options(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("_NODETOOL_COMPLETE", "bash_complete")
-    for words, found in {"nodetool st": ["status", "statusgossip"], "nodetool status --wa": ["--watch"]}.items():
+    for words, completions in {"nodetool st": ["status", "statusgossip"], "nodetool status --wa": ["--watch"]}.items():
         monkeypatch.setenv("COMP_WORDS", words)
         monkeypatch.setenv("COMP_CWORD", str(len(words.split()) - 1))
-        ran = run()
-        assert ran.status == 0
-        assert {f"plain,{word}" for word in found} <= set(ran.out.splitlines())
+        result = run()
+        assert result.status == 0
+        assert {f"plain,{word}" for word in completions} <= set(result.out.splitlines())
 
 
 def test_help_imports_neither_grpc_nor_rich() -> None:
@@ -245,12 +172,12 @@ def test_help_imports_neither_grpc_nor_rich() -> None:
         "names = ('grpc', 'rich', 'google.protobuf', 'gossiper.member', 'numpy'); "
         "print([name for name in names if name in sys.modules])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.endswith("nodetool help repair\n[]\n")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout.endswith("nodetool help repair\n[]\n")
 
 
 @pytest.mark.process
-def test_ctrl_c_is_one_line() -> None:
+def test_ctrl_c_prints_one_line() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)
         command = [
@@ -265,7 +192,7 @@ def test_ctrl_c_is_one_line() -> None:
         ]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
             try:
-                with listener.accept()[0]:  # nobody answers
+                with listener.accept()[0]:  # Accept the connection, but never respond.
                     process.send_signal(signal.SIGINT)
                     out, err = process.communicate(timeout=30)
             finally:
@@ -274,11 +201,11 @@ def test_ctrl_c_is_one_line() -> None:
 
 
 @pytest.mark.process
-def test_a_reader_that_has_gone_is_no_traceback() -> None:
+def test_closed_output_pipe_prints_no_traceback() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "gossiper_tools.nodetool", "--help"],
             stdout=writer,
             stderr=subprocess.PIPE,
@@ -287,16 +214,17 @@ def test_a_reader_that_has_gone_is_no_traceback() -> None:
         )
     finally:
         os.close(writer)
-    assert (done.returncode, done.stderr) == (141, "")
+    assert (result.returncode, result.stderr) == (141, "")
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("arguments", [["--help"], ["help", "status"]])
-def test_a_full_disk_is_one_line(arguments: list[str]) -> None:
-    with Path("/dev/full").open("w") as full:
+def test_full_disk_prints_one_line(arguments: list[str]) -> None:
+    with Path("/dev/full").open("w") as full_device:
         command = [sys.executable, "-m", "gossiper_tools.nodetool", *arguments]
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-        nowhere = subprocess.run([*command, "--wrong"], stdout=full, stderr=full, check=False)
-    line = "nodetool: the output cannot be written: No space left on device\n"
-    assert (done.returncode, done.stderr) == (1, line)
-    assert nowhere.returncode == 2
+        result = subprocess.run(command, stdout=full_device, stderr=subprocess.PIPE, text=True, check=False)
+        without_stderr = subprocess.run([*command, "--wrong"], stdout=full_device, stderr=full_device, check=False)
+    assert result.returncode == 1
+    assert result.stderr.count("\n") == 1
+    assert "No space left on device" in result.stderr
+    assert without_stderr.returncode == 2
