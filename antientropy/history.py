@@ -126,8 +126,8 @@ class RepairHistory:
     # --- persistence ---
 
     def _load_entry(self, entry: dict[str, Any]) -> None:
-        if "repair" in entry:
-            self._repairs.append(_parse_repair(entry["repair"]))
+        if "session" in entry:
+            self._repairs.append(_parse_repair(entry["session"]))
             return
         fields = entry["repaired"]
         fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
@@ -184,7 +184,9 @@ def _format_line(entry: dict[str, Any]) -> str:
 
 
 def _format_repair(repair: RepairInfo) -> str:
-    return _format_line({"repair": asdict(repair)})
+    # The file format calls a repair a "session". Other keys would make existing histories unreadable.
+    fields = asdict(repair)
+    return _format_line({"session": {"session_id": fields.pop("repair_id"), **fields}})
 
 
 def _format_range(keyspace: str, entry: RepairedRange) -> str:
@@ -192,6 +194,8 @@ def _format_range(keyspace: str, entry: RepairedRange) -> str:
 
 
 def _parse_repair(fields: dict[str, Any]) -> RepairInfo:
+    fields["repair_id"] = fields["session_id"]
+    del fields["session_id"]
     return RepairInfo(
         **fields
         | {

@@ -178,3 +178,20 @@ def test_of_overlapping_repairs_the_latest_count() -> None:
     assert [(one.repaired_at, one.differences_last) for one in found] == [(20.0, 1), (None, 0)]
     parts = [entry(TokenRange(0, HALF - 1), 30.0), entry(TokenRange(HALF, HALF), 20.0)]
     assert summarize_ranges("kv", held, parts, floors)[0].repaired_at == 20.0, "as old as its oldest part"
+
+
+def test_file_format_does_not_change_with_python_names(tmp_path: Path) -> None:
+    content = (
+        '{"session":{"session_id":"abc","keyspace":"kv","state":"completed","coordinator":"a","replicas":["a","b"],'
+        '"token_ranges":[{"first":0,"last":9}],"started_at":1.0,"updated_at":2.0,"ended_at":2.0,"progress":1.0,'
+        '"statistics":{"rows_differing":1,"rows_moved":1,"rows_optimal":1,"rows_conflicting":0,"find_bytes":9,'
+        '"move_bytes":9,"round_trips":3,"requests":3,"pairs_compared":1,"pairs_equal":0,"strategies":{},'
+        '"elapsed_seconds":1.0},"detail":"","mode":"repair","restricted":false}}\n'
+        '{"keyspace":"kv","repaired":{"token_range":{"first":0,"last":9},"replicas":["a","b"],"session":7,'
+        '"acknowledged_version":9,"repaired_at":1.0,"differences":1}}\n'
+    )
+    (tmp_path / FILE_NAME).write_text(content)
+    history = RepairHistory(tmp_path)
+    history.load()
+    assert [repair.repair_id for repair in history.repairs] == ["abc"]
+    assert sorted((tmp_path / FILE_NAME).read_text().splitlines()) == sorted(content.splitlines())
