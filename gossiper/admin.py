@@ -18,7 +18,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from gossiper.core.application_states import Status, may_follow
+from gossiper.core.application_states import Status, can_transition
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
@@ -211,7 +211,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         if status == Status.LEFT:
             raise LifecycleError("this node has already left the cluster")
         self._require_gossip()
-        if not may_follow(status, Status.LEFT):
+        if not can_transition(status, Status.LEFT):
             raise LifecycleError(f"a node with status {status} cannot leave the cluster")
         if self._application is not None:
             if not request.force:

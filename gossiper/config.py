@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from gossiper.core.application_states import is_key
-from gossiper.core.endpoints import Networks, canonical_endpoint, endpoints_of, parse_endpoint
+from gossiper.core.application_states import is_valid_key
+from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PARTNERS_MIN
 from gossiper.errors import ConfigError
 from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
@@ -197,7 +197,7 @@ class GossipConfig:
         for key, text in (("listen", self.listen), ("advertise", self.advertise)):
             try:
                 if text is not None:
-                    endpoints = endpoints_of(text) if key == "listen" else (text,)
+                    endpoints = expand_port_range(text) if key == "listen" else (text,)
                     hosts[key] = parse_endpoint(endpoints[0])[0]
             except ValueError as error:
                 errors.append(f"{key}: {error}")
@@ -236,7 +236,7 @@ class GossipConfig:
             Networks(self.allowed_networks)
         except ValueError as error:
             errors.append(f"allowed_networks: {error}")
-        invalid_keys = [name for name in self.quiet_keys if not is_key(name)]
+        invalid_keys = [name for name in self.quiet_keys if not is_valid_key(name)]
         if invalid_keys:
             errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
         return errors

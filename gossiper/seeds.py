@@ -26,7 +26,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from gossiper.core.endpoints import canonical_endpoint, endpoints_of, parse_endpoint
+from gossiper.core.endpoints import canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.errors import ConfigError, SeedError
 from peerkit.logs import LogLimiter, get_logger
 
@@ -193,7 +193,7 @@ def _parse_entry(entry: str) -> tuple[str, ...] | _SourceReader:
 
 
 def _parse_seeds(text: str) -> tuple[str, ...]:
-    seeds = endpoints_of(text)
+    seeds = expand_port_range(text)
     if seeds[0].endswith(":0"):
         raise ValueError(f"invalid seed {text!r}: cannot connect to port 0")
     return seeds

@@ -64,7 +64,7 @@ class WebPage:
     Args:
         member: The member whose view of the cluster is shown.
         repairs: A function that returns the repair status of the application's token ranges, such as
-            ``antientropy.admin.repair_overview``. It may block.
+            ``antientropy.admin.build_repair_overview``. It may block.
     """
 
     def __init__(self, member: AsyncGossiper | Gossiper, *, repairs: Callable[[], object] = lambda: None) -> None:
@@ -187,7 +187,7 @@ class WebPage:
     def _query_views(self) -> object:
         """Return the members that each observer does not consider alive, or None for one that did not answer."""
         return {
-            view.peer: None if view.not_alive is None else {"not_alive": view.not_alive, "left_out": view.left_out}
+            view.peer: None if view.not_alive is None else {"not_alive": view.not_alive, "left_out": view.omitted_count}
             for view in self._wait(self._member.peer_views(timeout_seconds=_VIEWS_TIMEOUT_SECONDS))
         }
 

@@ -149,9 +149,9 @@ class EventWriter:
         """
         await asyncio.to_thread(self._write, self._format_line({"time": format_rfc3339(time.time()), **fields}))
 
-    def _write(self, write_event: str) -> None:
+    def _write(self, line: str) -> None:
         try:
-            sys.stdout.write(write_event + "\n")
+            sys.stdout.write(line + "\n")
             sys.stdout.flush()
         except BrokenPipeError:
             raise

@@ -67,19 +67,19 @@ def resolve_endpoint(engine: GossipEngine, name: str) -> str:
         raise ValueError(f"{name!r} is not a valid host:port, host or host id") from None
     endpoints = sorted(
         endpoint
-        for endpoint in map(state.table.endpoint, state.table.rows().tolist())
+        for endpoint in map(state.table.get_endpoint, state.table.used_slots().tolist())
         if parse_endpoint(endpoint)[0] == host
     )
     if len(endpoints) > 1:
         raise ValueError(f"{name} has {len(endpoints)} endpoints: {', '.join(endpoints)}; specify the port")
     if endpoints:
         return endpoints[0]
-    return _find_by_host_id(state, state.full_host_id(name)) or host
+    return _find_by_host_id(state, state.expand_host_id(name)) or host
 
 
 def _find_by_host_id(state: ClusterState, host_id: str) -> str | None:
-    saved_peer = state.saved.with_host_id(host_id)
-    return state.endpoint_of(host_id) or (None if saved_peer is None else saved_peer.endpoint)
+    saved_peer = state.saved_peers.find_by_host_id(host_id)
+    return state.find_endpoint(host_id) or (None if saved_peer is None else saved_peer.endpoint)
 
 
 def explain(engine: GossipEngine, recorder: Recorder, endpoint: str, now: Now) -> Explanation:
@@ -110,12 +110,12 @@ class _Collector:
         self.endpoint = endpoint
         self.now = now
         self.changes = self._get_history(recorder.changes)
-        self.quarantined_generation = engine.state.quarantine.last_refused(endpoint, now.monotonic)
+        self.quarantined_generation = engine.state.quarantine.last_rejected_generation(endpoint, now.monotonic)
         """The last generation of a forgotten endpoint, which is quarantined."""
-        self.saved_peer = engine.state.saved.at(endpoint)
-        slot = self.table.row(endpoint)
+        self.saved_peer = engine.state.saved_peers.get(endpoint)
+        slot = self.table.find_slot(endpoint)
         self.slot = -1 if slot is None else slot
-        self.view = None if slot is None else self.state.view(slot)
+        self.view = None if slot is None else self.state.get_view(slot)
         self.reason = self._get_reason()
 
     def build(self) -> Explanation:
@@ -127,10 +127,10 @@ class _Collector:
             Reason.SUSPECTED,
             Reason.THIS_NODE,
         }
-        monitors = tuple(self.monitors.monitors_of(self.slot)) if is_monitored else ()
-        required_count = self.monitors.needed(len(monitors)) if is_monitored else 0
+        monitors = tuple(self.monitors.find_monitors(self.slot)) if is_monitored else ()
+        required_count = self.monitors.required_votes(len(monitors)) if is_monitored else 0
         has_heartbeat = (
-            view is not None and self.slot != self.state.local_row and np.isfinite(table.heard_at[self.slot])
+            view is not None and self.slot != self.state.local_slot and np.isfinite(table.received_at[self.slot])
         )
         return Explanation(
             endpoint=self.endpoint,
@@ -146,15 +146,15 @@ class _Collector:
             status=view.status if view else "",
             host_id=self._get_host_id(),
             removed_by=self._get_removed_by(),
-            direct_age_seconds=self._get_age(float(table.answered_at[self.slot])) if view else None,
-            heard_age_seconds=self._get_age(float(table.heard_at[self.slot])) if has_heartbeat else None,
-            heard_made_age_seconds=self._get_age(float(table.made_at[self.slot])) if has_heartbeat else None,
+            direct_age_seconds=self._get_age(float(table.replied_at[self.slot])) if view else None,
+            heard_age_seconds=self._get_age(float(table.received_at[self.slot])) if has_heartbeat else None,
+            heard_made_age_seconds=self._get_age(float(table.generated_at[self.slot])) if has_heartbeat else None,
             heard_from=self._get_heartbeat_source() if has_heartbeat else None,
             level=level,
             health=self._get_health(),
             monitors=monitors,
             monitors_needed=required_count,
-            suspected_by=tuple(suspicion.observer for suspicion in self.monitors.suspicions_of(self.endpoint))
+            suspected_by=tuple(suspicion.observer for suspicion in self.monitors.get_suspicions(self.endpoint))
             if is_monitored
             else (),
             convicted_by=self._get_convicted_by() if reason is Reason.CONVICTED else (),
@@ -169,7 +169,7 @@ class _Collector:
         view = self.view
         if view is None:
             return Reason.FORGOTTEN if self.changes or self.quarantined_generation else Reason.NEVER_HEARD_OF
-        if self.slot == self.state.local_row and view.status not in GONE_STATUSES:
+        if self.slot == self.state.local_slot and view.status not in GONE_STATUSES:
             return Reason.THIS_NODE
         if not view.generation:
             return Reason.ONLY_ON_DISK
@@ -177,12 +177,12 @@ class _Collector:
             return Reason.REMOVED
         if view.status in _REASON_BY_STATUS:
             return _REASON_BY_STATUS[Status(view.status)]
-        if view.liveness is Liveness.DOWN and not np.isfinite(self.table.answered_at[self.slot]):
+        if view.liveness is Liveness.DOWN and not np.isfinite(self.table.replied_at[self.slot]):
             return Reason.NEVER_ANSWERED
         return _REASON_BY_LIVENESS[view.liveness]
 
     def _get_liveness(self) -> Liveness | None:
-        if self.view is not None and self.slot == self.state.local_row and self.engine.stopped:
+        if self.view is not None and self.slot == self.state.local_slot and self.engine.stopped:
             return Liveness.DOWN  # this is how all other nodes see it
         return None if self.view is None else self.view.liveness
 
@@ -202,7 +202,7 @@ class _Collector:
 
     def _get_removed_by(self) -> str | None:
         host_id = None if self.view is None else self.view.get(ApplicationState.REMOVED_BY)
-        return None if host_id is None else self.state.endpoint_of(host_id) or host_id
+        return None if host_id is None else self.state.find_endpoint(host_id) or host_id
 
     def _get_convicted_by(self) -> tuple[str, ...]:
         return next((change.peers for change in reversed(self.changes) if change.what == "dead"), ())
@@ -213,8 +213,8 @@ class _Collector:
         return max(0.0, self.now.monotonic - monotonic) if np.isfinite(monotonic) else None
 
     def _get_heartbeat_source(self) -> str:
-        peer = int(self.table.heard_from[self.slot])
-        return self.endpoint if peer == NO_PEER else self.table.endpoint(peer)
+        peer = int(self.table.received_from[self.slot])
+        return self.endpoint if peer == NO_PEER else self.table.get_endpoint(peer)
 
     def _get_history(self, history: History) -> tuple[HistoryEntry, ...]:
         now = self.now.monotonic
@@ -230,18 +230,18 @@ class _Collector:
         slots = np.array([self.slot], dtype=np.intp)
         monitors, is_convicted = self.monitors, self.reason is Reason.CONVICTED
         # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
-        was_monitored = monitors.detector.windows.last_seconds(slots)[0] >= self.table.known_since[self.slot]
-        uses_probes = self.slot in monitors.watched or (is_convicted and bool(was_monitored))
+        was_monitored = monitors.detector.windows.last_arrivals(slots)[0] >= self.table.known_since[self.slot]
+        uses_probes = self.slot in monitors.targets or (is_convicted and bool(was_monitored))
         detector = monitors.detector if uses_probes else self.state.detector
-        base_timeout = float(detector.patience_seconds(slots)[0])
+        base_timeout = float(detector.timeout_seconds(slots)[0])
         if not np.isfinite(base_timeout):
             return None
         silences = self.recorder.silences(self.slot)
         if is_convicted and self.endpoint in self.recorder.convictions:
             silences = self.recorder.convictions[self.endpoint]
             silence = float(silences[-1])
-        elif self.slot in monitors.watched:
-            silence = float(monitors.silence(slots, self.now.monotonic)[0])
+        elif self.slot in monitors.targets:
+            silence = float(monitors.silence_seconds(slots, self.now.monotonic)[0])
         else:
             silence = self.now.monotonic - float(self.table.silent_since()[self.slot])
         return SuspicionLevel(
@@ -263,6 +263,6 @@ class _Collector:
             patience_factor=health.multiplier if is_degraded else 1.0,
             reason=health.reason if is_degraded else "",
             paused_seconds=health.paused_seconds if was_paused else None,
-            pause_age_seconds=self._get_age(health.awake_since) if was_paused else None,
+            pause_age_seconds=self._get_age(health.resumed_at) if was_paused else None,
             grace_seconds=self.engine.grace_seconds,
         )

@@ -143,11 +143,11 @@ class Recorder:
     def _record_relayed_reply(self, message: GossipDigestAck2, now: float) -> None:
         """Record that a relay reached an endpoint that does not reply to this node, if ``message`` shows that."""
         for state in message.states:
-            slot = self._engine.state.table.row(state.endpoint)
-            monitor_state = None if slot is None else self._engine.monitors.watched.get(slot)
+            slot = self._engine.state.table.find_slot(state.endpoint)
+            monitor_state = None if slot is None else self._engine.monitors.targets.get(slot)
             if (
                 monitor_state is not None
-                and not monitor_state.answered
+                and not monitor_state.has_replied
                 and message.sender.endpoint in monitor_state.relays
             ):
                 self.echos.add(state.endpoint, HistoryRecord(now, "relayed", peers=(message.sender.endpoint,)))
@@ -178,13 +178,13 @@ class Recorder:
     def _get_heartbeat_relay(self, endpoint: str) -> tuple[str, ...]:
         """Return a tuple with the peer that relayed the latest heartbeat, or an empty tuple if it arrived directly."""
         table = self._engine.state.table
-        slot = table.row(endpoint)
-        if slot is None or table.answered_at[slot] >= table.made_at[slot] or table.heard_from[slot] == NO_PEER:
+        slot = table.find_slot(endpoint)
+        if slot is None or table.replied_at[slot] >= table.generated_at[slot] or table.received_from[slot] == NO_PEER:
             return ()
-        return (table.endpoint(int(table.heard_from[slot])),)
+        return (table.get_endpoint(int(table.received_from[slot])),)
 
     def _save_silence_curve(self, endpoint: str, now: float) -> None:
-        slot = self._engine.state.table.row(endpoint)
+        slot = self._engine.state.table.find_slot(endpoint)
         if slot is None:
             return
         self.convictions.pop(endpoint, None)

@@ -147,7 +147,7 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started.
         """
         with self._lock_engine() as engine:
-            views = [engine.state.view(slot) for slot in engine.state.table.rows().tolist()]
+            views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots().tolist()]
         return tuple(sorted(views, key=lambda view: view.endpoint))
 
     def member(self, endpoint: str) -> EndpointView | None:
@@ -165,8 +165,8 @@ class GossiperBase:
         """
         endpoint = canonical_endpoint(endpoint)
         with self._lock_engine() as engine:
-            slot = engine.state.table.row(endpoint)
-            return None if slot is None else engine.state.view(slot)
+            slot = engine.state.table.find_slot(endpoint)
+            return None if slot is None else engine.state.get_view(slot)
 
     def is_alive(self, endpoint: str) -> bool:
         """Check whether this node considers an endpoint UP.
@@ -224,7 +224,7 @@ class GossiperBase:
         runner = self._runner
         if runner.engine.stopped or not runner.running:
             return ()
-        return runner.engine.owners.owners(
+        return runner.engine.owners.find_owners(
             key,
             count,
             where=where,
@@ -374,7 +374,7 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started or is stopping.
         """
         with self._lock_engine() as engine:
-            host_id = engine.state.full_host_id(host_id)
+            host_id = engine.state.expand_host_id(host_id)
         self._loop.call(self._runner.execute, RemoveRequested(host_id, order))
         return host_id
 

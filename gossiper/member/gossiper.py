@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
 from gossiper.core.dissemination.peer_views import VIEW_QUERY, decode_view
-from gossiper.core.dissemination.rumours import GATHER_SECONDS
+from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import AnswerQuery, Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.messages import (
@@ -255,7 +255,7 @@ class AsyncGossiper(GossiperBase):
         """
         runner = self._runner
         while runner.running and not runner.engine.stopped and not runner.engine.user_events.has_room:  # noqa: ASYNC110 - polls the engine
-            await asyncio.sleep(GATHER_SECONDS)
+            await asyncio.sleep(BATCH_SECONDS)
         endpoint = self.endpoint if runner.running else ""
         runner.execute(Broadcast(UserEvent(endpoint, name, payload)))
 
@@ -301,9 +301,9 @@ class AsyncGossiper(GossiperBase):
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout_seconds):
-                    while engine.peers_that_know(version)[1] and runner.running:  # noqa: ASYNC110 - as above
+                    while engine.split_peers_by_ack(version)[1] and runner.running:  # noqa: ASYNC110 - as above
                         await asyncio.sleep(self.config.interval_seconds / 2)
-            informed_peers, uninformed_peers = engine.peers_that_know(version)
+            informed_peers, uninformed_peers = engine.split_peers_by_ack(version)
         finally:
             runner.dispatch(ShutdownRequested())
         return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
@@ -393,7 +393,7 @@ class AsyncGossiper(GossiperBase):
         """
         runner = self._runner
         endpoints = [view.endpoint for view in self.members()]
-        views = [PeerView(self.endpoint, runner.engine.monitors.not_alive())]
+        views = [PeerView(self.endpoint, runner.engine.monitors.find_not_alive())]
         answers = runner.send_query(Query(self.endpoint, VIEW_QUERY, timeout_ms=to_milliseconds(timeout_seconds)))
         views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
         return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))

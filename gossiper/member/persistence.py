@@ -44,7 +44,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
-from gossiper.core.quarantine import REMEMBERED_HEARTBEAT, SavedPeer, seen_now
+from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT, SavedPeer, round_seen_time
 from gossiper.core.versions import version_of
 from gossiper.errors import LocalStateError, PeerProtocolError
 from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX
@@ -306,9 +306,9 @@ def collect_peer_states(engine: GossipEngine, wall_seconds: float) -> tuple[Endp
     state = engine.state
     departed_slots: list[int] = []
     peers: list[SavedPeer] = []
-    for slot in state.table.rows().tolist():
-        view = state.view(slot)
-        if slot == state.local_row or not view.generation:
+    for slot in state.table.used_slots().tolist():
+        view = state.get_view(slot)
+        if slot == state.local_slot or not view.generation:
             continue
         if view.status in GONE_STATUSES:
             departed_slots.append(slot)
@@ -318,16 +318,18 @@ def collect_peer_states(engine: GossipEngine, wall_seconds: float) -> tuple[Endp
         host_id, datacenter, rack = (
             view.get(key) or "" for key in (ApplicationState.HOST_ID, ApplicationState.DC, ApplicationState.RACK)
         )
-        peers.append(SavedPeer(view.endpoint, host_id, datacenter, rack, view.generation, seen_now(wall_seconds)))
+        peers.append(
+            SavedPeer(view.endpoint, host_id, datacenter, rack, view.generation, round_seen_time(wall_seconds))
+        )
     # The list may be truncated. Prefer removals, which are small, and then the entries that expire last.
     departed_slots.sort(
         key=lambda slot: (ApplicationState.REMOVED_BY not in state.table.states[slot], -state.table.expire_ms[slot])
     )
     # A member that has been down since an earlier run stays in the file until its entry expires.
-    peers += state.saved.all()
+    peers += state.saved_peers.all()
     peers.sort(key=lambda peer: peer.endpoint)
     return (
-        *(_trim_departed_state(state.table.endpoint_state(slot, 0)) for slot in departed_slots),
+        *(_trim_departed_state(state.table.build_state(slot, 0)) for slot in departed_slots),
         *(_encode_peer(peer, engine.config.interval_ms) for peer in peers),
     )
 
@@ -359,7 +361,7 @@ def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointStat
     engine.state.apply(
         [state for state in states if _has_departed(state) and state.endpoint != local_endpoint], local_endpoint
     )
-    engine.state.take_events()
+    engine.state.drain_events()
     engine.state.rejected.clear()  # these states were saved before TLS was enabled
 
 
@@ -381,9 +383,9 @@ def _encode_peer(peer: SavedPeer, interval_ms: int) -> EndpointState:
         (ApplicationState.DC, peer.datacenter),
         (ApplicationState.RACK, peer.rack),
     )
-    version = version_of(REMEMBERED_HEARTBEAT, 1)
+    version = version_of(PLACEHOLDER_HEARTBEAT, 1)
     values = tuple((str(key), VersionedValue(version, text, expires_at_ms=expires_at_ms)) for key, text in fields)
-    return EndpointState(peer.endpoint, peer.generation, interval_ms, REMEMBERED_HEARTBEAT, 0, 0, values)
+    return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)
 
 
 def _decode_peer(state: EndpointState) -> SavedPeer:

@@ -21,7 +21,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.failure_detector import PhiAccrualFailureDetector, Seconds
-from gossiper.core.messages import Liveness, Query, Rows, UserEvent
+from gossiper.core.messages import Liveness, Query, Slots, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
@@ -92,7 +92,9 @@ class LeaveReport:
 def compute_evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
     """Return the seconds since each endpoint's last heartbeat or probe reply, omitting endpoints that have none."""
     table = state.table
-    ages = {table.endpoint(int(slot)): now.monotonic - float(table.heard_at[slot]) for slot in table.rows()}
+    ages = {
+        table.get_endpoint(int(slot)): now.monotonic - float(table.received_at[slot]) for slot in table.used_slots()
+    }
     return {endpoint: age for endpoint, age in ages.items() if np.isfinite(age)}
 
 
@@ -101,21 +103,21 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
     state, monitors = engine.state, engine.monitors
     # Silence is meaningless while gossip is disabled, so report the state as of the last round.
     as_of = recorder.round_at if engine.stopped else now.monotonic
-    slots = state.table.rows()
-    slots = slots[slots != state.local_row]
+    slots = state.table.used_slots()
+    slots = slots[slots != state.local_slot]
     reports = _build_phi_reports(state, slots, as_of - state.table.silent_since()[slots], "heartbeats", state.detector)
     if monitors.policy.count:
         # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
         down_slots = slots[state.table.liveness[slots] == LivenessCode.DOWN]
         down_slots = down_slots[
-            monitors.detector.windows.last_seconds(down_slots) >= state.table.known_since[down_slots]
+            monitors.detector.windows.last_arrivals(down_slots) >= state.table.known_since[down_slots]
         ]
         reports |= _build_phi_reports(
             state, down_slots, as_of - monitors.silent_since()[down_slots], "monitors", monitors.detector
         )
-        monitored_slots = monitors.watched_rows()
+        monitored_slots = monitors.target_slots()
         reports |= _build_phi_reports(
-            state, monitored_slots, monitors.silence(monitored_slots, as_of), "monitors", monitors.detector
+            state, monitored_slots, monitors.silence_seconds(monitored_slots, as_of), "monitors", monitors.detector
         )
     return FailureDetectorReport(
         state.detector.threshold,
@@ -125,7 +127,7 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
 
 
 def _build_phi_reports(
-    state: ClusterState, slots: Rows, silence: Seconds, name: str, detector: PhiAccrualFailureDetector
+    state: ClusterState, slots: Slots, silence: Seconds, name: str, detector: PhiAccrualFailureDetector
 ) -> dict[str, PhiReport]:
     """Return the report for each of ``slots``, keyed by endpoint."""
     columns = zip(
@@ -134,12 +136,12 @@ def _build_phi_reports(
         np.nan_to_num(detector.windows.means_seconds(slots)).tolist(),
         detector.windows.sample_counts(slots).tolist(),
         np.where(np.isfinite(silence), silence, -1.0).tolist(),
-        np.nan_to_num(detector.patience_seconds(slots)).tolist(),
+        np.nan_to_num(detector.timeout_seconds(slots)).tolist(),
         strict=True,
     )
     reports = {}
     for slot, phi, mean, samples, seconds, timeout in columns:
-        view = state.view(slot)
+        view = state.get_view(slot)
         if view.status in GONE_STATUSES:
             continue
         reports[view.endpoint] = PhiReport(view.endpoint, phi, mean, samples, seconds, timeout, view.liveness, name)

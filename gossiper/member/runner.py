@@ -24,9 +24,6 @@ import numpy as np
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
 from gossiper.core.effects import (
-    Answer,
-    Answered,
-    AskAll,
     ChangeHealth,
     ConnectionEnded,
     Count,
@@ -39,13 +36,16 @@ from gossiper.core.effects import (
     PersistGeneration,
     Publish,
     Published,
-    QueryOver,
+    QueryFinished,
     ReplyReceived,
     RequestReceived,
+    ResponseReceived,
     RoundDue,
     SeedsChanged,
     Send,
     SendFailed,
+    SendQuery,
+    SendReply,
     ShutdownRequested,
     Stop,
     TimerDue,
@@ -55,7 +55,7 @@ from gossiper.core.effects import (
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
 from gossiper.core.messages import PROTOCOL_VERSION, Query, Reply, Request, Sender
-from gossiper.core.quarantine import seen_now
+from gossiper.core.quarantine import round_seen_time
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
@@ -336,9 +336,9 @@ class ProtocolRunner:
     async def _store_peers(self) -> None:
         """Save the peers if they have changed, and at least hourly because saved entries expire after a few days."""
         wall_seconds = self.clock().wall
-        if self.config.data_dir is None or self._peers_stored_at == seen_now(wall_seconds):
+        if self.config.data_dir is None or self._peers_stored_at == round_seen_time(wall_seconds):
             return
-        self._peers_stored_at = seen_now(wall_seconds)
+        self._peers_stored_at = round_seen_time(wall_seconds)
         config, generation = self.engine.config, self.engine.generation
         sender = Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, generation)
         try:
@@ -390,7 +390,7 @@ class ProtocolRunner:
         self._last_ticket += 1
         answers = self._queries[self._last_ticket] = Answers()
         try:
-            self.execute(AskAll(query, self._last_ticket))
+            self.execute(SendQuery(query, self._last_ticket))
         except GossipError:
             del self._queries[self._last_ticket]
             raise
@@ -459,7 +459,7 @@ class ProtocolRunner:
                     for subscription in tuple(self.subscriptions.values()):
                         subscription.put(effect.event)
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, SendReply):
                 reply = effect.reply
             else:
                 self._apply_effect(effect)
@@ -478,9 +478,9 @@ class ProtocolRunner:
                 future = self._pending_publishes.pop(ticket, None)
                 if future is not None and not future.done():
                     future.set_result(version)
-            case Answered(ticket, answer):
+            case ResponseReceived(ticket, answer):
                 self._queries[ticket].put(answer)
-            case QueryOver(ticket, unresponsive_peers):
+            case QueryFinished(ticket, unresponsive_peers):
                 self._queries.pop(ticket).end(unresponsive_peers)
             case PersistGeneration(generation):
                 self._spawn(self._persist(generation), name="persist generation")
@@ -524,7 +524,7 @@ class ProtocolRunner:
         monitors, table, tls = self.engine.monitors, self.engine.state.table, self.config.credentials()
         certificate = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
         with self.lock:
-            members = table.liveness[table.used & ~table.dead_status]
+            members = table.liveness[table.in_use & ~table.has_dead_status]
             return [
                 *certificate,
                 *(
@@ -532,7 +532,7 @@ class ProtocolRunner:
                     for liveness, count in zip(LIVENESS, np.bincount(members, minlength=len(LIVENESS)), strict=True)
                 ),
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
-                Sample("gossiper_monitored", float(len(monitors.watched))),
+                Sample("gossiper_monitored", float(len(monitors.targets))),
                 Sample("gossiper_suspects", float(len(monitors.suspects()))),
             ]
 

@@ -17,11 +17,11 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import ApplicationState, Status, replaced_in
+from gossiper.core.application_states import ApplicationState, Status, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.failure_detector import NormalModel
-from gossiper.core.identity.shadow import REPEAT_INTERVALS, ShadowConfig, ShadowRound, Verdict, answer_while_in_shadow
+from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request, Signatures
 from gossiper.core.versions import Now, next_generation
@@ -128,7 +128,7 @@ class Startup:
         )
         restore_departed_members(engine, saved_states)
         previous_generation = _find_previous_generation(identity, verdict, generation)
-        return StartupResult(engine, identity.host_id, previous_generation, verdict.values_seen)
+        return StartupResult(engine, identity.host_id, previous_generation, verdict.previous_values)
 
     def answer(self, request: Request) -> Reply:
         """Return the reply to a request that arrives during startup.
@@ -138,12 +138,12 @@ class Startup:
         """
         answer = None
         if self._shadow is not None:
-            self._shadow.called_by(request.sender)
+            self._shadow.handle_request(request.sender)
             self._progress.set()
             if isinstance(request, GossipDigestSyn):
                 if request.sender.endpoint == self._shadow.config.endpoint:
                     self._looped_syn_times.add(request.as_of_ms)
-                answer = answer_while_in_shadow(self._shadow.config, request, self._clock())
+                answer = build_shadow_ack(self._shadow.config, request, self._clock())
         if answer is None:
             raise PeerProtocolError("not_running", "this node is starting")
         return answer
@@ -175,14 +175,14 @@ class Startup:
 
     # -- shadow round ------------------------------------------------------------------------------------------------
 
-    async def _run_shadow_round(self, shadow: ShadowRound) -> Verdict:
+    async def _run_shadow_round(self, shadow: ShadowRound) -> ShadowResult:
         """Query the seeds and known peers until the shadow round reaches a verdict."""
         _update_seeds(shadow, await self._seeds.reload())
-        shadow.begin_again(self._clock())
+        shadow.restart_timers(self._clock())
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_failed_seeds(shadow))]
-                while (verdict := shadow.verdict(self._clock())) is None:
+                while (verdict := shadow.decide(self._clock())) is None:
                     for index, (peer, syn) in enumerate(shadow.poll(self._clock())):
                         # Give each SYN a unique timestamp, so that this node can recognize one that loops back to it.
                         unique_syn = replace(syn, as_of_ms=syn.as_of_ms + index)
@@ -198,8 +198,8 @@ class Startup:
                     task.cancel()
         except* JoinError as errors:
             raise errors.exceptions[0] from None
-        if verdict.alone:
-            unresponsive_peers = ", ".join(shadow.silent)
+        if verdict.is_alone:
+            unresponsive_peers = ", ".join(shadow.unresponsive_targets)
             level = logging.WARNING if unresponsive_peers else logging.INFO
             suffix = f" without {unresponsive_peers}, which did not reply" if unresponsive_peers else ""
             logger.log(level, "alone endpoint=%s: starting a new cluster%s", shadow.config.endpoint, suffix)
@@ -208,17 +208,17 @@ class Startup:
         return verdict
 
     async def _reload_failed_seeds(self, shadow: ShadowRound) -> None:
-        while shadow.config.seed_faults:
+        while shadow.config.seed_errors:
             await asyncio.sleep(RELOAD_INTERVAL_SECONDS_MIN)
             _update_seeds(shadow, await self._seeds.reload())
-            if shadow.config.seeds and not shadow.config.seed_faults:
-                shadow.begin_again(self._clock())
+            if shadow.config.seeds and not shadow.config.seed_errors:
+                shadow.restart_timers(self._clock())
             self._progress.set()
 
     async def _query_peer(self, shadow: ShadowRound, peer: str, syn: GossipDigestSyn) -> None:
         local_endpoint = shadow.config.endpoint
         # Wait until the next retry is due, because a seed replies slowly when a hundred nodes start together.
-        timeout_seconds = max(self._config.exchange_timeout_seconds, REPEAT_INTERVALS * self._config.interval_seconds)
+        timeout_seconds = max(self._config.exchange_timeout_seconds, RETRY_INTERVALS * self._config.interval_seconds)
         try:
             for _ in range(SELF_CONTACT_ATTEMPTS_MAX):
                 reply = await self._transport.send(peer, syn, timeout_seconds)
@@ -230,17 +230,17 @@ class Startup:
                 _exclude_alias(shadow, peer)
                 return
         except TransportError as error:
-            shadow.failed(peer, error)
+            shadow.handle_failure(peer, error)
         except Exception as error:
             # This is a bug in the transport. Other peers may still be reachable.
             logger.exception("internal_error shadow_round peer=%s", peer)
-            shadow.failed(peer, TransportError(repr(error), reason="internal_error"))
+            shadow.handle_failure(peer, TransportError(repr(error), reason="internal_error"))
         else:
             if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
-                shadow.answered(peer, reply, self._clock())
+                shadow.handle_ack(peer, reply, self._clock())
             else:
                 message = f"another starting node also advertises {local_endpoint}"
-                shadow.failed(peer, TransportError(message, reason="own_endpoint", retriable=False))
+                shadow.handle_failure(peer, TransportError(message, reason="own_endpoint", retriable=False))
         finally:
             self._progress.set()
 
@@ -250,7 +250,7 @@ def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:
     shadow.config = replace(
         config,
         seeds=tuple(seed for seed in result.seeds if seed != config.endpoint),
-        seed_faults=result.errors,
+        seed_errors=result.errors,
         is_seed=config.is_seed or config.endpoint in result.seeds or not (result.seeds or result.errors),
     )
 
@@ -311,13 +311,13 @@ def _load_signatures(tls: Tls) -> Signatures:
 # -- generations -------------------------------------------------------------------------------------------------------
 
 
-def _choose_generation(identity: Identity, verdict: Verdict, now: Now, files: MemberFiles) -> int:
+def _choose_generation(identity: Identity, verdict: ShadowResult, now: Now, files: MemberFiles) -> int:
     """Return a generation that is greater than all of this node's earlier generations.
 
     Raises:
         LocalStateError: The generation is so far in the future that peers would reject it.
     """
-    generation = next_generation(identity.generation, now.wall, verdict.own_generation_seen)
+    generation = next_generation(identity.generation, now.wall, verdict.endpoint_generation)
     if verdict.clock_ahead_seconds is not None:
         ahead_seconds = generation - (now.wall - verdict.clock_ahead_seconds)
         if ahead_seconds > GENERATION_AHEAD_SECONDS_MAX:
@@ -336,14 +336,14 @@ def _choose_generation(identity: Identity, verdict: Verdict, now: Now, files: Me
     return generation
 
 
-def _find_previous_generation(identity: Identity, verdict: Verdict, generation: int) -> int:
+def _find_previous_generation(identity: Identity, verdict: ShadowResult, generation: int) -> int:
     """Return the highest earlier generation of this node, or of the node that it replaces."""
-    if verdict.takes_over:
+    if verdict.is_replacement:
         return generation  # any data that this node has is not the replaced node's data
     if identity.generation is not None:
-        return max(identity.generation, verdict.host_generation_seen)
-    replaced_generations = (peer.generation for peer in replaced_in(verdict.replaces))
-    return max(verdict.own_generation_seen, verdict.host_generation_seen, *replaced_generations)
+        return max(identity.generation, verdict.host_id_generation)
+    replaced_generations = (peer.generation for peer in parse_replaces(verdict.replaces))
+    return max(verdict.endpoint_generation, verdict.host_id_generation, *replaced_generations)
 
 
 # -- engine configuration ----------------------------------------------------------------------------------------------
@@ -375,7 +375,9 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
     )
 
 
-def _build_initial_values(config: GossipConfig, host_id: str, endpoint: str, verdict: Verdict) -> dict[str, str | None]:
+def _build_initial_values(
+    config: GossipConfig, host_id: str, endpoint: str, verdict: ShadowResult
+) -> dict[str, str | None]:
     """Return the application states that the node publishes before it contacts any peer as a member."""
     status = config.initial_status
     values: dict[str, str | None] = {

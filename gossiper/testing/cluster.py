@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import canonical_endpoint, endpoints_of
+from gossiper.core.endpoints import canonical_endpoint, expand_port_range
 from gossiper.core.events import EndpointView
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError
@@ -188,7 +188,7 @@ class MemoryCluster:
         """
         self._check_open()
         config = replace(gossiper.config, random_seed=None, **config_changes)
-        endpoint = endpoints_of(config.listen)[0]
+        endpoint = expand_port_range(config.listen)[0]
         self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
         return await self._start(config, endpoint)
 

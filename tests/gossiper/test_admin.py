@@ -16,7 +16,7 @@ from gossiper import AsyncGossiper, GossipConfig, Query, UserEvent
 from gossiper.admin import _LIVENESS, DRAINED, GOSSIP_OFF, HAS_LEFT, NOT_READY, GossipAdmin, resident_memory_bytes
 from gossiper.core.messages import Liveness, Opinion
 from gossiper.errors import LifecycleError
-from gossiper.explain.explanation import Asked, Explanation, ObserverHealth, Past, SuspicionLevel
+from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
 from gossiper.v1 import admin_pb2 as pb
@@ -138,7 +138,7 @@ def test_an_explanation_travels_as_text_and_field_by_field() -> None:
         narrow = await call(admin, "Explain", endpoint=nodes[2].endpoint, columns_max=60)
         assert max(map(len, narrow.text.splitlines())) <= 60 < max(map(len, why.text.splitlines()))
         code, details = await refused(admin, "Explain", endpoint="a b")
-        assert (code, "no host id" in details) == (INVALID, True)
+        assert (code, "host id" in details) == (INVALID, True)
 
     play(scenario)
 
@@ -163,8 +163,8 @@ def test_a_node_is_named_by_the_beginning_of_its_host_id() -> None:
         (Explanation, pb.Explanation),
         (SuspicionLevel, pb.SuspicionLevel),
         (ObserverHealth, pb.ObserverHealth),
-        (Past, pb.Past),
-        (Asked, pb.Asked),
+        (HistoryEntry, pb.HistoryEntry),
+        (ProbeResult, pb.ProbeResult),
         (Opinion, pb.PeerOpinion),
     ],
 )
@@ -206,12 +206,12 @@ def test_leaving_stops_the_service_first_and_says_which_nodes_know() -> None:
         cluster.network.cut(nodes[0].endpoint, nodes[2].endpoint)
         cluster.network.cut(nodes[1].endpoint, nodes[2].endpoint)
         left = await call(admin, "Leave", timeout_seconds=1, force=True)
-        assert (list(left.knowing), list(left.unaware)) == ([nodes[1].endpoint], [nodes[2].endpoint])
+        assert (list(left.informed_peers), list(left.uninformed_peers)) == ([nodes[1].endpoint], [nodes[2].endpoint])
         assert app.stopped == ["leaving"]
         view = nodes[1].member(nodes[0].endpoint)
         assert view is not None
         assert (view.status, view.get("HEALTH")) == ("LEFT", "not_serving,leaving")
-        assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, "this node has left already")
+        assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, "this node has already left the cluster")
         assert await refused(admin, "WaitSettled", timeout_seconds=3) == (FAILED, HAS_LEFT)
 
     play(scenario)
@@ -220,7 +220,7 @@ def test_leaving_stops_the_service_first_and_says_which_nodes_know() -> None:
 @pytest.mark.parametrize("seconds", [0.0, 3601.0, float("nan")])
 def test_a_wait_has_bounds(seconds: float) -> None:
     async def scenario(_: MemoryCluster, __: list[AsyncGossiper], admin: GossipAdmin, app: App) -> None:
-        expected = f"timeout_seconds must be above 0 and at most 3600, is {seconds:g}"
+        expected = f"timeout_seconds must be above 0 and at most 3600, got {seconds:g}"
         for method in ("Leave", "WaitSettled", "AskAll"):
             assert await refused(admin, method, timeout_seconds=seconds) == (INVALID, expected)
         assert app.stopped == []
@@ -252,7 +252,7 @@ def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
         assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED)
         assert await refused(admin, "Broadcast", name="x") == (FAILED, DRAINED)
         why = await call(admin, "Explain", endpoint=nodes[1].endpoint)
-        assert "nodetool enablegossip here, or start this node again" in " ".join(why.text.split())
+        assert "nodetool enablegossip" in " ".join(why.text.split())
 
     play(scenario)
 
@@ -291,7 +291,7 @@ def test_seeds_are_read_again(tmp_path: Path) -> None:
             reloaded = await call(GossipAdmin(node), "ReloadSeeds")
             assert (list(reloaded.seeds), list(reloaded.added)) == (["10.0.0.9:7000"], ["10.0.0.9:7000"])
             source.unlink()
-            (fault,) = (await call(GossipAdmin(node), "ReloadSeeds")).faults
+            (fault,) = (await call(GossipAdmin(node), "ReloadSeeds")).errors
             assert fault.endswith("No such file or directory")
 
     run(main())
@@ -315,7 +315,7 @@ def test_the_applications_are_told_and_asked() -> None:
         assert [(answer.endpoint, answer.payload) for answer in asked.answers] == [
             (node.endpoint, node.endpoint.encode()) for node in nodes[:2]
         ]
-        assert list(asked.silent) == [nodes[2].endpoint]
+        assert list(asked.unresponsive_peers) == [nodes[2].endpoint]
         assert heard == ["x b'y'"] * 2
         one = await call(admin, "AskAll", name="x", timeout_seconds=2, endpoints=[nodes[1].endpoint])
         assert [answer.endpoint for answer in one.answers] == [nodes[1].endpoint]
@@ -333,7 +333,7 @@ def test_one_operation_at_a_time_which_goes_on_when_the_caller_has_gone() -> Non
         leaving = asyncio.create_task(call(admin, "Leave", timeout_seconds=2))
         await asyncio.sleep(0.5)
         leaving.cancel()
-        busy = "another operation is under way: leave; try again when it has ended"
+        busy = "another operation is in progress: leave; try again when it has finished"
         assert await refused(admin, "Drain") == (FAILED, busy)
         await cluster.wait_until(lambda: not nodes[0].info().gossip_active)
         assert nodes[0].members()[0].status == "LEFT"

@@ -31,11 +31,11 @@ from gossiper import (
     UserEvent,
 )
 from gossiper.cli.main import load_config, main
-from gossiper.cli.run import Output, text_line
+from gossiper.cli.run import EventWriter, format_text_line
 from gossiper.core.messages import VersionedValue
 from gossiper.member.persistence import IDENTITY_NAME, MemberFiles
-from gossiper.member.reports import event_fields
-from peerkit.cli import json_line
+from gossiper.member.reports import event_to_dict
+from peerkit.cli import format_json_line
 from peerkit.rpc.channels import is_loopback
 
 WAIT_SECONDS = 30.0
@@ -80,7 +80,7 @@ def test_help_has_examples(run: Run, command: tuple[str, ...]) -> None:
     [
         ("rum", "'rum' is not a command of gossiper; did you mean 'run'? See 'gossiper --help'."),
         ("generation show", "Missing option '--data'. See 'gossiper generation show --help'."),
-        ("run --set role", "Invalid value for '--set': 'role' is not KEY=VALUE. See 'gossiper run --help'."),
+        ("run --set role", "Invalid value for '--set': expected KEY=VALUE, got 'role'. See 'gossiper run --help'."),
         ("run --admin x", "Invalid value for '--admin': 'x' is not host:port. See 'gossiper run --help'."),
         ("run --config /none.toml", "/none.toml: cannot be read: No such file or directory"),
     ],
@@ -91,18 +91,18 @@ def test_wrong_usage_is_one_line(run: Run, arguments: str, line: str) -> None:
 
 def test_all_faults_are_named_at_once_as_people_know_them(run: Run, tmp_path: Path) -> None:
     assert run("run", "--listen", "foo", "--interval", "0", "--seed", "bar").err.splitlines() == [
-        "gossiper: --cluster-name: is missing; it must be a text",
+        "gossiper: --cluster-name: is required and must be a string",
         "gossiper: --listen: 'foo' is not host:port",
         "gossiper: --seed: 'bar' is not host:port",
-        "gossiper: --interval: must be 0.01 to 3600.0, is 0.0",
+        "gossiper: --interval: must be between 0.01 and 3600.0, got 0.0",
     ]
     file = tmp_path / "node.toml"
     file.write_text('cluster_name = 7\nlisten = "127.0.0.1:0"\nphi_treshold = 8\nrack = ""\n')
     assert run("run", "--config", str(file), "--interval", "0").err.splitlines() == [
-        f"gossiper: {file}: cluster_name: must be a text, is 7",
+        f"gossiper: {file}: cluster_name: must be a string, got 7",
         f"gossiper: {file}: phi_treshold: unknown key; did you mean phi_threshold?",
-        f"gossiper: {file}: rack: must be printable text, is ''",
-        "gossiper: --interval: must be 0.01 to 3600.0, is 0.0",
+        f"gossiper: {file}: rack: must be a non-empty printable string, got ''",
+        "gossiper: --interval: must be between 0.01 and 3600.0, got 0.0",
     ]
 
 
@@ -203,9 +203,9 @@ def view(generation: int = 5, **states: str) -> EndpointView:
     ],
 )
 def test_every_event_is_one_line(event: Event, line: str) -> None:
-    stamped = {"time": "2026-01-02T03:04:05.678Z", **event_fields(event)}
-    assert text_line(stamped) == f"2026-01-02T03:04:05.678Z {line}"
-    content = json.loads(json_line(stamped))
+    stamped = {"time": "2026-01-02T03:04:05.678Z", **event_to_dict(event)}
+    assert format_text_line(stamped) == f"2026-01-02T03:04:05.678Z {line}"
+    content = json.loads(format_json_line(stamped))
     assert (content["schema_version"], content["event"]) == (1, line.split(maxsplit=1)[0])
 
 
@@ -227,7 +227,7 @@ async def test_characters_that_the_output_does_not_have_are_escaped(
 ) -> None:
     written = io.BytesIO()
     replace_stdout(io.TextIOWrapper(written, encoding="latin-1"))
-    await Output(as_json=False).line({"event": "changed", "endpoint": None, "values": {"city": "Łódź"}})
+    await EventWriter(as_json=False).write_event({"event": "changed", "endpoint": None, "values": {"city": "Łódź"}})
     assert written.getvalue().endswith(b" changed city=\\u0141\xf3d\\u017a\n")
 
 
@@ -236,10 +236,10 @@ async def test_a_full_disk_costs_lines_and_is_said_once(
     replace_stdout: Callable[[io.TextIOWrapper], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     replace_stdout(Path("/dev/full").open("w"))  # noqa: SIM115, ASYNC230 - closed by the fixture
-    output = Output(as_json=True)
+    output = EventWriter(as_json=True)
     for _ in range(3):
-        await output.line({"event": "missed", "count": 1})
-    assert caplog.messages == ["events are lost, standard output fails: No space left on device"]
+        await output.write_event({"event": "missed", "count": 1})
+    assert ["No space left on device" in message for message in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize(

@@ -17,28 +17,31 @@ from gossiper.errors import ConfigError
 def faults_of(**settings: Any) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         GossipConfig(**{"cluster_name": "test", "listen": "127.0.0.1:0", **settings})
-    return caught.value.faults
+    return caught.value.problems
 
 
 @pytest.mark.parametrize(
     ("wrong", "fault"),
     [
-        ({"quiet_keys": "role"}, "quiet_keys: must be a list of texts, is 'role'"),
-        ({"push_fanout": 1.5}, "push_fanout: must be a whole number, is 1.5"),
-        ({"interval_seconds": "1"}, "interval_seconds: must be a number, is '1'"),
-        ({"interval_seconds": True}, "interval_seconds: must be a number, is true"),
-        ({"states": {"role": 7}}, "states: must be a table of texts, is {'role': 7}"),
-        ({"states": [7]}, "states: must be a table of texts, is [7]"),
-        ({"seeds": None}, "seeds: must be a list of texts, is None"),
-        ({"release_version": "\udcff"}, "release_version: must be a text, is '\\udcff'"),
-        ({"data_dir": 7}, "data_dir: must be a path, is 7"),
-        ({"rejoin": "no"}, "rejoin: must be true or false, is 'no'"),
-        ({"advertise": "[::]:7000"}, "advertise: [::]:7000 names no address that others can use"),
-        ({"listen": "0.0.0.0:1"}, "advertise: needed because listen (0.0.0.0:1) names no address that others can use"),
-        ({"host_id": "7"}, "host_id: must be a UUID, is '7'"),
-        ({"partners": 1}, "partners: must be 0 or 8 to 128, is 1"),
-        ({"digest_form": "short"}, "digest_form: must be compact or plain, is 'short'"),
-        ({"quiet_keys": ("a b",)}, "quiet_keys: 'a b' is not the key of an application state"),
+        ({"quiet_keys": "role"}, "quiet_keys: must be a list of strings, got 'role'"),
+        ({"push_fanout": 1.5}, "push_fanout: must be an integer, got 1.5"),
+        ({"interval_seconds": "1"}, "interval_seconds: must be a number, got '1'"),
+        ({"interval_seconds": True}, "interval_seconds: must be a number, got true"),
+        ({"states": {"role": 7}}, "states: must be a mapping of strings to strings, got {'role': 7}"),
+        ({"states": [7]}, "states: must be a mapping of strings to strings, got [7]"),
+        ({"seeds": None}, "seeds: must be a list of strings, got None"),
+        ({"release_version": "\udcff"}, "release_version: must be a string, got '\\udcff'"),
+        ({"data_dir": 7}, "data_dir: must be a path, got 7"),
+        ({"rejoin": "no"}, "rejoin: must be true or false, got 'no'"),
+        (
+            {"advertise": "[::]:7000"},
+            "advertise: must be an address that other nodes can reach, got the wildcard [::]:7000",
+        ),
+        ({"listen": "0.0.0.0:1"}, "advertise: required because listen (0.0.0.0:1) is a wildcard address"),
+        ({"host_id": "7"}, "host_id: must be a UUID, got '7'"),
+        ({"partners": 1}, "partners: must be 0 or between 8 and 128, got 1"),
+        ({"digest_form": "short"}, "digest_form: must be compact or plain, got 'short'"),
+        ({"quiet_keys": ("a b",)}, "quiet_keys: 'a b' is not a valid application state key"),
     ],
 )
 def test_a_setting_that_is_wrong(wrong: dict[str, Any], fault: str) -> None:
@@ -81,11 +84,11 @@ def test_faults_of_the_environment_name_the_variable(monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(f"GOSSIPER_{name}", text)
     with pytest.raises(ConfigError) as caught:
         GossipConfig.from_env(listen="127.0.0.1:0")
-    assert sorted(caught.value.faults) == [
-        "GOSSIPER_CLUSTER_NAME: is missing; it must be a text",
-        "GOSSIPER_MONITORS: must be a whole number, is 'few'",
-        "GOSSIPER_RACK: must be printable text, is ''",
-        "GOSSIPER_REJOIN: must be true or false, is '1'",
+    assert sorted(caught.value.problems) == [
+        "GOSSIPER_CLUSTER_NAME: is required and must be a string",
+        "GOSSIPER_MONITORS: must be an integer, got 'few'",
+        "GOSSIPER_RACK: must be a non-empty printable string, got ''",
+        "GOSSIPER_REJOIN: must be true or false, got '1'",
         "GOSSIPER_SEED: unknown key; did you mean seeds?",
     ]
 

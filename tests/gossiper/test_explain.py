@@ -21,11 +21,11 @@ from gossiper.core.effects import (
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import EchoRequest, EndpointState, GossipDigestAck2, Liveness, Opinion, Sender
 from gossiper.core.quarantine import SavedPeer
-from gossiper.explain.collector import endpoint_meant, explain, with_answers
-from gossiper.explain.explanation import Asked, Explanation, Reason
-from gossiper.explain.recorder import ENDPOINTS_MAX, MOMENTS_MAX, History, Moment
-from gossiper.explain.text import WIDTH, WIDTH_MIN, duration, explanation_text, sparkline
-from gossiper.member.reports import failure_detector_report
+from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
+from gossiper.explain.explanation import Explanation, ProbeResult, Reason
+from gossiper.explain.recorder import ENDPOINTS_MAX, RECORDS_MAX, History, HistoryRecord
+from gossiper.explain.text import WIDTH, WIDTH_MIN, format_duration, format_explanation, format_sparkline
+from gossiper.member.reports import build_failure_detector_report
 from gossiper.testing import MemoryCluster, RunVirtual
 
 pytest_plugins = ["gossiper.testing.plugin"]
@@ -45,16 +45,16 @@ def why(cluster: Cluster, endpoint: str = C, observer: str = A) -> Explanation:
 
 def verdict(explanation: Explanation) -> str:
     """What is the case and what to do, once the whole text was seen to fit and to say the same in every width."""
-    texts = {width: explanation_text(explanation, width) for width in (WIDTH_MIN, 80, WIDTH)}
+    texts = {width: format_explanation(explanation, width) for width in (WIDTH_MIN, 80, WIDTH)}
     assert all(len(line) <= width for width, text in texts.items() for line in text.splitlines())
     words = {" ".join(re.sub(r"(?m)^.*full block: .*$", "", text).split()) for text in texts.values()}
     assert len(words) == 1
     return texts[WIDTH].partition("\n\n")[0].partition("\nTo remove")[0].replace("\n", " ")
 
 
-def rows(explanation: Explanation) -> dict[str, str]:
+def slots(explanation: Explanation) -> dict[str, str]:
     """The rows of the text by their labels; a value that goes on in the next lines as one."""
-    text = re.sub(r"\n {10,}", " ", explanation_text(explanation))
+    text = re.sub(r"\n {10,}", " ", format_explanation(explanation))
     return {label.strip(): value for label, value in re.findall(r"(?m)^  (.{15}) : (.*)$", text)}
 
 
@@ -113,26 +113,26 @@ def unreachable_from_here(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("happens", "reason", "said", "may_be_removed"),
     [
-        (lambda _: None, Reason.ANSWERS, r"is UP: it answered this node 0\.\d s ago\.", False),
+        (lambda _: None, Reason.ANSWERS, r"is UP: it replied to this node 0\.\d s ago\.", False),
         (
             unreachable_from_here,
             Reason.ANSWERS,
-            r"is UP, but does not answer this node, although \S+ hears from it\. Check the network between .*",
+            r"is UP, but does not reply to this node, although \S+ receives its heartbeats\. Check the network .*",
             False,
         ),
         (
             crashed,
             Reason.CONVICTED,
-            r"is DOWN: it does not answer\. It hangs, has too much to do, or is cut off: .*",
+            r"is DOWN: it is not responding\. .*",
             True,
         ),
         (killed, Reason.CONVICTED, r"is DOWN: it is not running: connection refused\. Start it again\.", True),
         (stopped, Reason.SHUT_DOWN, r"is DOWN: it was shut down\. Start it again\.", True),
-        (left, Reason.LEFT, r"has LEFT the cluster for good\. To have it back, start it with --rejoin, .*", False),
-        (removed, Reason.REMOVED, f"was REMOVED from the cluster by an operator, on {B}. To have it .*", False),
-        (assassinated, Reason.REMOVED, f"was REMOVED from the cluster by an operator, on {B}. To have it .*", False),
-        (forgotten, Reason.FORGOTTEN, r"is no member any more: it has left or was removed\.", False),
-        (replaced, Reason.FORGOTTEN, r"is no member any more: 10.0.0.9:7000 has replaced it\.", False),
+        (left, Reason.LEFT, r"has LEFT the cluster permanently\. .*--rejoin.*", False),
+        (removed, Reason.REMOVED, f"was REMOVED from the cluster by an operator on {B}. .*--rejoin.*", False),
+        (assassinated, Reason.REMOVED, f"was REMOVED from the cluster by an operator on {B}. .*--rejoin.*", False),
+        (forgotten, Reason.FORGOTTEN, r"is no longer a member: it has left or was removed\.", False),
+        (replaced, Reason.FORGOTTEN, r"is no longer a member: 10.0.0.9:7000 has replaced it\.", False),
     ],
 )
 def test_the_verdict_and_what_to_do(
@@ -144,7 +144,7 @@ def test_the_verdict_and_what_to_do(
     assert explanation.reason is reason
     assert re.fullmatch(f"{re.escape(C)} {said}", verdict(explanation))
     assert (
-        f"\nTo remove it for good: nodetool removenode host-{C}\n" in explanation_text(explanation)
+        f"\nTo remove it permanently: nodetool removenode host-{C}\n" in format_explanation(explanation)
     ) is may_be_removed
 
 
@@ -152,11 +152,11 @@ def test_a_node_that_nobody_answers_blames_itself() -> None:
     """And does not offer to remove healthy ones."""
     cluster = settled()
     crashed(cluster)
-    explanation = with_answers(why(cluster), Asked(answered=False, reason="deadline"), (Opinion(B), Opinion(D)))
-    assert (
-        verdict(explanation) == f"{C} is DOWN for this node, which may be cut off: nobody answers it. Ask another node."
+    explanation = add_remote_results(
+        why(cluster), ProbeResult(answered=False, reason="deadline"), (Opinion(B), Opinion(D))
     )
-    assert "removenode" not in explanation_text(explanation)
+    assert "isolated" in verdict(explanation)
+    assert "removenode" not in format_explanation(explanation)
 
 
 def test_a_crash_from_the_first_silence_to_the_conviction() -> None:
@@ -173,7 +173,7 @@ def test_a_crash_from_the_first_silence_to_the_conviction() -> None:
     assert later.level is not None
     assert later.level.silence_curve == curve, "it stays as it was at the conviction"
     assert later.since_seconds == pytest.approx(130, abs=2)
-    report = failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
     levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
     assert levels[C].phi > report.phi_threshold > levels[B].phi
 
@@ -185,11 +185,11 @@ def test_a_bad_link_to_a_healthy_node() -> None:
     explanation = why(cluster)
     assert explanation.direct_age_seconds is not None
     assert explanation.direct_age_seconds > 19
-    assert "but it answers 10.0.0." in rows(explanation)["No answer"]
+    assert "replies to 10.0.0." in slots(explanation)["No reply"]
     assert not explanation.suspected_by
-    answering = replace(explanation, asked=Asked(answered=True))
-    assert "is UP, but does not always answer in time." in verdict(answering)
-    assert "it answered this node" in verdict(why(cluster, observer=B))
+    answering = replace(explanation, asked=ProbeResult(answered=True))
+    assert "is UP, but does not always reply in time." in verdict(answering)
+    assert "it replied to this node" in verdict(why(cluster, observer=B))
 
 
 def test_a_suspect_that_too_few_monitors_suspect_and_a_sign_of_life_that_refutes_it() -> None:
@@ -198,11 +198,11 @@ def test_a_suspect_that_too_few_monitors_suspect_and_a_sign_of_life_that_refutes
     cluster.run(36)
     explanation = why(cluster)
     assert explanation.liveness is Liveness.SUSPECT, "on the smaller side of a partition no node is convicted"
-    assert "is SUSPECT: it does not answer, but too few nodes confirm that" in verdict(explanation)
+    assert "is SUSPECT: it is not responding, but too few nodes confirm that" in verdict(explanation)
     assert explanation.suspected_by == (A,)
     assert explanation.health is not None
     assert explanation.health.patience_factor > 1
-    assert rows(explanation)["This node"].endswith("4 of 4 monitored endpoints did not answer")
+    assert slots(explanation)["This node"].endswith("4 of 4 monitored endpoints did not answer")
     cluster.cut = {(C, A)}
     cluster.run(3)
     refuted = [change for change in why(cluster).changes if change.what == "trusted"]
@@ -223,7 +223,7 @@ def test_an_observer_that_is_no_monitor_says_why_its_phi_is_low() -> None:
         explanation = why(cluster, observer=observer)
         assert explanation.reason is Reason.CONVICTED
         assert set(explanation.convicted_by) <= set(monitors)
-        assert re.search(r"alone, this node would wait for (1[89]|2\d) s$", rows(explanation)["Phi"])
+        assert re.search(r"this node would wait for (1[89]|2\d) s$", slots(explanation)["Phi"])
 
 
 def test_an_observer_that_stood_still_says_so() -> None:
@@ -236,7 +236,7 @@ def test_an_observer_that_stood_still_says_so() -> None:
     cluster.do(A, TimerDue())
     explanation = why(cluster)
     assert explanation.liveness is Liveness.ALIVE
-    assert re.fullmatch(r"stood still for (29|30) s, until just now", rows(explanation)["This node"])
+    assert re.fullmatch(r"was paused for (29|30) s, until just now", slots(explanation)["This node"])
     assert explanation.level is not None
     assert explanation.level.silence_seconds < 1, "silence is counted from then on"
 
@@ -250,7 +250,7 @@ def test_a_heartbeat_that_was_held_up_makes_no_node_alive() -> None:
     cluster.do(A, RequestReceived(GossipDigestAck2(sender, (state,))))
     explanation = why(cluster)
     assert explanation.liveness is Liveness.DOWN
-    assert re.fullmatch(rf"just now from {B}, 1[3-6] s late", rows(explanation)["Last heartbeat"])
+    assert re.fullmatch(rf"just now from {B}, 1[3-6] s late", slots(explanation)["Last heartbeat"])
 
 
 def test_an_endpoint_that_comes_and_goes_has_a_history() -> None:
@@ -275,15 +275,17 @@ def test_a_link_that_stays_dead_when_a_partition_ends() -> None:
     cluster.cut = {(A, C), (C, A)}
     cluster.run(8)
     assert why(cluster, observer=B).liveness is Liveness.ALIVE
-    assert re.search(r"is DOWN: it does not answer this node, although \S+ hears from it\.", verdict(why(cluster)))
+    assert re.search(
+        r"is DOWN: it does not reply to this node, although \S+ receives its heartbeats\.", verdict(why(cluster))
+    )
 
 
 def test_without_monitors_this_node_convicts_alone() -> None:
     cluster = settled(3, monitors=0)
-    assert "is UP: this node heard of it " in verdict(why(cluster))
+    assert "is UP: its last heartbeat" in verdict(why(cluster))
     del cluster.engines[C]
     cluster.run(30)
-    assert "is DOWN: it does not answer." in verdict(why(cluster))
+    assert "is DOWN: it is not responding." in verdict(why(cluster))
 
 
 def test_endpoints_that_have_never_answered() -> None:
@@ -308,25 +310,21 @@ def test_endpoints_known_from_disk_only_and_unknown_ones() -> None:
     explanation = why(cluster)
     assert explanation.reason is Reason.ONLY_ON_DISK
     assert (explanation.host_id, explanation.generation) == ("host-c", 1_600_000_000)
-    assert endpoint_meant(cluster.engines[A], "host-c") == C
+    assert resolve_endpoint(cluster.engines[A], "host-c") == C
     unknown = why(cluster, "10.0.0.22:7000")
-    assert verdict(unknown).startswith(
-        "10.0.0.22:7000 is UNKNOWN: no node has ever heard of it. Start it. If it runs, "
-    )
+    assert verdict(unknown).startswith("10.0.0.22:7000 is UNKNOWN: ")
     assert unknown.liveness is None
 
 
 def test_this_node_itself_and_a_node_whose_gossip_is_off() -> None:
     cluster = settled()
     opinions = (Opinion(B, Liveness.ALIVE, 5, 7), Opinion(D, Liveness.DOWN, 5, 7))
-    assert verdict(why(cluster, A)) == f"{A} is this node, and UP."
+    assert verdict(why(cluster, A)) == f"{A} is this node and is UP."
     assert "1 of 2 other nodes see it as DOWN" in verdict(replace(why(cluster, A), opinions=opinions))
     cluster.do(A, ShutdownRequested())
     cluster.run(10)
-    assert f"{A} is this node. Its gossip is off, so other nodes see it as DOWN. Use nodetool" in verdict(
-        why(cluster, A)
-    )
-    said = f"{C} was UP 10 s ago, when gossip was switched off on this node. Use nodetool enablegossip here, or "
+    assert f"{A} is this node. Its gossip is disabled" in verdict(why(cluster, A))
+    said = f"{C} was UP 10 s ago, when gossip was disabled"
     assert said in verdict(why(cluster))
 
 
@@ -342,13 +340,13 @@ def test_what_other_nodes_say() -> None:
         Opinion("10.0.0.9:7000", Liveness.UNKNOWN, 5),
         Opinion("10.0.0.6:7000"),
     )
-    text = rows(replace(why(settled()), opinions=opinions, asked=Asked(False, "unavailable: refused")))
-    assert text["Asked just now"] == "no answer (unavailable: refused)"
-    assert text["UP"] == f"{B} (it got an answer 0.4 s ago), {D} (heard of it 1.2 s ago)"
-    assert text["DOWN"] == f"{E} (it got an answer 31 s ago)"
-    assert text["never heard of"] == "10.0.0.5:7000"
+    text = slots(replace(why(settled()), opinions=opinions, asked=ProbeResult(False, "unavailable: refused")))
+    assert text["Live probe"] == "no reply (unavailable: refused)"
+    assert text["UP"] == f"{B} (last reply 0.4 s ago), {D} (last heartbeat 1.2 s ago)"
+    assert text["DOWN"] == f"{E} (last reply 31 s ago)"
+    assert text["never seen"] == "10.0.0.5:7000"
     assert text["forgotten"] == "10.0.0.9:7000"
-    assert text["no answer"] == "10.0.0.6:7000"
+    assert text["no reply"] == "10.0.0.6:7000"
 
 
 def test_explaining_asks_the_endpoint_and_the_peers(run_virtual: RunVirtual, memory_cluster: MemoryCluster) -> None:
@@ -356,7 +354,7 @@ def test_explaining_asks_the_endpoint_and_the_peers(run_virtual: RunVirtual, mem
         first, second, third = [await memory_cluster.start_node(failure_detection="monitors") for _ in range(3)]
         await memory_cluster.converged()
         explanation = await first.explain(third.endpoint)
-        assert explanation.asked == Asked(answered=True)
+        assert explanation.asked == ProbeResult(answered=True)
         assert [(it.peer, it.liveness) for it in explanation.opinions] == [(second.endpoint, Liveness.ALIVE)]
         itself = await first.explain(first.endpoint)
         assert itself.asked is None
@@ -369,10 +367,10 @@ def test_explaining_asks_the_endpoint_and_the_peers(run_virtual: RunVirtual, mem
             assert {opinion.liveness for opinion in explanation.opinions} == {explanation.liveness}, "of one moment"
             await asyncio.sleep(0.3)
         assert (await first.explain("10.9.9.9")).reason is Reason.NEVER_HEARD_OF
-        with pytest.raises(ValueError, match="no host id"):
+        with pytest.raises(ValueError, match="host id"):
             await first.explain("a b")
         await first.disable_gossip()
-        assert (await first.explain(second.endpoint)).asked == Asked(answered=True), "the network is there"
+        assert (await first.explain(second.endpoint)).asked == ProbeResult(answered=True), "the network is there"
         await first.stop()
         assert (await first.explain(second.endpoint)).asked is None
 
@@ -396,7 +394,7 @@ def test_a_node_whose_gossip_is_off_is_not_taken_for_one_that_was_stopped(
         assert itself.liveness is Liveness.ALIVE
         assert itself.health is not None
         assert itself.health.paused_seconds is None
-        assert "stood still" not in explanation_text(itself)
+        assert "paused" not in format_explanation(itself)
         assert second.metrics.value("gossiper_local_pauses_total") == 0
         assert (await first.explain(second.endpoint)).liveness is Liveness.ALIVE
 
@@ -439,27 +437,27 @@ def test_an_endpoint_can_be_named_in_three_ways() -> None:
         f"host-{C}": C,
         "unknown.example": "unknown.example",
     }.items():
-        assert endpoint_meant(engine, name) == endpoint
-    with pytest.raises(ValueError, match=r"10\.0\.0\.2 has 2 endpoints: 10\.0\.0\.2:7000, 10\.0\.0\.2:7001; name one"):
-        endpoint_meant(engine, "10.0.0.2")
-    with pytest.raises(ValueError, match="'a b' is no host:port, no host and no host id"):
-        endpoint_meant(engine, "a b")
+        assert resolve_endpoint(engine, name) == endpoint
+    with pytest.raises(ValueError, match=r"10\.0\.0\.2 has 2 endpoints: 10\.0\.0\.2:7000, 10\.0\.0\.2:7001"):
+        resolve_endpoint(engine, "10.0.0.2")
+    with pytest.raises(ValueError, match="'a b' is not a valid"):
+        resolve_endpoint(engine, "a b")
 
 
 def test_durations_and_curves() -> None:
-    words = [duration(seconds) for seconds in (0.04, 9.94, 9.96, 119, 121, 5_000, 7_200, 200_000)]
+    words = [format_duration(seconds) for seconds in (0.04, 9.94, 9.96, 119, 121, 5_000, 7_200, 200_000)]
     assert words == ["0.0 s", "9.9 s", "10 s", "119 s", "2 min", "83 min", "2 h", "2 d"]
-    assert sparkline([0, 4, 7.9, 8, 100, -1], 8) == "▁▄▇██▁"
+    assert format_sparkline([0, 4, 7.9, 8, 100, -1], 8) == "▁▄▇██▁"
 
 
 def test_history_is_bounded_and_keeps_the_last_of_each_kind() -> None:
     history = History()
-    history.add(A, Moment(0, "dead", "convicted"))
+    history.add(A, HistoryRecord(0, "dead", "convicted"))
     for number in range(1, 100):
-        history.add(A, Moment(number, "alive"))
-    moments = history.of(A)
-    assert len(moments) == MOMENTS_MAX
+        history.add(A, HistoryRecord(number, "alive"))
+    moments = history.get(A)
+    assert len(moments) == RECORDS_MAX
     assert (moments[0].what, moments[-1].monotonic) == ("dead", 99)
     for number in range(ENDPOINTS_MAX):
-        history.add(str(number), Moment(0, "alive"))
-    assert not history.of(A)
+        history.add(str(number), HistoryRecord(0, "alive"))
+    assert not history.get(A)

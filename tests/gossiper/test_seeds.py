@@ -37,7 +37,7 @@ def seeds_of(*entries: str, **options: Any) -> Seeds:
 async def read(*entries: str) -> tuple[str, ...]:
     """The seeds of a list whose sources are all well."""
     result = await seeds_of(*entries).reload()
-    assert not result.faults
+    assert not result.errors
     return result.seeds
 
 
@@ -45,7 +45,7 @@ async def fault_of(entry: str) -> str:
     """The one fault of a list, without the entry."""
     result = await seeds_of(entry).reload()
     assert result.seeds == ()
-    (fault,) = result.faults
+    (fault,) = result.errors
     assert fault.startswith(f"{entry}: ")
     assert "\n" not in fault
     return fault.removeprefix(f"{entry}: ")
@@ -70,22 +70,22 @@ def test_every_entry_that_is_wrong_is_named() -> None:
             "'[fe80::1%eth0]:7000': a zone such as %eth0 means something on one machine only; "
             "use an address without a zone"
         ),
-        "a:0": "'a:0': port 0 cannot be connected to",
-        "file:": "'file:' is not file:/path",
-        "file:seeds": "'file:seeds' is not file:/path",
-        "file:/a\0b": "'file:/a\\x00b' is not file:/path",
-        "dns:a": "'dns:a' is not dns:name:port",
+        "a:0": "invalid seed 'a:0': cannot connect to port 0",
+        "file:": "invalid entry 'file:': expected file:/path with an absolute path",
+        "file:seeds": "invalid entry 'file:seeds': expected file:/path with an absolute path",
+        "file:/a\0b": "invalid entry 'file:/a\\x00b': expected file:/path with an absolute path",
+        "dns:a": "invalid entry 'dns:a': expected dns:name:port",
         "dns:a:70000": "'a:70000': port 70000 is greater than 65535",
-        "dns:a:0": "'a:0': port 0 cannot be connected to",
+        "dns:a:0": "invalid seed 'a:0': cannot connect to port 0",
         "dns:a:7000-7001": "'a:7000-7001': port '7000-7001' is not a number",
         "a:2-1": "'a:2-1': the ports of a range go from 2 up to a greater one",
-        "dns:10.0.0.1:7000": "10.0.0.1 is an address and needs no DNS; write it as it is, with a port",
-        "srv:gossip.app": "'srv:gossip.app' is not srv:_service._tcp.name",
+        "dns:10.0.0.1:7000": "10.0.0.1 is an IP address and needs no DNS lookup; specify it directly as address:port",
+        "srv:gossip.app": "invalid entry 'srv:gossip.app': expected srv:_service._tcp.name",
         "srv:_gossip._tcp.-app": "'-app:1': '-app' is not a host name",
     }
     with pytest.raises(ConfigError) as caught:
         parse_entries([A, *faults])
-    assert caught.value.faults == [f"seeds: {fault}" for fault in faults.values()]
+    assert caught.value.problems == [f"seeds: {fault}" for fault in faults.values()]
 
 
 def test_too_many_entries(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,9 +94,9 @@ def test_too_many_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossiper.seeds.SEEDS_MAX", 3)
     with pytest.raises(ConfigError) as caught:
         parse_entries([*files, "dns:a:1", "a:1-3", A])
-    assert caught.value.faults == [
-        "seeds: 65 files and DNS names, at most 64 are allowed",
-        "seeds: 4 endpoints, at most 3 are allowed",
+    assert caught.value.problems == [
+        "seeds: got 65 files and DNS names, but at most 64 are allowed",
+        "seeds: got 4 endpoints, but at most 3 are allowed",
     ]
 
 
@@ -110,7 +110,7 @@ def test_any_text_is_an_entry_or_a_named_fault(entries: list[str]) -> None:
     try:
         parse_entries(entries)
     except ConfigError as error:
-        faults = error.faults
+        faults = error.problems
     assert all(fault.startswith("seeds: ") for fault in faults)
     assert len(faults) <= len(entries)
 
@@ -127,10 +127,10 @@ async def test_a_file_has_an_endpoint_per_line(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "fault"),
     [
-        (b"# later\n\n", "it names no seed; a node that begins a cluster names itself"),
-        (b"10.0.0.1:7000\n\xff\xfe:7000\n", "it is not UTF-8 text"),
-        (b"#" * (SEED_FILE_BYTES_MAX + 1), f"it is larger than {SEED_FILE_BYTES_MAX} bytes, so it is not a list"),
-        (b"a:1\nnowhere\n# x\na:0\n", "line 2: 'nowhere' is not host:port; line 4: 'a:0': port 0 cannot be"),
+        (b"# later\n\n", "the file contains no seeds"),
+        (b"10.0.0.1:7000\n\xff\xfe:7000\n", "the file is not UTF-8"),
+        (b"#" * (SEED_FILE_BYTES_MAX + 1), f"the file is larger than {SEED_FILE_BYTES_MAX} bytes"),
+        (b"a:1\nnowhere\n# x\na:0\n", "line 2: 'nowhere' is not host:port; line 4: invalid seed 'a:0'"),
         (b"word\n" * 1000, "line 1: 'word' is not host:port; line 2: "),
     ],
 )
@@ -145,9 +145,9 @@ async def test_a_file_without_a_usable_list(tmp_path: Path, content: bytes, faul
 
 async def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
-    assert await fault_of(f"file:{path}") == "it cannot be read: No such file or directory"
+    assert await fault_of(f"file:{path}") == "the file cannot be read: No such file or directory"
     os.mkfifo(path)  # opening it would wait for ever
-    assert await fault_of(f"file:{path}") == "it is not a regular file"
+    assert await fault_of(f"file:{path}") == "not a regular file"
 
 
 # -- DNS ---------------------------------------------------------------------------------------------------------------
@@ -287,15 +287,15 @@ async def test_srv_records_by_priority_with_their_ports(server: NameServer) -> N
 @pytest.mark.parametrize(
     ("entry", "fault"),
     [
-        ("dns:missing.:7000", "there is no such name (NXDOMAIN)"),
+        ("dns:missing.:7000", "the name does not exist (NXDOMAIN)"),
         ("dns:bare.:7000", "the name has neither A nor AAAA records"),
         ("dns:sick.:7000", "answered SERVFAIL"),
         ("srv:_a._tcp.bare.", "the name has no SRV record"),
-        ("srv:_b._tcp.gone.", "target gone.: there is no such name (NXDOMAIN)"),
-        ("srv:_c._udp.no.", "the service is declared absent (target .)"),
-        ("srv:_d._udp.no.", "a target has port 0, which cannot be connected to"),
-        ("srv:_e._udp.no.", "3 targets, at most 2 are allowed"),
-        ("dns:many.:7000", "3 seeds, at most 2 are allowed"),
+        ("srv:_b._tcp.gone.", "target gone.: the name does not exist (NXDOMAIN)"),
+        ("srv:_c._udp.no.", "the SRV record marks the service as unavailable (target '.')"),
+        ("srv:_d._udp.no.", "an SRV target has port 0; expected a port from 1 to 65535"),
+        ("srv:_e._udp.no.", "the SRV records have 3 targets, but at most 2 are allowed"),
+        ("dns:many.:7000", "got 3 seeds, but at most 2 are allowed"),
     ],
 )
 async def test_names_that_do_not_resolve(
@@ -326,7 +326,7 @@ async def test_a_name_server_that_does_not_answer(
     server.records = {("slow", "A"): ["10.0.0.1"], ("_s._tcp.slow", "SRV"): ["0 0 1 slow."]}
     server.silent = {silent} if silent else set()
     server.garbage = silent is None
-    assert await fault_of("srv:_s._tcp.slow.") == "no answer from the name server within 0.5 s"
+    assert await fault_of("srv:_s._tcp.slow.") == "no response from the name server within 0.5 s"
     assert asyncio.all_tasks() == {asyncio.current_task()}
     if silent:
         assert len([asked for asked in server.asked if asked[1:] == silent]) > 1, "a lost datagram is asked again"
@@ -358,7 +358,7 @@ async def test_all_kinds_of_entries_keep_their_order_and_their_old_lists(tmp_pat
     assert await seeds.reload() == ReloadResult(seeds.seeds, (), (), ())
     path.write_text(f"{A}\n")
     server.records = {}
-    missing = "dns:app.:7000: there is no such name (NXDOMAIN)"
+    missing = "dns:app.:7000: the name does not exist (NXDOMAIN)"
     assert await seeds.reload() == ReloadResult(("z:1", A, "10.0.0.9:7000", B), (), (C,), (missing,))
     path.write_text(f"{C}\nnowhere\n")
     assert (await seeds.reload()).seeds == ("z:1", A, "10.0.0.9:7000", B)
@@ -401,5 +401,5 @@ async def test_a_defect_costs_one_source(monkeypatch: pytest.MonkeyPatch, caplog
 
     monkeypatch.setattr(seeds_dns, "look_up", broken)
     result = await seeds_of(A, "dns:app:7000").reload()
-    assert (result.seeds, result.faults) == ((A,), ("dns:app:7000: EOFError",))
+    assert (result.seeds, result.errors) == ((A,), ("dns:app:7000: EOFError",))
     assert "internal_error seeds=dns:app:7000" in caplog.text

@@ -93,7 +93,7 @@ def test_a_member_in_the_browser() -> None:
         assert browser.get("/healthz") == (200, "ok\n")
         assert browser.get("/readyz") == (200, "ok\n")
         first.set_health(serving=False, reason="disk is full")
-        assert browser.get("/readyz") == (503, "the application does not serve: disk is full\n")
+        assert browser.get("/readyz") == (503, "the application is not serving: disk is full\n")
 
         assert browser.open("/", "POST").status == 405
         assert browser.get("/nothing")[0] == 404
@@ -167,7 +167,7 @@ def test_a_view_with_no_room_says_how_much_is_left_out(count: int) -> None:
     assert len(payload) <= 1024
     assert view.not_alive is not None
     assert set(view.not_alive.values()) <= {Liveness.DOWN}
-    assert len(view.not_alive) + view.left_out == count
+    assert len(view.not_alive) + view.omitted_count == count
     assert decode_view("a:1", b"\xff", endpoints) == PeerView("a:1", {}, 255)
 
 

@@ -36,7 +36,7 @@ def config_of(words: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfi
     """What ``kvstore serve`` makes of a command."""
     configs: list[KvStoreConfig] = []
     monkeypatch.setattr(gossiper_tools.kvstore.serve, "run_node", lambda config, **_: configs.append(config))
-    monkeypatch.setattr(cli, "write_logs", lambda *_: None)
+    monkeypatch.setattr(cli, "configure_logging", lambda *_: None)
     program, *arguments = words
     assert (program, cli.main(arguments)) == ("kvstore", 0)
     return configs[0]
@@ -63,7 +63,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     assert list(parse_entries(config.seeds)) == [f"dns:{name}:{ports['peers']}"]
     assert config.replication_factor == MANIFESTS["StatefulSet"]["spec"]["replicas"]
     assert POD["terminationGracePeriodSeconds"] > 2 * config.shutdown_grace_seconds
-    paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._paths
+    paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._routes
     probes = [NODE[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]
     assert {probe["path"] for probe in probes} < set(paths)
 

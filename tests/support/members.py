@@ -129,7 +129,7 @@ class Members(MemoryCluster):
         operator = Tls(authority.issue("alice", "operator"))
 
         def order(text: str) -> str:
-            return sign_order(operator, text, int(self._clock(endpoint)().wall) + 60)
+            return sign_order(operator, text, int(self._get_clock(endpoint)().wall) + 60)
 
         remove, assassinate = member.remove, member.assassinate
         cast("Any", member).remove = lambda host_id: remove(host_id, order=order(f"remove {host_id}"))
@@ -184,7 +184,7 @@ class Members(MemoryCluster):
         """End a pause."""
         del cast("Any", member._runner).report
         for event in self._while_paused.pop(member):
-            member._runner.report(event)
+            member._runner.dispatch(event)
         self.network.resume(member.endpoint)
 
     # -- what members see ---------------------------------------------------------------------------------------------

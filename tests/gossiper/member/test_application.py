@@ -35,7 +35,7 @@ from gossiper import (
     LifecycleError,
     NotRunningError,
     PublishError,
-    explanation_text,
+    format_explanation,
 )
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from peerkit.rpc.channels import open_channel
@@ -75,9 +75,9 @@ async def test_who_blocks_its_event_loop_is_up_and_does_not_serve(other: Gossipe
         meet(other, g)
         events = other.events()
         # As a handler does that calls time.sleep or computes: nothing of this loop runs meanwhile.
-        wait_until(lambda: "its event loop has stood still for 2 s" in health(other, g.endpoint), "told", 30)
+        wait_until(lambda: "blocked for 2 s" in health(other, g.endpoint), "told", 30)
         assert [view.serving for view in other.members() if view.endpoint == g.endpoint] == [False]
-        assert "Does not serve  : its event loop has" in explanation_text(other.explain(g.endpoint))
+        assert "Not serving     : its event loop" in format_explanation(other.explain(g.endpoint))
         async with asyncio.timeout(30):
             while health(other, g.endpoint) != "serving":
                 await asyncio.sleep(0.05)
@@ -171,14 +171,14 @@ def test_members_are_read_in_all_threads_while_they_change(other: Gossiper) -> N
 def test_an_application_that_said_it_lives_and_says_so_no_more(other: Gossiper) -> None:
     with Gossiper(config(other.endpoint)) as g:
         g.alive(within_seconds=0.5)
-        wait_until(lambda: "its application has been silent for" in health(other, g.endpoint), "told", 30)
+        wait_until(lambda: "unresponsive" in health(other, g.endpoint), "told", 30)
         g.alive()
         wait_until(lambda: health(other, g.endpoint) == "serving", "withdrawn", 30)
 
 
 async def test_a_plain_for_does_not_block_an_event_loop() -> None:
     async with AsyncGossiper(config()) as g:
-        with pytest.raises(LifecycleError, match="write 'async for'"):
+        with pytest.raises(LifecycleError, match="async for"):
             next(g.events())
 
 
@@ -363,7 +363,7 @@ def test_members_and_events_fit_into_sets_json_pickle_and_copies(other: Gossiper
     ],
 )
 def test_text_that_cannot_be_sent_is_refused(other: Gossiper, send: Callable[[Gossiper, str], object]) -> None:
-    with pytest.raises(PublishError, match="half a character"):
+    with pytest.raises(PublishError, match="surrogate"):
         send(other, "caf\udce9")
 
 

@@ -120,7 +120,7 @@ async def test_restart_takes_a_greater_generation_and_keeps_the_host_id(start: S
     events = seed.events()
     await first.stop()
     again = await start(listen=first.endpoint, seeds=(seed.endpoint,), data_dir=tmp_path)
-    assert again.generation > first.generation == again.generation_before
+    assert again.generation > first.generation == again.previous_generation
     assert again.host_id == first.host_id
     seen = await collect(
         events, lambda event: isinstance(event, EndpointAlive) and event.new.generation == again.generation
@@ -135,7 +135,7 @@ async def test_another_cluster_is_refused_and_logged_once(start: Start, caplog: 
     with pytest.raises(JoinError, match=r"this is cluster 'test', not 'other'"):
         await start(cluster_name="other", seeds=(seed.endpoint,))
     stranger = await start(cluster_name="other")
-    stranger._loop.call(stranger._runner.report, SeedsChanged((seed.endpoint,)))
+    stranger._loop.call(stranger._runner.dispatch, SeedsChanged((seed.endpoint,)))
     refused = "gossiper_refused_total"
     await until("several are refused", lambda: seed.metrics.value(refused, reason="cluster_mismatch") >= 5)
     assert [view.endpoint for view in seed.members()] == [seed.endpoint]
@@ -149,7 +149,7 @@ async def test_a_stopped_gossiper_stays_stopped(start: Start) -> None:
     with pytest.raises(PublishError, match="gossiper itself"):
         await g.publish({"STATUS": "NORMAL"})
     await asyncio.gather(g.stop(), g.stop())
-    with pytest.raises(LocalStateError, match="started once"):
+    with pytest.raises(LocalStateError, match="already been started"):
         await g.start()
     assert [event async for event in g.events()] == []
     for stopped in (g, AsyncGossiper(GossipConfig.local())):
@@ -227,7 +227,7 @@ def test_a_generation_that_could_not_be_written_is_tried_again(
             lost: dict[str, Any] = {"data_dir": tmp_path / "lost", "host_id": two.host_id, "seeds": ()}
             again = await cluster.start_node(two.endpoint, **lost)
             full = True
-            again._runner.report(SeedsChanged((one.endpoint,)))
+            again._runner.dispatch(SeedsChanged((one.endpoint,)))
             failures = "gossiper_generations_not_persisted_total"
             await cluster.wait_until(lambda: again.metrics.value(failures) >= 2)
             assert again.generation < FUTURE

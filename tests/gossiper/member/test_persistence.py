@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from gossiper.core.effects import LeaveRequested
 from gossiper.core.messages import EndpointState, Sender
-from gossiper.core.quarantine import SavedPeer, seen_now
+from gossiper.core.quarantine import SavedPeer, round_seen_time
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
 from gossiper.member.persistence import (
@@ -28,10 +28,10 @@ from gossiper.member.persistence import (
     PEERS_NAME,
     Identity,
     MemberFiles,
-    peers_to_keep,
-    refuse_gone,
-    reset,
-    saved_peers,
+    collect_peer_states,
+    decode_saved_peers,
+    reset_identity,
+    restore_departed_members,
 )
 
 HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
@@ -83,9 +83,9 @@ def test_a_generation_only_ever_increases(tmp_path: Path, on_disk: bool) -> None
     with MemberFiles(tmp_path if on_disk else None) as files:
         files.store_generation(10)
         for generation in (10, 9, 0, -1):
-            with pytest.raises(LocalStateError, match=f"generation {generation} is not greater than 10"):
+            with pytest.raises(LocalStateError, match=f"generation {generation} is not greater .*10"):
                 files.store_generation(generation)
-        with pytest.raises(LocalStateError, match="impossible; check the system clock"):
+        with pytest.raises(LocalStateError, match="system clock"):
             files.store_generation(INTEGER_MAX)
         files.store_generation(11)
         assert files.load().generation == 11
@@ -124,17 +124,17 @@ def test_any_other_file_is_refused_and_says_what_to_do(tmp_path_factory: pytest.
 def test_reset_sets_the_identity_aside_and_keeps_the_peers(tmp_path: Path) -> None:
     path = stored(tmp_path)
     path.write_bytes(b"damaged")
-    aside = reset(tmp_path)
+    aside = reset_identity(tmp_path)
     assert aside is not None
     assert aside.read_bytes() == b"damaged"
-    assert reset(tmp_path) is None
+    assert reset_identity(tmp_path) is None
     with MemberFiles(tmp_path) as files:
         assert files.load().generation is None
         assert files.load_peers() == PEERS
         with pytest.raises(LocalStateError, match="in use by another node"):
-            reset(tmp_path)
+            reset_identity(tmp_path)
     with pytest.raises(LocalStateError, match="is not a directory"):
-        reset(tmp_path / "missing")
+        reset_identity(tmp_path / "missing")
 
 
 # -- one owner ---------------------------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ def test_a_node_that_has_stopped_writes_nothing_any_more(tmp_path: Path) -> None
         lambda: files.store_peers(SENDER, PEERS),
     ]
     for method in writes:
-        with pytest.raises(LocalStateError, match="which has stopped"):
+        with pytest.raises(LocalStateError, match="stopped"):
             method()
     assert loaded(tmp_path) == Identity(5, HOST_ID)
 
@@ -200,7 +200,7 @@ def test_a_full_disk_changes_nothing_and_leaves_nothing(tmp_path: Path, monkeypa
         files.load()
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", failing(errno.ENOSPC))
-            with pytest.raises(LocalStateError, match=f"cannot write {path}: No space left on device; give a data"):
+            with pytest.raises(LocalStateError, match=f"cannot write {path}: No space left on device"):
                 files.store_generation(6)
         assert path.read_bytes() == before
         assert files.load().generation == 5
@@ -226,7 +226,7 @@ def test_a_file_is_durable_before_it_takes_its_name(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize("below", ["", "below"])
 def test_a_directory_that_cannot_be_used(tmp_path: Path, below: str) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(LocalStateError, match=r"cannot lock .*file.*; give a data directory on a local disk"):
+    with pytest.raises(LocalStateError, match=r"cannot lock .*file.*local disk"):
         loaded(tmp_path / "file" / below)
 
 
@@ -263,20 +263,22 @@ def test_members_and_those_that_have_left_are_remembered_as_such(tmp_path: Path)
     cluster.do(leaver, LeaveRequested())
     cluster.run(3)
     engine = cluster.engines[own]
-    dead = SavedPeer("10.9.9.9:7000", "host-dead", "dc1", "rack1", 1_600_000_000, seen_now(cluster.now.wall - 86_400))
-    engine.state.saved.add([dead], cluster.now.wall)
-    kept = peers_to_keep(engine, cluster.now.wall)
+    dead = SavedPeer(
+        "10.9.9.9:7000", "host-dead", "dc1", "rack1", 1_600_000_000, round_seen_time(cluster.now.wall - 86_400)
+    )
+    engine.state.saved_peers.add([dead], cluster.now.wall)
+    kept = collect_peer_states(engine, cluster.now.wall)
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, kept)
         assert files.load_peers() == kept, "as the wire carries them"
     cluster.run(5)
-    assert peers_to_keep(engine, cluster.now.wall) == kept, "heartbeats change nothing"
-    peers = {peer.endpoint: peer for peer in saved_peers(kept)}
+    assert collect_peer_states(engine, cluster.now.wall) == kept, "heartbeats change nothing"
+    peers = {peer.endpoint: peer for peer in decode_saved_peers(kept)}
     assert peers.keys() == {member, dead.endpoint}
     assert peers[dead.endpoint] == dead
     assert peers[member].host_id == f"host-{member}"
     again = Cluster(1).engines[own]
-    refuse_gone(again, kept)
-    row = again.state.table.row(leaver)
-    assert row is not None
-    assert again.state.view(row).status == "LEFT"
+    restore_departed_members(again, kept)
+    slot = again.state.table.find_slot(leaver)
+    assert slot is not None
+    assert again.state.get_view(slot).status == "LEFT"

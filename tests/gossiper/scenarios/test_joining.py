@@ -124,7 +124,7 @@ async def test_a_newcomer_never_holds_a_dead_member_alive(cluster: Members) -> N
 async def test_a_node_is_a_member_once_the_application_says_so(cluster: Members) -> None:
     joining = await cluster.start_node(initial_status="BOOT")
     await cluster.see(joining, "alive", "BOOT")
-    with pytest.raises(LifecycleError, match="gossip stays on while the node is BOOT"):
+    with pytest.raises(LifecycleError, match="disable gossip .*BOOT"):
         await joining.disable_gossip()
     joining.set_status("NORMAL")
     await cluster.see(joining, "alive", "NORMAL")

@@ -28,7 +28,7 @@ async def replace(cluster: Members, dead: AsyncGossiper, endpoint: str = NEW, **
 async def test_a_member_that_leaves_says_who_knows_it(cluster: Members) -> None:
     a, b, c = cluster.nodes
     report = await c.leave(timeout_seconds=5)
-    assert (sorted(report.knowing), report.unaware) == ([a.endpoint, b.endpoint], ())
+    assert (sorted(report.informed_peers), report.uninformed_peers) == ([a.endpoint, b.endpoint], ())
     with pytest.raises(LifecycleError, match="does not come back"):
         await c.enable_gossip()
     with pytest.raises(NotRunningError):
@@ -57,7 +57,7 @@ async def test_a_member_leaves_though_others_do_not_hear_of_it(cluster: Members,
         await asyncio.wait([leaving])
     else:
         report = await leaving
-        assert (report.knowing, report.unaware) == ((a.endpoint,), (b.endpoint,))
+        assert (report.informed_peers, report.uninformed_peers) == ((a.endpoint,), (b.endpoint,))
     assert asyncio.get_running_loop().time() - begun <= 3.5
     await cluster.see(c, "LEFT", by=[a], within_seconds=1)
     await cluster.see(c, "down", "NORMAL", by=[b])

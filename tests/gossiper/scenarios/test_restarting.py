@@ -94,7 +94,7 @@ async def test_a_clock_two_days_ahead_is_refused_until_it_is_right(cluster: Memb
     with pytest.raises(GossipError, match="they refuse generations over a day ahead"):
         await cluster.restart(c)
     clock.jump_wall(-2 * DAY)
-    with pytest.raises(GossipError, match="they refuse more than a day"):
+    with pytest.raises(GossipError, match="generation reset"):
         await cluster.restart(c)
     await cluster.start_node(c.endpoint, host_id=NEW_HOST_ID, data_dir=None, replace=c.host_id)
     await cluster.converged()
@@ -183,9 +183,9 @@ async def test_a_member_recovers_when_others_believe_a_wrong_heartbeat(cluster: 
     receiver, teller, _, target, _ = cluster.nodes
     generation = target.generation
     state = teller._runner.engine.state
-    row = state.table.row(target.endpoint)
+    row = state.table.find_slot(target.endpoint)
     assert row is not None
-    said = state.table.endpoint_state(row, int(state.table.states_version[row]))
+    said = state.table.build_state(row, int(state.table.states_version[row]))
     heartbeat = said.heartbeat + 80_000
     wrong = replace(said, heartbeat=heartbeat, states_version=heartbeat * 16)
     await teller._runner.transport.send(receiver.endpoint, GossipDigestAck2(state.sender, (wrong,)), 1.0)

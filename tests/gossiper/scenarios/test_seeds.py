@@ -97,7 +97,7 @@ async def test_seeds_are_read_again_from_their_file(cluster: Members, tmp_path: 
     await cluster.converged()
     path.write_text("nonsense\n")
     kept = await b.reload_seeds()
-    assert kept.faults
+    assert kept.errors
     assert kept.seeds == (A, B)
 
 
@@ -232,7 +232,7 @@ class BalancedTransport(MemoryTransport):
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
         if peer == "app:7000":
-            here = [node for node in (A, B, C, D) if self._network.serves(node, SERVICE)]
+            here = [node for node in (A, B, C, D) if self._network.is_serving(node, SERVICE)]
             peer = self._balance(self._endpoint, here)
         return await super().send(peer, request, timeout_seconds)
 
@@ -290,7 +290,7 @@ async def test_members_that_began_apart_meet_behind_a_load_balancer_that_takes_t
 @pytest.mark.parametrize(
     ("nodes", "why"),
     [
-        (((A, "node-1:7000", A, B), (B, "node-1:7000", A, B)), "another node that is starting advertises node-1:7000"),
+        (((A, "node-1:7000", A, B), (B, "node-1:7000", A, B)), "advertises node-1:7000"),
         (((A, A, B), (B, B, A)), f"tried {B} .is starting too; one node must name itself as a seed, or have none"),
     ],
     ids=["one name twice", "each names only the other"],

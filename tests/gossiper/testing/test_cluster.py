@@ -76,7 +76,7 @@ def test_the_fixtures_share_one_time(
 
 
 async def test_the_fixture_says_what_is_wrong_with_an_async_test(run_virtual: RunVirtual) -> None:
-    with pytest.raises(VirtualTimeError, match="plain function"):
+    with pytest.raises(VirtualTimeError, match="already running"):
         run_virtual(asyncio.sleep(0))
 
 
@@ -202,15 +202,15 @@ def test_what_was_waited_for_in_vain_is_told() -> None:
             await cluster.converged()
             begun = asyncio.get_running_loop().time()
             with pytest.raises(
-                TimeoutError, match=r"not within 5 s:\n  the moon is green is not true\n  .* sees .* alive"
+                TimeoutError, match=r"after 5 s:\n  the moon is green is not true\n  .* sees .* alive"
             ):
-                await cluster.wait_until(lambda: False, 5.0, what="the moon is green")
+                await cluster.wait_until(lambda: False, 5.0, description="the moon is green")
             assert asyncio.get_running_loop().time() - begun == pytest.approx(5.0)
             cluster.network.hang(two.endpoint)
             await cluster.wait_until(lambda: not one.is_alive(two.endpoint))
-            with pytest.raises(TimeoutError, match=f"{one.endpoint} does not hold {two.endpoint} alive"):
+            with pytest.raises(TimeoutError, match=f"{one.endpoint} does not consider {two.endpoint} alive"):
                 await cluster.converged(timeout_seconds=1.0)
-            with pytest.raises(TimeoutError, match="not within 60 s"):
+            with pytest.raises(TimeoutError, match="after 60 s"):
                 await cluster.wait_until(lambda: False)
 
     run(scenario())
@@ -222,7 +222,7 @@ def test_differences_of_all_kinds_are_seen() -> None:
             one, two = [await cluster.start_node() for _ in range(2)]
             await cluster.converged()
             assert cluster.differences() == []
-            assert cluster.differences(one) == [f"{one.endpoint} holds {two.endpoint} alive"]
+            assert cluster.differences(one) == [f"{one.endpoint} considers {two.endpoint} alive"]
             version = await two.publish({"key": "1"})
             (stale,) = cluster.differences()
             assert re.fullmatch(
@@ -260,7 +260,7 @@ def test_close_stops_what_hangs_and_removes_the_files() -> None:
         await cluster.close()
         assert not two.info().gossip_active
         for starts in (cluster.start_node(), cluster.restart(two)):
-            with pytest.raises(LifecycleError, match="make a new one"):
+            with pytest.raises(LifecycleError, match="closed"):
                 await starts
         return directory.parent
 

@@ -114,7 +114,7 @@ def test_a_stalled_process_runs_its_timers_late_and_in_order() -> None:
         VirtualClock().stall(5.0)
         assert seen == [], "nothing runs meanwhile"
         await asyncio.sleep(5.0)
-        with pytest.raises(ValueError, match="does not go back"):
+        with pytest.raises(ValueError, match="negative"):
             loop.stall(-1.0)
         return seen
 
@@ -281,7 +281,7 @@ def test_a_deadlock_names_who_waits_and_where() -> None:
             for number in range(25):
                 tasks.create_task(wait_for_ever(), name=f"waiter {number}")
 
-    with pytest.raises(VirtualDeadlockError, match=r"nothing can ever happen again") as caught:
+    with pytest.raises(VirtualDeadlockError, match=r"deadlock") as caught:
         run(scenario())
     text = str(caught.value)
     assert "; 26 tasks:" in text
@@ -301,7 +301,7 @@ def test_the_limit_of_time_names_who_waits() -> None:
             await asyncio.sleep(2.0)
             ended.append("cleaned up")
 
-    with pytest.raises(VirtualLimitError, match=r"not done within 10 virtual seconds; .*\n.*scenario"):
+    with pytest.raises(VirtualLimitError, match=r"within 10 virtual seconds; .*\n.*scenario"):
         run(scenario(), limit_seconds=10.0)
     assert ended == ["cleaned up"]
 
@@ -312,7 +312,7 @@ def test_time_that_stands_still_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
             await asyncio.sleep(0.0)
 
     monkeypatch.setattr("gossiper.testing.virtual_loop.CALLBACKS_PER_INSTANT_MAX", 500)
-    with pytest.raises(VirtualLimitError, match="something runs in circles"):
+    with pytest.raises(VirtualLimitError, match="busy loop"):
         run(spin())
 
 
@@ -334,7 +334,7 @@ def test_what_needs_the_real_world_is_refused(name: str, use: Any) -> None:
         if inspect.isawaitable(result):
             await result
 
-    with pytest.raises(VirtualTimeError, match=f"{name} needs the real world"):
+    with pytest.raises(VirtualTimeError, match=f"{name} .*real I/O"):
         run(scenario())
 
 
@@ -344,18 +344,18 @@ def test_no_network_method_of_the_abstract_loop_is_forgotten() -> None:
     for name, member in inspect.getmembers(asyncio.AbstractEventLoop, inspect.isfunction):
         if any(word in name for word in words) and not name.startswith(("remove_", "_")):
             assert getattr(VirtualEventLoop, name) is not member, name
-            assert getattr(VirtualEventLoop, name).__qualname__.startswith("_refusal"), name
+            assert getattr(VirtualEventLoop, name).__qualname__.startswith("_make_unsupported_method"), name
 
 
 async def test_misuse_is_told_from_inside_a_real_loop() -> None:
-    with pytest.raises(VirtualTimeError, match="no loop of virtual time is running"):
+    with pytest.raises(VirtualTimeError, match="no virtual-time loop"):
         VirtualClock()
-    with pytest.raises(VirtualTimeError, match="plain function"):
+    with pytest.raises(VirtualTimeError, match="already running"):
         run(wall())
 
 
 def test_misuse_is_told() -> None:
-    with pytest.raises(VirtualTimeError, match="no loop of virtual time is running"):
+    with pytest.raises(VirtualTimeError, match="no virtual-time loop"):
         VirtualClock()
     with pytest.raises(TypeError, match=r"run\(scenario\(\)\)"):
         run(wall)  # type: ignore[arg-type]  # that is the mistake
@@ -407,13 +407,13 @@ def test_pins_of_the_base_loop(loop: VirtualEventLoop) -> None:
 def test_pins_of_select(loop: VirtualEventLoop) -> None:
     """It is called once per turn: with 0 when something is ready, else with the time to the next timer."""
     seen: list[float | None] = []
-    passed = loop.pass_time
+    passed = loop.advance_time
 
     def spy(timeout: float | None) -> None:
         seen.append(timeout)
         passed(timeout)
 
-    loop.pass_time = spy  # type: ignore[method-assign]  # a spy
+    loop.advance_time = spy  # type: ignore[method-assign]  # a spy
     loop.call_later(5.0, loop.stop)
     cancelled = loop.call_later(1.0, print)
     cancelled.cancel()
