@@ -1,0 +1,27 @@
+"""Checks that CONTRIBUTING.md names only files, identifiers and limits that exist."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from pages import ROOT, page
+
+TEXT = page("CONTRIBUTING.md")
+
+
+def test_paths_exist() -> None:
+    paths = re.findall(r"[`\"]((?:antientropy|gossiper|gossiper_tools|peerkit|proto|scripts|tests)/[\w/.*]*)", TEXT)
+    assert paths
+    assert [path for path in paths if not any(ROOT.glob(path))] == []
+
+
+def test_identifiers_exist_in_the_files_that_are_named() -> None:
+    references = re.findall(r"`(\w+)`(?: and `(\w+)`)? (?:in|of|from) `([\w/]+\.py)`", TEXT)
+    assert references
+    for *names, path in references:
+        assert set(filter(None, names)) <= set(re.findall(r"\w+", (ROOT / path).read_text())), path
+
+
+def test_timeout_is_the_configured_one(pytestconfig: pytest.Config) -> None:
+    assert f"times out after {pytestconfig.getini('timeout')} s" in TEXT
