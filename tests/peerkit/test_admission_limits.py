@@ -360,3 +360,8 @@ async def test_caller_that_disconnects_cancels_the_call(server: Server) -> None:
     call.incoming.put_nowait(message())
     await settle()
     assert call.task.cancelled()
+
+
+@with_server
+async def test_authorized_caller_is_admitted(server: Server) -> None:
+    assert await server.complete("1:1", message(), identity=b"spiffe://shop/node/a") is StatusCode.OK

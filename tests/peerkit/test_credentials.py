@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import shutil
 import socket
 import time
@@ -11,6 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -21,6 +23,9 @@ import peerkit.tls.credentials
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import (
+    CLIENT,
+    NODE,
+    OPERATOR,
     PEER_USES_PLAINTEXT,
     Identity,
     Tls,
@@ -126,9 +131,13 @@ def test_credentials_are_shared_within_a_process(ca: Authority) -> None:
     assert (get_shared_tls(directory, True).optional, Tls(directory).optional) == (True, False)
 
 
-def test_changed_files_are_reloaded_once_per_second(ca: Authority, clock: SimpleNamespace) -> None:
+def test_changed_files_are_reloaded_once_per_second(
+    ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
     tls = Tls(ca.issue("node", host_id="first"))
     credentials = tls.credentials()
+    assert not caplog.records
     clock.now += 1
     assert tls.credentials() is credentials
     ca.issue("node", host_id="second")
@@ -153,16 +162,19 @@ def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
 
 
 @pytest.mark.parametrize(
-    ("days_later", "keyword"), [(15.99, None), (16.01, "14 days"), (29, "1 days"), (31, "expired")]
+    ("days_later", "keyword"), [(15.9999, None), (16.01, "14 days"), (29, "1 days"), (31, "expired")]
 )
 def test_expiry_is_logged_from_two_weeks_before(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, days_later: float, keyword: str | None
 ) -> None:
     tls = Tls(ca.issue("node", days=30))
-    clock.time = lambda: time.time() + days_later * DAY_SECONDS
-    assert tls.seconds_left == pytest.approx((30 - days_later) * DAY_SECONDS, abs=600)
-    assert [keyword in message for message in caplog.messages if keyword] == [True] * len(caplog.messages)
-    assert len(caplog.messages) == (keyword is not None)
+    expires_at = Tls(tls.directory).current_files().expires_at
+    clock.time = lambda: expires_at - (30 - days_later) * DAY_SECONDS
+    assert tls.seconds_left == pytest.approx((30 - days_later) * DAY_SECONDS)
+    assert len(caplog.records) == (keyword is not None)
+    for record in caplog.records:
+        assert record.name == Tls.__module__
+        assert re.search(f"{tls.directory}/tls.crt.*{keyword}", record.message)
 
 
 @pytest.mark.parametrize("cluster", ["shop", "bank"])
@@ -230,8 +242,31 @@ async def test_diagnosis_is_cached_for_ten_seconds(ca: Authority, clock: SimpleN
     tls = Tls(ca.issue("caller"))
     async with serve(None) as endpoint:
         assert await asyncio.to_thread(tls.explain_failure, endpoint) == PEER_USES_PLAINTEXT
+    assert "plaintext" in PEER_USES_PLAINTEXT
     clock.now += 10
     assert tls.explain_failure("127.0.0.1:1") == ""
     assert tls.explain_failure(endpoint) == PEER_USES_PLAINTEXT
     clock.now += 0.5
     assert tls.explain_failure(endpoint) == ""
+
+
+def test_role_names_are_those_in_existing_certificates() -> None:
+    assert (NODE, CLIENT, OPERATOR) == ("node", "client", "operator")
+
+
+def test_diagnosis_of_a_silent_peer_times_out(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peerkit.tls.credentials, "_DIAGNOSIS_TIMEOUT_SECONDS", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert Tls(ca.issue("caller")).explain_failure(f"127.0.0.1:{silent.getsockname()[1]}") == ""
+
+
+def test_handshake_callback_returns_each_new_certificate_once(
+    ca: Authority, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _initial, fetch, **_: fetch)
+    tls = Tls(ca.issue("server"))
+    fetch: Any = tls.server_credentials()
+    assert fetch() is None
+    ca.issue("server")
+    clock.now += 1
+    assert [fetch(), fetch()] == [tls.current_files().server, None]

@@ -264,3 +264,23 @@ def test_rows_outside_the_sessions_range_do_not_make_a_replica_stale(
     purged[ROW_BUCKET] = 0
     with Replica(store, tree_depth=1) as replica, replica.snapshot(bucket_range(ROW_BUCKET, ROW_BUCKET)) as snapshot:
         check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", RepairConfig())
+
+
+def test_no_transition_lowers_a_watermark() -> None:
+    before = tombstones.Watermarks(uniform_versions(300), uniform_versions(200), uniform_versions(100))
+    lower = uniform_versions(50)
+    for after in (
+        before.with_fence(50, np.ones(256, np.bool_)),
+        before.with_confirmed_repair(lower, lower),
+        *(before.with_purge(lower, mode) for mode in tombstones.PurgeMode),
+    ):
+        assert (after.fence.min(), after.repaired.min(), after.purge_watermarks.min()) == (300, 200, 100)
+
+
+def test_row_at_the_watermark_is_not_below_it() -> None:
+    versions = np.array([9, 10, 11], np.uint64)
+    assert tombstones.find_rows_below(versions, versions, uniform_versions(10)).tolist() == [True, False, False]
+
+
+def test_bucket_is_not_repaired_while_its_last_token_is_missing() -> None:
+    assert tombstones.bucket_versions([(TokenRange(0, FULL.last - 1), 100)], [FULL])[-2:].tolist() == [100, 0]
