@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 from fake_repair import (
-    BEGUN,
+    STARTING,
     COMPLETED,
     NOW,
     OTHER_REPAIR_ID,
@@ -20,9 +20,9 @@ from fake_repair import (
     FakeRepairService,
     FakeScheduler,
     FakeThrottle,
-    repair_info,
-    served,
-    update,
+    make_repair_info,
+    serve_repair_admin,
+    make_update,
 )
 
 from antientropy import admin
@@ -47,7 +47,7 @@ Code = grpc.StatusCode
 @asynccontextmanager
 async def stub_of(service: FakeRepairService, scheduler: FakeScheduler | None = None) -> AsyncIterator[Any]:
     async with (
-        served(service, scheduler) as port,
+        serve_repair_admin(service, scheduler) as port,
         grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=[("grpc.enable_http_proxy", 0)]) as channel,
     ):
         yield admin_pb2_grpc.RepairAdminServiceStub(channel)
@@ -67,8 +67,8 @@ async def repaired(stub: Any, request: pb.RepairRequest) -> list[pb.RepairUpdate
 
 
 def test_every_mode_and_state_has_its_number() -> None:
-    modes = {admin.encode_report(pb.RepairInfo(), repair_info(mode=mode)).mode for mode in RepairMode}
-    states = {admin.encode_report(pb.RepairInfo(), repair_info(state=state)).state for state in RepairState}
+    modes = {admin.encode_report(pb.RepairInfo(), make_repair_info(mode=mode)).mode for mode in RepairMode}
+    states = {admin.encode_report(pb.RepairInfo(), make_repair_info(state=state)).state for state in RepairState}
     assert modes == set(pb.RepairMode.values()) - {pb.REPAIR_MODE_UNSPECIFIED}
     assert states == set(pb.RepairState.values()) - {pb.REPAIR_STATE_UNSPECIFIED}
 
@@ -130,7 +130,7 @@ async def test_every_number_of_an_update_arrives() -> None:
     for number, one in enumerate(fields(RepairStatistics), start=1):
         setattr(sums, one.name, {"sketch": 3, "rows": 4} if one.name == "strategies" else number)
     flow = FlowPreview("a:1", "b:1", 5, 600, 2, (b"\xff", b"key"))
-    step = update("m", RepairState.COMPARING, 0.25, sums=sums, rows_to_move=7, previews=(flow,), trace=True)
+    step = make_update("m", RepairState.COMPARING, 0.25, totals=sums, rows_to_move=7, previews=(flow,), trace=True)
     async with stub_of(FakeRepairService(updates=[step, COMPLETED])) as stub:
         first, last = await repaired(stub, pb.RepairRequest())
     arrived = first.statistics
@@ -155,13 +155,13 @@ async def test_every_number_of_an_update_arrives() -> None:
 
 
 async def test_cancelling_the_call_closes_the_repair() -> None:
-    service = FakeRepairService(updates=[BEGUN], endless=True)
+    service = FakeRepairService(updates=[STARTING], should_block=True)
     async with stub_of(service) as stub:
         call = stub.Repair(pb.RepairRequest(), timeout=SECONDS)
         await call.read()
         call.cancel()
         await asyncio.wait_for(service.closed.wait(), SECONDS)
-    assert service.known[REPAIR_ID].state is RepairState.CANCELLED
+    assert service.repairs[REPAIR_ID].state is RepairState.CANCELLED
 
 
 async def test_a_replica_is_described() -> None:
@@ -187,9 +187,9 @@ async def test_a_replica_is_described() -> None:
 def with_repairs() -> FakeRepairService:
     service = FakeRepairService()
     service.add(
-        repair_info(),
-        repair_info(OTHER_REPAIR_ID, RepairState.COMPARING, started_at=NOW - 900),
-        repair_info("a" * 36, RepairState.FAILED, detail="no replica took part", started_at=NOW - 100),
+        make_repair_info(),
+        make_repair_info(OTHER_REPAIR_ID, RepairState.COMPARING, started_at=NOW - 900),
+        make_repair_info("a" * 36, RepairState.FAILED, detail="no replica took part", started_at=NOW - 100),
     )
     return service
 
@@ -211,7 +211,7 @@ async def test_a_repair_is_cancelled_by_the_beginning_of_its_id(name: str) -> No
         answer = await stub.CancelRepairs(pb.CancelRepairsRequest(repair_id=name), timeout=SECONDS)
     assert [(one.repair_id, one.state) for one in answer.cancelled] == [(REPAIR_ID, pb.REPAIR_STATE_CANCELLED)]
     assert service.calls[0] == ("cancel", REPAIR_ID)
-    assert service.known[OTHER_REPAIR_ID].state is RepairState.COMPARING
+    assert service.repairs[OTHER_REPAIR_ID].state is RepairState.COMPARING
 
 
 @pytest.mark.parametrize(
@@ -255,11 +255,11 @@ async def test_the_schedule_and_the_summary_know_of_what_an_operator_has_just_re
     service.summaries = (RangeSummary("kv", TokenRange(0, 9), NOW, 0, 0, None, stalled=False),)
     before, after = (ScheduledRange("kv", TokenRange(0, 9), at, NOW + 7) for at in (None, NOW))
     for ask in ("GetSchedule", "PauseSchedule"):
-        async with stub_of(service, FakeScheduler((before,), repaired_meanwhile=(after,))) as stub:
+        async with stub_of(service, FakeScheduler((before,), refreshed_ranges=(after,))) as stub:
             answer = await getattr(stub, ask)(getattr(pb, f"{ask}Request")(), timeout=SECONDS)
         assert [one.repaired_at for one in answer.schedule.ranges] == [NOW]
     later = replace(after, due_at=NOW + 99)
-    async with stub_of(service, FakeScheduler((before,), repaired_meanwhile=(later,))) as stub:
+    async with stub_of(service, FakeScheduler((before,), refreshed_ranges=(later,))) as stub:
         (one,) = (await stub.SummarizeRepairs(pb.SummarizeRepairsRequest(), timeout=SECONDS)).ranges
     assert one.due_at == NOW + 99
 
@@ -271,7 +271,7 @@ async def test_limits_that_cannot_be_change_nothing(limit: float) -> None:
     async with stub_of(service) as stub:
         code, details = await refusal(stub.SetThrottle(pb.SetThrottleRequest(bytes_per_second=limit), timeout=SECONDS))
     assert code is Code.INVALID_ARGUMENT
-    assert "is needed" in details
+    assert "bytes_per_second" in details
     assert service.throttle.limits is before
 
 

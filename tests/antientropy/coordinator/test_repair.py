@@ -511,7 +511,7 @@ async def test_chosen_peers_data_centres_and_dead_replicas() -> None:
         assert some.message.endswith(f"0 rows differed, 0 row copies moved (skipped because down: {names[2]})")
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.PARTIAL
-        assert f"{names[2]} is down and is left out" in messages(updates)
+        assert f"{names[2]} is down and will be skipped" in messages(updates)
         assert names[2] in updates[-1].message
 
 
@@ -545,7 +545,7 @@ async def test_wrong_requests() -> None:
         ):
             with pytest.raises(RepairRequestError, match=words):
                 await anext(service.repair("kv", options))
-        with pytest.raises(UnknownKeyspaceError, match="there is: kv"):
+        with pytest.raises(UnknownKeyspaceError, match="serves: kv"):
             await anext(service.repair("other"))
         with pytest.raises(RepairRequestError, match="not running"):
             await service.cancel("nonsense")
@@ -656,7 +656,7 @@ async def test_an_index_that_has_drifted_is_rebuilt_and_the_repair_completes() -
         await asyncio.to_thread(replica.open)
         from antientropy import Changes
 
-        replica._record_changes(Changes.of([12_345], [1], [b"\x01" * 16], [1]))
+        replica._record_changes(Changes.from_lists([12_345], [1], [b"\x01" * 16], [1]))
         updates = await repaired(made[0])
         assert updates[-1].state is RepairState.COMPLETED, messages(updates)
         assert "rebuilding the index" in messages(updates)
@@ -811,7 +811,7 @@ def held(_asked: int) -> pb.CompareResponse:
 
 def purged(version: int) -> pb.CompareResponse:
     return pb.CompareResponse(
-        purge_watermarks=wire.encode_purge_watermarks(deletes.uniform(version), TokenRange.full())
+        purge_watermarks=wire.encode_purge_watermarks(deletes.uniform_versions(version), TokenRange.full())
     )
 
 
@@ -835,7 +835,7 @@ async def test_a_replica_that_lies_is_left_out_and_named(lie: Callable[[int], pb
     stores[0].apply(rows_named(10, version=2))
     for store in stores:
         for mark in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
-            store.write_metadata(mark, deletes.encode_versions(deletes.uniform(2**20)))
+            store.write_metadata(mark, deletes.encode_versions(deletes.uniform_versions(2**20)))
     async with cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0)) as made:
         answer, asked = made[2].service.peer_service.unary, 0
 

@@ -226,7 +226,7 @@ def test_rows_out_of_order_twice_or_outside_of_the_range_are_refused() -> None:
         wire.decode_rows(forged([high, low]), FULL)
     with pytest.raises(PeerMessageError, match="duplicate key"):
         wire.decode_rows(forged([low, Row(low.key, 9, b"other")]), FULL)
-    with pytest.raises(PeerMessageError, match="outside of the range"):
+    with pytest.raises(PeerMessageError, match="outside"):
         wire.decode_rows(forged([low, high]), TokenRange(low.token, low.token))
 
 
