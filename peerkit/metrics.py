@@ -51,7 +51,16 @@ class Metrics:
         self._sources: list[Callable[[], Iterable[Sample]]] = []
 
     def increment(self, name: str, amount: float = 1, **labels: str) -> None:
-        """Add ``amount``, which must not be negative, to a counter."""
+        """Add to a counter.
+
+        Args:
+            name: The name of the counter.
+            amount: The amount to add.
+            **labels: The label values of the series.
+
+        Raises:
+            ValueError: ``amount`` is negative.
+        """
         if amount < 0:
             raise ValueError(f"cannot increment counter {name} by {amount}: the amount must not be negative")
         series = (name, tuple(sorted(labels.items())))
@@ -59,18 +68,40 @@ class Metrics:
             self._values[series] = self._values.get(series, 0) + amount
 
     def set(self, name: str, value: float, **labels: str) -> None:
-        """Set a gauge."""
+        """Set a gauge.
+
+        Args:
+            name: The name of the gauge.
+            value: The new value.
+            **labels: The label values of the series.
+        """
         with self._lock:
             self._values[name, tuple(sorted(labels.items()))] = value
 
     def value(self, name: str, **labels: str) -> float:
-        """Return the value of a series, or 0 if it has never been set."""
+        """Return the value of a series.
+
+        Args:
+            name: The name of the metric.
+            **labels: The label values of the series.
+
+        Returns:
+            The current value, or 0 if the series has never been set.
+        """
         return self._values.get((name, tuple(sorted(labels.items()))), 0)
 
     def add_source(
         self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = MappingProxyType({})
     ) -> Callable[[], None]:
-        """Register a callback that supplies extra samples on each collection. Return a function that removes it."""
+        """Register a callback that supplies extra samples on each collection.
+
+        Args:
+            source: A function that returns the samples.
+            descriptions: The help text of each metric that ``source`` supplies.
+
+        Returns:
+            A function that removes the callback.
+        """
         self._descriptions |= descriptions
         self._sources.append(source)
 
@@ -81,7 +112,11 @@ class Metrics:
         return remove
 
     def samples(self) -> Iterator[Sample]:
-        """Yield the current sample of every series, including those from registered sources."""
+        """Iterate over all series, including those from registered sources.
+
+        Yields:
+            The current sample of each series.
+        """
         with self._lock:
             values = list(self._values.items())
         for (name, labels), value in values:
@@ -90,13 +125,20 @@ class Metrics:
             yield from source()
 
     def snapshot(self) -> list[tuple[str, float]]:
-        """Return all series as (name with labels, value) pairs, sorted by name."""
+        """Return the current values of all series.
+
+        Returns:
+            Pairs of the name with its labels and the value, sorted by name.
+        """
         return sorted((str(sample), float(sample.value)) for sample in self.samples())
 
     def collect(self) -> Iterator[Metric]:
-        """Yield one metric family per name. ``prometheus_client`` calls this method on registered collectors.
+        """Export the metrics. ``prometheus_client`` calls this method on registered collectors.
 
         Counters that have never been incremented are reported as 0, so that graphs and alerts can find them.
+
+        Yields:
+            One metric family per name.
         """
         from prometheus_client import Metric  # noqa: PLC0415 - only needed when metrics are exported
 
