@@ -21,7 +21,7 @@ def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper) -> None:
     for shop in ("Paris", "Oslo", "Rome"):
         db.execute("INSERT OR IGNORE INTO jobs (name) VALUES (?)", [f"report for {shop} at {time.strftime('%X')}"])
     # Reassign the unfinished jobs of dead workers. A job must therefore be safe to start twice.
-    live_workers = json.dumps([member.host_id for member in gossiper.members() if member.live_workers])
+    live_workers = json.dumps([member.host_id for member in gossiper.members() if member.alive])
     db.execute(
         "UPDATE jobs SET worker = NULL WHERE NOT done AND worker NOT IN (SELECT value FROM json_each(?))",
         [live_workers],

@@ -165,7 +165,8 @@ def run_command(
         return _fail(name, [], EXIT_BROKEN_PIPE)
     except OSError as error:
         # An error without a file name comes from standard output, not from a file that the user specified.
-        return _fail(name, [f"{error.filename or 'cannot write output'}: {error.strerror or error}"], EXIT_FAILURE)
+        subject = error.filename or "cannot write the output"
+        return _fail(name, [f"{subject}: {error.strerror or error}"], EXIT_FAILURE)
     return result if isinstance(result, int) else 0
 
 

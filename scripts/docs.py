@@ -186,7 +186,8 @@ def render_api(item: Any) -> Iterator[str]:
     if rows := [attribute for attribute in attributes if attribute.docstring or attribute.name not in listed_names]:
         yield "| attribute | description |\n|---|---|"
         for attribute in rows:
-            default = f" Default: `{defaults[attribute.name]}`." if attribute.name in defaults else ""
+            label = "Value" if any("Enum" in str(base) for base in item.bases) else "Default"
+            default = f" {label}: `{defaults[attribute.name]}`." if attribute.name in defaults else ""
             description = " ".join((render_docstring(attribute) + default).split()).replace("|", "\\|")
             yield f"| `{attribute.name}` | {description} |"
         yield ""

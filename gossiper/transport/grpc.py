@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 
 from gossiper import limits
-from gossiper.core.endpoints import endpoints_of
+from gossiper.core.endpoints import expand_port_range
 from gossiper.core.messages import GossipDigestAck2Reply, Reply, Request
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
@@ -177,7 +177,7 @@ class GrpcTransport:
         Raises:
             ListenError: If all ports are in use or the address cannot be bound.
         """
-        for endpoint in endpoints_of(self._listen):
+        for endpoint in expand_port_range(self._listen):
             try:
                 return await listen(server, endpoint, self._tls)
             except PortInUseError as error:

@@ -580,17 +580,17 @@ Global___Opinion: _TypeAlias = Opinion  # noqa: Y015
 class GossipDigestAck2Reply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    NEWS_FIELD_NUMBER: _builtins.int
-    news: _builtins.int
+    UPDATED_COUNT_FIELD_NUMBER: _builtins.int
+    updated_count: _builtins.int
     """The number of endpoint states that were new to the receiver. If it is 0, the sender should stop spreading them."""
     def __init__(
         self,
         *,
-        news: _builtins.int = ...,
+        updated_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["news", b"news"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["updated_count", b"updated_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from gossiper.errors import PeerProtocolError
 _QUOTE_CHARACTERS_MAX: Final = 64
 
 #: A cached key check, because the same few keys occur in every endpoint state.
-is_key = lru_cache(maxsize=4096)(application_states.is_key)
+is_valid_key = lru_cache(maxsize=4096)(application_states.is_valid_key)
 
 
 def reject(reason: str, detail: str) -> NoReturn:

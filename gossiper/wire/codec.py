@@ -48,7 +48,7 @@ from gossiper.core.messages import (
 from gossiper.core.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.checks import check_endpoint, check_number, check_size, is_key, quote, reject
+from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
 from gossiper.wire.compact import (
     decode_compact_digests,
     decode_compact_reply,
@@ -120,7 +120,7 @@ def encode(message: Message) -> bytes:
                 receiver=message.receiver,
             )
         case GossipDigestAck2Reply():
-            wire = gossip_pb2.GossipDigestAck2Reply(news=message.news)
+            wire = gossip_pb2.GossipDigestAck2Reply(updated_count=message.updated_count)
         case _:
             wire = _encode_echo(message)
     return wire.SerializeToString(deterministic=True)
@@ -273,12 +273,13 @@ def decode_reply_to(request: Request, data: bytes) -> Reply:
         case GossipDigestSyn():
             return decode_ack(data, request.compact)
         case GossipDigestAck2():
-            news = _parse(gossip_pb2.GossipDigestAck2Reply, data).news
-            if news > limits.ENDPOINTS_MAX:
+            updated_count = _parse(gossip_pb2.GossipDigestAck2Reply, data).updated_count
+            if updated_count > limits.ENDPOINTS_MAX:
                 reject(
-                    "invalid_field", f"the number of updated states must be at most {limits.ENDPOINTS_MAX}, got {news}"
+                    "invalid_field",
+                    f"the number of updated states must be at most {limits.ENDPOINTS_MAX}, got {updated_count}",
                 )
-            return GossipDigestAck2Reply(news)
+            return GossipDigestAck2Reply(updated_count)
         case EchoRequest():
             echo = _parse(gossip_pb2.EchoReply, data)
             heartbeat = check_number("heartbeat", echo.heartbeat, "invalid_heartbeat")
@@ -442,7 +443,7 @@ def _decode_values(
         key, value, version = item.key, item.value, item.version
         if len(key) > limits.KEY_BYTES_MAX:
             reject("too_large", f"key {quote(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
-        if not is_key(key):
+        if not is_valid_key(key):
             reject("invalid_field", f"invalid key {quote(key)} in the state of {endpoint}")
         if key in values:
             reject("invalid_field", f"key {key} of {endpoint} occurs twice")

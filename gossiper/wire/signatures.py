@@ -44,7 +44,7 @@ class StateSignatures:
         values[ApplicationState.SIGNATURE] = VersionedValue(version, signature)
         return replace(full_state, values=tuple(values.items()))
 
-    def fault(self, full_state: EndpointState) -> str:
+    def find_error(self, full_state: EndpointState) -> str:
         """Return the reason why a full state is not properly signed, or "" if it is."""
         if self._tls.optional:
             return ""

@@ -8,7 +8,7 @@ from typing import Final
 from gossiper import limits
 from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.v1 import gossip_pb2
-from gossiper.wire.checks import check_endpoint, check_number, check_size, is_key, quote, reject
+from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
 
 #: The longest accepted silence, about 35,000 years. A float of seconds keeps millisecond precision up to this value.
 _SILENCE_MS_MAX: Final = 2**50
@@ -67,7 +67,7 @@ def _decode_query(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, la
         )
     check_size("the key of a query", len(terms.key.encode()), limits.KEY_BYTES_MAX)
     check_size("the value of a query", len(terms.value.encode()), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
-    if (terms.key or terms.value) and not is_key(terms.key):
+    if (terms.key or terms.value) and not is_valid_key(terms.key):
         reject("invalid_field", f"invalid key {quote(terms.key)} in a query from {endpoint}")
     return Query(
         endpoint=endpoint,

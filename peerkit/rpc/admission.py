@@ -117,7 +117,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
         def finish_call(context: Any) -> None:
             self._calls[service] -= 1
-            budget.finish_call(context)
+            budget.release(context)
 
         async def read(context: Any) -> Any:
             """Return the first request of a call, or EOF if its request stream is empty."""
@@ -138,7 +138,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             data = [await read(context)]
             while data != [grpc.aio.EOF]:
                 yield parse(data.pop())  # Drop our reference to the bytes while the handler runs.
-                budget.finish_call(context)
+                budget.release(context)
                 data = [await context.read()]
 
         async def handle_call(_: object, context: Any) -> Any:
@@ -162,7 +162,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
                 request = iter_requests(context) if method.request_streaming else parse(await read(context))
                 async with aclosing(handler(request, context)) as responses:
                     async for response in responses:
-                        budget.finish_call(context)
+                        budget.release(context)
                         self._mark_verified(context.peer())
                         await context.write(response)
             except Exception as error:

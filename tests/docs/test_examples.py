@@ -240,7 +240,7 @@ def test_the_router_leaves_out_who_hangs_drains_or_has_ended(
         return {answer["server"] if answer else "nobody" for answer in answers}
 
     eventually(lambda: len(used() - {"nobody"}) == 2, "both servers are used")
-    for what, reason in (("model", "the model hangs"), ("loop", "its event loop has stood still")):
+    for what, reason in (("model", "the model is hung"), ("loop", "its event loop has been blocked")):
         hangs.touch()
         with suppress(httpx.ReadTimeout):
             CLIENT.post(f"http://127.0.0.1:{ports[0]}/generate", json=f"hang the {what}", timeout=0.5)
@@ -248,12 +248,12 @@ def test_the_router_leaves_out_who_hangs_drains_or_has_ended(
         (other,) = used()
         assert other != "nobody"
         hangs.unlink()
-        eventually(lambda: states() == ["serves", "serves"], "it works again")
+        eventually(lambda: states() == ["serving", "serving"], "it works again")
 
     CLIENT.post(f"http://127.0.0.1:{ports[1]}/drain")
-    eventually(lambda: states() == ["draining", "serves"], "the other one drains")
+    eventually(lambda: states() == ["draining", "serving"], "the other one drains")
     (first,) = used()
     assert first not in {other, "nobody"}
     servers[0].process.kill()
-    eventually(lambda: states() == ["draining", "has ended"], "the death is seen")
+    eventually(lambda: states() == ["draining", "down"], "the death is seen")
     assert used() == {"nobody"}

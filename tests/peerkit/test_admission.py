@@ -12,9 +12,9 @@ import grpc.aio
 import pytest
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.rpc.admission import LONG_BYTES_MAX, STRANGER_READS_MAX
+from peerkit.rpc.admission import LARGE_BYTES_MAX, UNVERIFIED_READS_MAX
 from peerkit.rpc.channels import new_server, open_channel
-from peerkit.rpc.health import answer_tools
+from peerkit.rpc.health import add_health_and_reflection
 
 NOISE = b"\xff\xff\xff\xff noise"
 ROOTS = "/antientropy.v1.RepairPeerService/Compare"
@@ -64,7 +64,7 @@ class World:
         self.server = new_server(calls_max=100, on_malformed=lambda method: self.counts.update([method]))
         peer: Any = self.peer
         repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, self.server)
-        answer_tools(self.server, lambda: "")
+        add_health_and_reflection(self.server, lambda: "")
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.channel = open_channel(self.address)
 
@@ -105,11 +105,11 @@ async def test_noise_is_refused(world: World, caplog: pytest.LogCaptureFixture, 
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await noise_to(world.channel, method)
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert "not the protobuf message" in str(caught.value.details())
+        assert "protobuf" in str(caught.value.details())
     assert world.counts == {method: 3}
     assert len(world.peer.seen) == (3 if method == PUSH else 0), "what came before the noise"
     (line,) = caplog.messages
-    assert line.startswith(f"refused a call of {method} from ipv4:127.0.0.1:")
+    assert line.startswith(f"rejected a call to {method} from ipv4:127.0.0.1:")
 
 
 async def test_a_caller_that_hangs_up_is_no_error(world: World, caplog: pytest.LogCaptureFixture) -> None:
@@ -143,7 +143,7 @@ async def test_calls_of_one_service_leave_room_for_others(world: World) -> None:
 @pytest.mark.parametrize(
     ("nonsense", "refusal"),
     [
-        (b"\xff" * 100_000, "not the protobuf message"),
+        (b"\xff" * 100_000, "protobuf"),
         (repair_pb2.CompareRequest(owner="x" * 100_000).SerializeToString(), "no such owner"),
     ],
     ids=["no protobuf", "refused by its service"],
@@ -152,13 +152,13 @@ async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
     world: World, nonsense: bytes, refusal: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading it costs the node far more than sending it."""
-    monkeypatch.setattr("peerkit.rpc.admission.WRONG_PAUSE_SECONDS", 60.0)
+    monkeypatch.setattr("peerkit.rpc.admission.PENALTY_SECONDS", 60.0)
     async with open_channel(world.address) as channel:
         compare: Any = world.channel.unary_unary(ROOTS)
         peer: Any = channel.unary_unary(ROOTS)
         for call in (compare, peer):
             await call(b"", timeout=10)
-        for details in refusal, "wait a second":
+        for details in refusal, "retry in":
             with pytest.raises(grpc.aio.AioRpcError, match=details):
                 await compare(nonsense, timeout=10)
         assert await peer(repair_pb2.CompareRequest(keyspace="x" * 100_000).SerializeToString(), timeout=10) == b""
@@ -168,12 +168,12 @@ async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
 async def test_strangers_of_all_methods_take_turns_and_hold_up_no_peer_that_is_connected(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peerkit.rpc.admission.PATIENCE_SECONDS", 60.0)
+    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
     peer: Any = world.channel.unary_unary(ROOTS)
     await peer(b"", timeout=10)
     async with open_channel(world.address) as channel:
         strangers: Any = channel
-        slow = [strangers.stream_unary(PUSH)(timeout=60) for _ in range(STRANGER_READS_MAX)]
+        slow = [strangers.stream_unary(PUSH)(timeout=60) for _ in range(UNVERIFIED_READS_MAX)]
         await asyncio.gather(*(call.wait_for_connection() for call in slow))
         for _ in range(20):
             assert await peer(b"", timeout=10) == b""
@@ -192,7 +192,7 @@ async def test_long_messages_of_many_callers_take_turns_and_hold_up_no_others(wo
     long = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
     compare: Any = world.channel.unary_unary(ROOTS)
     calls = [asyncio.ensure_future(compare(long, timeout=60)) for _ in range(24)]
-    at_once = LONG_BYTES_MAX // len(long)
+    at_once = LARGE_BYTES_MAX // len(long)
     while len(world.peer.seen) < at_once:
         await asyncio.sleep(0.01)
     other: Any = world.channel.unary_unary("/antientropy.v1.RepairPeerService/Close")

@@ -23,7 +23,7 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
-from kv_nodes import Nodes, client_of
+from kv_nodes import InProcessNodes, create_client
 
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
@@ -32,7 +32,7 @@ from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION
 from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server, open_channel
-from peerkit.rpc.safe_parse import parser_of
+from peerkit.rpc.safe_parse import get_request_parser
 
 INPUTS: Final = int(os.environ.get("FUZZ_INPUTS", "3000"))
 #: Calls at once.
@@ -167,7 +167,7 @@ class Inside:
         caller = Caller()
         try:
             async with asyncio.timeout(2):
-                request = parser_of(called)(data)
+                request = get_request_parser(called)(data)
                 if method.server_streaming:
                     async with aclosing(called.unary_stream(request, caller)) as responses:
                         async for response in responses:
@@ -236,7 +236,7 @@ async def test_whatever_is_sent_the_node_says_why_and_goes_on(
     monkeypatch.setattr("gossiper_tools.kvstore.environment.new_server", inside.new_server)
     rng, tally, wrong = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
     methods = [method for service in SERVICES[listener] for method in service.methods if method.name not in ENDING]
-    async with Nodes(tmp_path) as nodes:
+    async with InProcessNodes(tmp_path) as nodes:
         node = await nodes.start("1")
         known = things_known(node)
         async with open_channel(getattr(node.addresses, listener)) as channel:
@@ -264,7 +264,7 @@ async def test_whatever_is_sent_the_node_says_why_and_goes_on(
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
             assert await answer(channel, deliver, invented.SerializeToString()) is grpc.StatusCode.OK
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}
-        async with client_of(node) as client:
+        async with create_client(node) as client:
             assert await client.put(b"city", b"Paris") > 0
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
     assert not wrong, (wrong[:3], tracebacks[:3])

@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from gossiper import AsyncGossiper, GossipConfig
 from peerkit.rpc.channels import listen, new_server, open_channel, stop_server
-from peerkit.rpc.health import answer_tools
+from peerkit.rpc.health import add_health_and_reflection
 
 SECONDS_MAX = 20
 SERVICE = "gossiper.v1.GossipAdminService"
@@ -22,7 +22,7 @@ SERVICE = "gossiper.v1.GossipAdminService"
 async def test_health_is_that_of_the_member() -> None:
     member = AsyncGossiper(GossipConfig(cluster_name="health", listen="127.0.0.1:0", interval_seconds=0.1))
     server = new_server(calls_max=4)
-    answer_tools(server, member.why_not_ready, SERVICE)
+    add_health_and_reflection(server, member.not_ready_reason, SERVICE)
     address = await listen(server, "127.0.0.1:0")
     await server.start()
     async with open_channel(address) as channel:
@@ -37,7 +37,7 @@ async def test_health_is_that_of_the_member() -> None:
             assert [await status(), await status(SERVICE)] == ["SERVING", "SERVING"]
             member.set_health(serving=False, reason="disk is full")
             assert await status() == "NOT_SERVING"
-            with pytest.raises(grpc.aio.AioRpcError, match=f"there is {SERVICE}"):
+            with pytest.raises(grpc.aio.AioRpcError, match=f"available: {SERVICE}"):
                 await status("nothing")
         assert await status() == "NOT_SERVING"
         assert await asyncio.to_thread(_services, address) == [SERVICE, "grpc.health.v1.Health"]
@@ -59,4 +59,4 @@ def test_without_the_extra_there_is_neither(monkeypatch: pytest.MonkeyPatch) -> 
     class Server:
         """Fails if anything is added."""
 
-    answer_tools(Server(), lambda: "", SERVICE)  # type: ignore[arg-type]
+    add_health_and_reflection(Server(), lambda: "", SERVICE)  # type: ignore[arg-type]

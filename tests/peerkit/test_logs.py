@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from peerkit.cli import run_command, write_logs
+from peerkit.cli import configure_logging, run_command
 from peerkit.logs import LogLimiter, get_logger
 
 logger = logging.getLogger("test")
@@ -22,20 +22,20 @@ def test_one_line_per_key_and_interval(caplog: pytest.LogCaptureFixture) -> None
         limiter.log(logger, logging.WARNING, key, "%s failed", key)
     assert caplog.messages == ["a failed", "b failed"]
     now += 59.5
-    assert limiter.permit("a") is None
+    assert limiter.acquire("a") is None
     now += 0.5
     limiter.log(logger, logging.WARNING, "a", "%s failed", "a")
-    assert caplog.messages[2:] == ["a failed (3 more since the last such line)"]
-    assert limiter.permit("b") == 0
+    assert caplog.messages[2:] == ["a failed (3 similar messages suppressed)"]
+    assert limiter.acquire("b") == 0
 
 
 def test_memory_and_lines_are_bounded_whatever_keys_peers_invent() -> None:
     now = 0.0
     limiter = LogLimiter(lambda: now, keys_max=10)
-    assert [limiter.permit(number) for number in range(100)] == [0] * 10 + [None] * 90
+    assert [limiter.acquire(number) for number in range(100)] == [0] * 10 + [None] * 90
     now = 60.0
-    assert limiter.permit("another") == 0
-    assert len(limiter._written) == 10
+    assert limiter.acquire("another") == 0
+    assert len(limiter._last_logged) == 10
 
 
 def test_no_text_of_others_begins_a_line_or_moves_the_cursor(caplog: pytest.LogCaptureFixture) -> None:
@@ -51,7 +51,7 @@ def test_no_text_of_others_begins_a_line_or_moves_the_cursor(caplog: pytest.LogC
 def test_the_log_is_json_on_demand(capsys: pytest.CaptureFixture[str]) -> None:
     handlers, level = logging.root.handlers[:], logging.root.level
     try:
-        write_logs("info", "json")
+        configure_logging("info", "json")
         try:
             raise ValueError("no\nsuch thing")
         except ValueError:

@@ -22,7 +22,7 @@ def test_series_are_told_apart_by_labels_in_any_order() -> None:
         ('messages_total{direction="sent",kind="quote \\" backslash \\\\ line\\n"}', 1.0),
         ('messages_total{direction="sent",kind="syn"}', 3.0),
     ]
-    with pytest.raises(ValueError, match="cannot go down by 1"):
+    with pytest.raises(ValueError, match="negative"):
         metrics.increment("messages_total", -1)
 
 

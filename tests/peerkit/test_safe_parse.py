@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper.v1 import gossip_pb2 as pb
-from peerkit.rpc.safe_parse import PARTS_MAX, count_parts, parse
+from peerkit.rpc.safe_parse import FIELDS_MAX, count_fields, parse
 
 values = st.builds(pb.Value, key=st.text(max_size=3), version=st.integers(0, 2**64 - 1), value=st.text(max_size=200))
 states = st.builds(pb.EndpointState, endpoint=st.text(max_size=3), values=st.lists(values, max_size=3))
@@ -33,12 +33,12 @@ def parts_of(message: Message) -> int:
 
 @given(messages)
 def test_all_parts_are_counted(message: pb.GossipDigestAck2) -> None:
-    assert count_parts(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == parts_of(message)
+    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == parts_of(message)
 
 
 @given(st.binary(max_size=200))
 def test_counting_ends_whatever_it_reads(data: bytes) -> None:
-    assert count_parts(pb.GossipDigestAck2.DESCRIPTOR, data) <= len(data)
+    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, data) <= len(data)
 
 
 EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
@@ -47,22 +47,22 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
 @pytest.mark.parametrize(
     "data",
     [
-        EMPTY_STATE * (PARTS_MAX + 1),
+        EMPTY_STATE * (FIELDS_MAX + 1),
         (b"\x12\x80\x80\x04" + EMPTY_VALUE * 2**15) * 5,
-        b"\x12\x02\x10\x01" * (PARTS_MAX + 1),
-        b"\x78\x00" * (PARTS_MAX + 1),
+        b"\x12\x02\x10\x01" * (FIELDS_MAX + 1),
+        b"\x78\x00" * (FIELDS_MAX + 1),
         pb.GossipDigestAck2(
-            user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * PARTS_MAX))]
+            user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * FIELDS_MAX))]
         ).SerializeToString(),
     ],
     ids=["empty states", "empty values", "short states", "unknown fields", "empty texts"],
 )
 def test_too_many_are_refused_unparsed(data: bytes) -> None:
-    with pytest.raises(DecodeError, match="more than 131072 parts"):
+    with pytest.raises(DecodeError, match="more than 131072 fields"):
         parse(pb.GossipDigestAck2, data)
 
 
 def test_a_long_list_of_small_numbers_is_refused_unparsed() -> None:
     data = pb.GossipDigestSyn(compact=pb.CompactDigests(escapes=bytes(4_000_000))).SerializeToString()
-    with pytest.raises(DecodeError, match="parts"):
+    with pytest.raises(DecodeError, match="fields"):
         parse(pb.GossipDigestSyn, data)

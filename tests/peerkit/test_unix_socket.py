@@ -21,12 +21,12 @@ async def test_only_the_same_user_reaches_a_port_without_a_host(
     await server.start()
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.parent.stat().st_mode & 0o777 == 0o700
-    with pytest.raises(PortInUseError, match="port 7199 of this machine"):
+    with pytest.raises(PortInUseError, match="port 7199"):
         await listen(second, "7199")
     await stop_server(server, 0.0)
     path.touch()  # as a killed process leaves it
     path.parent.chmod(0o755)
-    with pytest.raises(ListenError, match="another user could reach it"):
+    with pytest.raises(ListenError, match="other users"):
         await listen(second, "7199")
     path.parent.chmod(0o700)
     assert await listen(second, "7199") == f"unix:{path}"

@@ -116,5 +116,5 @@ def test_an_output_that_cannot_be_written_is_one_line(command: str) -> None:
         check=False,
         cwd=ROOT,
     )
-    line = f"{command.split(maxsplit=1)[0]}: the output cannot be written: No space left on device\n"
+    line = f"{command.split(maxsplit=1)[0]}: cannot write the output: No space left on device\n"
     assert (result.returncode, result.stderr) == (1, line)

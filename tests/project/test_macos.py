@@ -20,7 +20,7 @@ from gossiper import admin
 from gossiper.member.runner import system_clock
 from gossiper_tools.kvstore import KvStoreConfig
 from peerkit import files
-from peerkit.rpc import unix_socket as local
+from peerkit.rpc import unix_socket
 
 #: Of a socket's name, with the NUL at its end.
 PATH_BYTES_MAX = 104
@@ -77,4 +77,4 @@ def test_memory_without_proc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) ->
 def test_the_names_of_sockets_are_short_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "gettempdir", lambda: TEMPORARY)
     monkeypatch.setattr(os, "getuid", lambda: 2**31)
-    assert len(str(local.socket_path(65_535))) < PATH_BYTES_MAX
+    assert len(str(unix_socket.socket_path(65_535))) < PATH_BYTES_MAX

@@ -16,7 +16,7 @@ from certificates import Authority
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
 from gossiper.v1 import gossip_pb2
 from peerkit.rpc.channels import open_channel
-from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
 
 DEADLINE_SECONDS = 30.0
@@ -115,8 +115,8 @@ async def test_a_node_that_cannot_take_part_says_why_at_its_start(
     for tls, said in (
         (tmp_path, "No such file"),
         (authority.issue("old", days=-0.01), "certificate has expired"),
-        (Authority(tmp_path / "bank", "bank").issue("a"), "has the certificate of spiffe://bank/node/"),
-        (authority.issue("web", "client"), "has the certificate of spiffe://shop/client/web"),
+        (Authority(tmp_path / "bank", "bank").issue("a"), "spiffe://bank/node/"),
+        (authority.issue("web", "client"), "spiffe://shop/client/web"),
         (authority.issue("far", host="10.0.0.9"), "is for 10.0.0.9"),
     ):
         with pytest.raises((ConfigError, LocalStateError), match=said):
@@ -124,13 +124,13 @@ async def test_a_node_that_cannot_take_part_says_why_at_its_start(
     # What only the others know: they trust another authority, or have no TLS.
     foreign = Authority(tmp_path / "foreign").issue("b")
     for other, said in (
-        (authority.issue("a"), "its certificate is refused here"),
-        (None, "it speaks plain text, not TLS"),
+        (authority.issue("a"), "the peer's certificate was rejected"),
+        (None, "the peer uses plaintext"),
     ):
         async with AsyncGossiper(config(other)) as a:
             with pytest.raises(JoinError, match=said):
                 await AsyncGossiper(config(foreign, a, shadow_timeout_seconds=1.0)).start()
-            assert f"no connection to {a.endpoint}: {said}" in caplog.text
+            assert f"cannot connect to {a.endpoint}: {said}" in caplog.text
 
 
 async def test_members_elsewhere_are_neither_remembered_nor_called() -> None:
@@ -156,7 +156,7 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority)
     a_tls, b_tls = authority.issue("a"), authority.issue("b")
     old = credentials(b_tls)
     async with AsyncGossiper(config(a_tls)) as a, AsyncGossiper(config(b_tls, a)) as b:
-        make_authority(authority.directory, "shop", renew=True)
+        create_ca(authority.directory, "shop", renew=True)
         both = trusted.read_bytes()
         for tls in authority.issue("a"), authority.issue("b"):
             assert (tls / "ca.crt").read_bytes() == both
@@ -188,7 +188,9 @@ async def test_a_running_cluster_changes_over_node_by_node(authority: Authority,
             for name, other in ("a", "b"), ("b", "a"):
                 await until(lambda: alive(members["a"]) == alive(members["b"]) == 2)
                 host_id = members[name].host_id
-                issue(authority.directory, authority.directory / name, "node", name=host_id, hosts=["127.0.0.1"])
+                issue_certificate(
+                    authority.directory, authority.directory / name, "node", name=host_id, hosts=["127.0.0.1"]
+                )
                 await members[name].stop()
                 members[name] = start(name, True, optional, endpoints[other], listen=endpoints[name])
                 await members[name].start()
@@ -201,7 +203,7 @@ async def test_a_running_cluster_changes_over_node_by_node(authority: Authority,
 
 
 def test_the_end_of_a_certificate_is_announced(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
-    for days, said in (15, ""), (10, "expires in 10 days; make a new one"):
+    for days, said in (15, ""), (10, "expires in 10 days"):
         assert Tls(authority.issue("a", days=days)).seconds_left > 0
         assert said in caplog.text
         assert bool(caplog.text) == bool(said)

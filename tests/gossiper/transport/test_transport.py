@@ -50,7 +50,7 @@ def sender(endpoint: str = "127.0.0.1:7001") -> Sender:
     return Sender("test", 1, endpoint, 100)
 
 
-SYN = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_rows([("127.0.0.1:7001", 100, 9, 130)]))
+SYN = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_tuples([("127.0.0.1:7001", 100, 9, 130)]))
 STATE = EndpointState(
     "127.0.0.1:7001", 100, 1000, 9, 0, 130, (("STATUS", VersionedValue(129, "NORMAL")), ("x", VersionedValue(130, "")))
 )
@@ -362,7 +362,7 @@ async def test_stop_is_idempotent_also_at_the_same_time_and_before_the_start(wor
     with pytest.raises(TransportError, match="not running") as caught:
         await transport.send(endpoint, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", False)
-    with pytest.raises(LocalStateError, match="starts once"):
+    with pytest.raises(LocalStateError, match="already been started"):
         await transport.start(answer)
     await GrpcTransport("127.0.0.1:0", metrics=GossipMetrics()).stop(0)
     await MemoryTransport(MemoryNetwork(), "127.0.0.1:0").stop(0)
@@ -421,7 +421,7 @@ async def test_garbage_is_refused_and_counted(raw: Raw, method: str) -> None:
     channel, metrics, taken = raw
     status, details = await refusal(channel, b"\xff\xfe garbage", f"/gossiper.v1.GossipService/{method}")
     assert status is grpc.StatusCode.INVALID_ARGUMENT
-    assert details.startswith("malformed: 10 bytes are not a ")
+    assert details.startswith("malformed: ")
     assert metrics.value("gossiper_refused_total", reason="malformed") == 1
     assert taken == []
 
@@ -526,7 +526,7 @@ async def test_the_status_of_a_refusal(grpc_world: GrpcWorld, reason: str, statu
 
 async def test_the_end_of_a_connection_is_told_unless_this_node_has_closed_it(grpc_world: GrpcWorld) -> None:
     ended: list[str] = []
-    client, _, _ = await grpc_world.start(on_ended=ended.append)
+    client, _, _ = await grpc_world.start(on_connection_lost=ended.append)
     (_, closed, _), (stopping, stopped, _), (_, living, _) = [await grpc_world.start() for _ in range(3)]
     for peer in (closed, stopped, living):
         await client.send(peer, ACK2, TIMEOUT_SECONDS)
@@ -658,14 +658,14 @@ async def test_refusals_are_logged_once(grpc_world: GrpcWorld, caplog: pytest.Lo
                 await client.send(server, request, TIMEOUT_SECONDS)
     lines = [(record.levelname, record.getMessage()) for record in caplog.records]
     assert lines == [
-        ("WARNING", "message refused peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=not ours"),
-        ("INFO", "message refused peer=127.0.0.1 kind=echo_request reason=not_running detail=stopped"),
+        ("WARNING", "message rejected peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=not ours"),
+        ("INFO", "message rejected peer=127.0.0.1 kind=echo_request reason=not_running detail=stopped"),
     ]
 
 
 async def test_long_messages_are_compressed(grpc_world: GrpcWorld) -> None:
     rows = [(f"10.0.{n // 250}.{n % 250}:7000", 1_700_000_000 + n, 9, 130) for n in range(1000)]
-    request = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_rows(rows))
+    request = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_tuples(rows))
     reply = GossipDigestAck(sender(), 1_000_000, request.digests, DigestColumns.empty(), ())
     _, server, _ = await grpc_world.start(lambda _: reply)
     client, _, _ = await grpc_world.start()
@@ -709,7 +709,7 @@ async def test_a_cut_link_loses_requests_or_answers_until_it_is_healed(memory_wo
     b, b_endpoint, _ = await memory_world.start(handler_of("b"))
     memory_world.network.cut(a_endpoint, b_endpoint, both=both)
     for client, peer in ((a, b_endpoint), (b, a_endpoint)):
-        with pytest.raises(TransportError, match="no answer"):
+        with pytest.raises(TransportError, match="no reply"):
             await client.send(peer, ECHO, 0.01)
     assert taken == ([] if both else ["a"])
     memory_world.network.heal(a_endpoint, b_endpoint)

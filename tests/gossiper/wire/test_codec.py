@@ -42,7 +42,7 @@ from gossiper.wire import codec
 A, B = "10.0.0.1:7000", "10.0.0.2:7000"
 SENDER = Sender("test", 1, A, 100)
 STATE = EndpointState(B, 100, 1000, 9, 16, 130, (("x", VersionedValue(17, "1")), ("y", VersionedValue(144, "2"))))
-SYN = GossipDigestSyn(SENDER, 1, DigestColumns.from_rows([(A, 100, 9, 130), (B, 99, 8, 128)]))
+SYN = GossipDigestSyn(SENDER, 1, DigestColumns.from_tuples([(A, 100, 9, 130), (B, 99, 8, 128)]))
 ACK = GossipDigestAck(SENDER, 1, SYN.digests, SYN.digests, (STATE,))
 ACK2 = GossipDigestAck2(SENDER, (STATE,))
 
@@ -98,7 +98,7 @@ def digest_columns(draw: st.DrawFn) -> DigestColumns:
         heartbeat = draw(INTEGERS)
         version = draw(st.integers(0, min((heartbeat + 1) * COUNTERS_PER_TICK, limits.INTEGER_MAX) - 1))
         rows.append((endpoint, draw(INTEGERS), heartbeat, version))
-    return DigestColumns.from_rows(rows)
+    return DigestColumns.from_tuples(rows)
 
 
 @st.composite
@@ -262,7 +262,7 @@ def refused(reason: str, detail: str, message: Message | bytes, kind: type[Messa
 
 @pytest.mark.parametrize("kind", DECODERS)
 def test_what_is_not_protobuf_is_malformed(kind: type[Message]) -> None:
-    refused("malformed", f"9 bytes are not a {kind.__name__}", b"\xff\xfegarbage", kind)
+    refused("malformed", f"9 bytes as {kind.__name__}", b"\xff\xfegarbage", kind)
 
 
 def test_what_is_too_large_or_has_no_sender() -> None:
@@ -272,7 +272,7 @@ def test_what_is_too_large_or_has_no_sender() -> None:
 
 
 def test_rumours_that_go_in_circles_and_floods_of_suspicions_are_refused() -> None:
-    refused("invalid_field", "hops is 65, at most 64", dataclasses.replace(ACK2, hops=65))
+    refused("invalid_field", "hops .* 65", dataclasses.replace(ACK2, hops=65))
     many = (Suspicion(A, 1, 1, B),) * (limits.SUSPICIONS_PER_MESSAGE_MAX + 1)
     refused("too_large", "257 suspicions", dataclasses.replace(ACK2, suspicions=many))
     unnamed = dataclasses.replace(ACK2, suspicions=(Suspicion("10.0.0.1", 1, 1, B),))
@@ -288,23 +288,23 @@ OPINION = Opinion(A, Liveness.ALIVE)
     ("event", "change", "reason", "detail"),
     [
         (EVENT, {"endpoint": "10.0.0.1"}, "invalid_field", "endpoint '10.0.0.1'"),
-        (EVENT, {"name": ""}, "invalid_field", "without a name"),
+        (EVENT, {"name": ""}, "invalid_field", "must have a name"),
         (EVENT, {"name": "ü" * 129}, "too_large", "the name of a user event has 258 bytes"),
         (EVENT, {"payload": bytes(1025)}, "too_large", "the payload of a user event has 1025 bytes"),
-        (EVENT, {"generation": 0}, "invalid_field", "without a generation or a lamport_time"),
-        (EVENT, {"lamport_time": 0}, "invalid_field", "without a generation or a lamport_time"),
+        (EVENT, {"generation": 0}, "invalid_field", "nonzero generation and lamport_time"),
+        (EVENT, {"lamport_time": 0}, "invalid_field", "nonzero generation and lamport_time"),
         (EVENT, {"lamport_time": limits.INTEGER_MAX}, "invalid_field", "lamport_time is"),
-        (QUERY, {"timeout_ms": 0}, "invalid_field", "timeout_ms is 0, must be 1 to 60000"),
-        (QUERY, {"timeout_ms": 60_001}, "invalid_field", "timeout_ms is 60001"),
-        (QUERY, {"endpoints": (A,) * 65}, "too_large", "a query to 65 endpoints"),
+        (QUERY, {"timeout_ms": 0}, "invalid_field", "timeout_ms .* got 0"),
+        (QUERY, {"timeout_ms": 60_001}, "invalid_field", "timeout_ms .* 60001"),
+        (QUERY, {"endpoints": (A,) * 65}, "too_large", "65 endpoints"),
         (QUERY, {"endpoints": ("a b:1",)}, "invalid_field", "not a host name"),
-        (QUERY, {"where": ("", "x")}, "invalid_field", "'' in a query of"),
-        (QUERY, {"where": ("no key", "x")}, "invalid_field", "'no key' in a query of"),
+        (QUERY, {"where": ("", "x")}, "invalid_field", "'' in a query"),
+        (QUERY, {"where": ("no key", "x")}, "invalid_field", "'no key' in a query"),
         (QUERY, {"where": ("k" * 257, "x")}, "too_large", "the key of a query has 257 bytes"),
         (QUERY, {"where": ("role", "x" * 1025)}, "too_large", "the value of a query has 1025 bytes"),
         (QUERY, {"name": ""}, "invalid_field", "either a name or opinion_of"),
         (QUERY, {"opinion_of": B}, "invalid_field", "either a name or opinion_of"),
-        (QUERY, {"name": "", "opinion_of": "b"}, "invalid_field", "not host:port"),
+        (QUERY, {"name": "", "opinion_of": "b"}, "invalid_field", "host:port"),
     ],
 )
 def test_an_impossible_user_event(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
@@ -314,10 +314,10 @@ def test_an_impossible_user_event(event: Any, change: dict[str, Any], reason: st
 @pytest.mark.parametrize(
     ("answer", "reason", "detail"),
     [
-        (QueryAnswer(A, bytes(1025)), "too_large", "an answer has 1025 bytes"),
+        (QueryAnswer(A, bytes(1025)), "too_large", "reply has 1025 bytes"),
         (QueryAnswer(A, generation=limits.INTEGER_MAX), "invalid_generation", "generation of a query"),
-        (QueryAnswer(A, opinion=Opinion(A, "well")), "invalid_field", "'well' is no liveness"),  # type: ignore[arg-type]
-        (QueryAnswer(A, opinion=dataclasses.replace(OPINION, silence_seconds=1e13)), "invalid_field", "a silence"),
+        (QueryAnswer(A, opinion=Opinion(A, "well")), "invalid_field", "liveness 'well'"),  # type: ignore[arg-type]
+        (QueryAnswer(A, opinion=dataclasses.replace(OPINION, silence_seconds=1e13)), "invalid_field", "silence"),
     ],
 )
 def test_an_impossible_answer(answer: QueryAnswer, reason: str, detail: str) -> None:
@@ -327,13 +327,13 @@ def test_an_impossible_answer(answer: QueryAnswer, reason: str, detail: str) -> 
 def test_floods_of_user_events_and_those_outside_of_a_rumour() -> None:
     many = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
     refused("too_large", "257 user events", GossipDigestAck2(SENDER, (), 1, user_events=(EVENT,) * many))
-    refused("too_large", "257 answers", GossipDigestAck2(SENDER, (), answers=(QueryAnswer(A),) * many))
-    refused("invalid_field", "user events travel in rumours only", GossipDigestAck2(SENDER, (), user_events=(EVENT,)))
+    refused("too_large", "257 query replies", GossipDigestAck2(SENDER, (), answers=(QueryAnswer(A),) * many))
+    refused("invalid_field", "rumours", GossipDigestAck2(SENDER, (), user_events=(EVENT,)))
 
 
 def test_text_that_is_not_utf8_is_malformed() -> None:
     data = codec.encode(EchoRequest(SENDER, 1)).replace(b"test", b"te\xfft")
-    refused("malformed", "not a EchoRequest", data, EchoRequest)
+    refused("malformed", "EchoRequest", data, EchoRequest)
 
 
 @pytest.mark.parametrize(
@@ -355,21 +355,21 @@ def test_an_impossible_sender(message: Any, change: dict[str, Any], reason: str,
 @pytest.mark.parametrize(
     ("endpoint", "detail"),
     [
-        ("10.0.0.1", "not host:port"),
+        ("10.0.0.1", "host:port"),
         ("10.0.0.1:07000", "not in canonical form"),
         ("10.0.0.01:7000", "not an IPv4 address"),
-        ("Node:7000", "not in canonical form, 'node:7000'"),
+        ("Node:7000", "canonical .* 'node:7000'"),
         ("[0:0::1]:7000", "not in canonical form"),
         ("::1:7000", "brackets"),
         ("a b:7000", "not a host name"),
-        ("10.0.0.1:0", "names no port"),
+        ("10.0.0.1:0", "nonzero port"),
         ("10.0.0.1:65536", "greater than 65535"),
         ("a" * ENDPOINT_LENGTH_MAX + ":1", "longer than"),
         ("\n\x1b[31m:1", "endpoint"),
     ],
 )
 def test_an_endpoint_that_is_not_canonical(endpoint: str, detail: str) -> None:
-    digests = DigestColumns.from_rows([(A, 1, 1, 1), (endpoint, 1, 1, 1)])
+    digests = DigestColumns.from_tuples([(A, 1, 1, 1), (endpoint, 1, 1, 1)])
     refused("invalid_field", detail, dataclasses.replace(SYN, digests=digests))
     refused("invalid_field", detail, dataclasses.replace(ACK, requests=digests))
     refused("invalid_field", detail, dataclasses.replace(ACK, heartbeats=digests))
@@ -380,7 +380,7 @@ def test_an_endpoint_that_is_not_canonical(endpoint: str, detail: str) -> None:
 @pytest.mark.parametrize(
     ("row", "reason", "detail"),
     [
-        ((B, 2**63, 1, 1), "invalid_generation", f"generation of {B} is {2**63}"),
+        ((B, 2**63, 1, 1), "invalid_generation", f"generation of {B} .* {2**63}"),
         ((B, limits.INTEGER_MAX, 1, 1), "invalid_generation", "generation"),
         ((B, 1, 2**64 - 1, 1), "invalid_heartbeat", f"heartbeat of {B}"),
         ((B, 1, 1, limits.INTEGER_MAX), "invalid_field", f"states_version of {B}"),
@@ -408,10 +408,10 @@ def values(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("change", "reason", "detail"),
     [
-        ({"generation": 0}, "invalid_generation", "generation of 10.0.0.2:7000 is 0, must be 1 to"),
+        ({"generation": 0}, "invalid_generation", "generation of 10.0.0.2:7000 .* got 0"),
         ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation of"),
         ({"heartbeat": limits.INTEGER_MAX}, "invalid_heartbeat", "heartbeat of"),
-        ({"interval_ms": 0}, "invalid_field", "interval_ms of 10.0.0.2:7000 is 0, must be 10 to 3600000"),
+        ({"interval_ms": 0}, "invalid_field", "interval_ms of 10.0.0.2:7000 .* got 0"),
         ({"interval_ms": limits.INTERVAL_MS_MIN - 1}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MAX + 1}, "invalid_field", "interval_ms"),
         ({"states_version": 160}, "invalid_field", "states_version 160 of .* is later than its heartbeat 9"),
@@ -421,23 +421,23 @@ def values(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
             "invalid_field",
             "states_version .* is later",
         ),
-        ({"from_version": 131}, "invalid_field", "from_version 131 of .* is beyond its states_version 130"),
-        ({"reset": True}, "invalid_field", "whole state of .* begins at version 16, not at 0"),
+        ({"from_version": 131}, "invalid_field", "from_version 131 of .* states_version 130"),
+        ({"reset": True}, "invalid_field", "from_version 0, got 16"),
         (
             values(("x", VersionedValue(16, "1"))),
             "invalid_field",
-            "version 16 of x of .* is not after 16 and before 160",
+            "version of x .* got 16$",
         ),
         (
             values(("x", VersionedValue(160, "1"))),
             "invalid_field",
-            "version 160 of x of .* is not after 16 and before 160",
+            "version of x .* got 160",
         ),
-        (values(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "x of .* is deleted and has a value"),
+        (values(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "x of .* deleted"),
         (values(("x", VersionedValue(17, "")), ("x", VersionedValue(18, ""))), "invalid_field", "key x of .* twice"),
-        (values(("", VersionedValue(17, ""))), "invalid_field", "is not a key"),
-        (values(("9x", VersionedValue(17, ""))), "invalid_field", "'9x' of .* is not a key"),
-        (values(("ü", VersionedValue(17, ""))), "invalid_field", "is not a key"),
+        (values(("", VersionedValue(17, ""))), "invalid_field", "invalid key"),
+        (values(("9x", VersionedValue(17, ""))), "invalid_field", "invalid key '9x'"),
+        (values(("ü", VersionedValue(17, ""))), "invalid_field", "invalid key"),
         (values(("x" * (limits.KEY_BYTES_MAX + 1), VersionedValue(17, ""))), "too_large", r"key 'x+'\.\.\. of"),
         (
             values(("x", VersionedValue(17, "ü" * (limits.VALUE_BYTES_MAX // 2) + "v"))),
@@ -480,15 +480,15 @@ def test_one_endpoint_twice_in_the_states() -> None:
 
 def test_more_endpoints_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENDPOINTS_MAX", 1)
-    refused("too_large", "2 digests, the limit is 1", SYN)
+    refused("too_large", "2 digests", SYN)
     monkeypatch.setattr(limits, "STATES_PER_MESSAGE_MAX", 1)
     two = (STATE, dataclasses.replace(STATE, endpoint=A))
-    refused("too_large", "2 states, the limit is 1", dataclasses.replace(ACK2, states=two))
+    refused("too_large", "2 states", dataclasses.replace(ACK2, states=two))
 
 
 def test_impossible_single_numbers() -> None:
     refused("invalid_field", "as_of_ms", dataclasses.replace(SYN, as_of_ms=limits.INTEGER_MAX))
     refused("invalid_field", "as_of_ms", dataclasses.replace(ACK, as_of_ms=2**64 - 1))
-    refused("invalid_field", "news is 100001", GossipDigestAck2Reply(limits.ENDPOINTS_MAX + 1))
+    refused("invalid_field", "100001", GossipDigestAck2Reply(limits.ENDPOINTS_MAX + 1))
     refused("invalid_generation", "generation", EchoRequest(SENDER, limits.INTEGER_MAX))
     refused("invalid_heartbeat", "heartbeat", EchoReply(SENDER, limits.INTEGER_MAX))

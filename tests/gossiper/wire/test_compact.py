@@ -24,7 +24,12 @@ from gossiper.core.messages import (
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
-from gossiper.wire.compact import answer_in, answer_out, digests_in, digests_out
+from gossiper.wire.compact import (
+    decode_compact_digests,
+    decode_compact_reply,
+    encode_compact_digests,
+    encode_compact_reply,
+)
 
 AS_OF_MS = 1_700_000_000_000
 SENDER = Sender("test", 1, "10.0.0.1:7000", 100)
@@ -99,7 +104,7 @@ def answered(draw: st.DrawFn) -> tuple[CompactDigests, CompactAnswer]:
 
 
 def syn_of(compact: CompactDigests) -> GossipDigestSyn:
-    return GossipDigestSyn(SENDER, AS_OF_MS, DigestColumns.from_rows([("10.0.0.2:7000", 5, 3, 2)]), compact)
+    return GossipDigestSyn(SENDER, AS_OF_MS, DigestColumns.from_tuples([("10.0.0.2:7000", 5, 3, 2)]), compact)
 
 
 def ack_of(answer: CompactAnswer) -> GossipDigestAck:
@@ -199,48 +204,48 @@ def setting(**fields: Any) -> Callable[[Any], None]:
 
 
 def test_the_good_ones_are_good() -> None:
-    assert equal(digests_in(digests_out(GOOD, AS_OF_MS), AS_OF_MS), GOOD)
-    assert equal(answer_in(answer_out(ANSWER), GOOD), ANSWER)
+    assert equal(decode_compact_digests(encode_compact_digests(GOOD, AS_OF_MS), AS_OF_MS), GOOD)
+    assert equal(decode_compact_reply(encode_compact_reply(ANSWER), GOOD), ANSWER)
 
 
 @pytest.mark.parametrize(
     ("change", "what"),
     [
-        (setting(count=0), "a roster of 0 entries"),
-        (setting(count=limits.ENDPOINTS_MAX + 1), "a roster of 100001 entries"),
+        (setting(count=0), "roster .* got 0"),
+        (setting(count=limits.ENDPOINTS_MAX + 1), "roster .* got 100001"),
         (setting(count=19), "compact column"),
-        (setting(roster_hash=bytes(15)), "a roster hash of 15 bytes"),
-        (setting(base=2**61), "base is beyond"),
-        (setting(alphabet=b"\x13\x13"), "twice in the alphabet"),
+        (setting(roster_hash=bytes(15)), "roster hash .* 15"),
+        (setting(base=2**61), "base must"),
+        (setting(alphabet=b"\x13\x13"), "twice"),
         (setting(alphabet=b""), "compact column"),
         (setting(alphabet=b"", bits=b"", rice=0), "compact column"),
-        (setting(rice=9), "9 low bits"),
-        (setting(bits=b"\x80"), "do not end"),
-        (setting(escapes=[7]), "1 escapes for 2 symbols"),
-        (setting(escapes=[7, 2**62]), f"escapes holds {2**62}, must be below"),
-        (setting(recent_gaps=[0, 0]), "2 indices for 3"),
-        (setting(recent_offsets=[1, 2]), "3 indices for 2"),
-        (setting(recent_gaps=[0, 0, 18]), "index 20 in a roster of 20"),
-        (setting(recent_gaps=[2**32 - 1, 2**32 - 1, 2**32 - 1]), "index 12884901887 in a roster of 20"),
-        (setting(recent_gaps=[0] * 21, recent_offsets=[1] * 21), "21 indices in a roster of 20"),
-        (setting(recent_offsets=[1, 2, 2**62]), "states_versions holds"),
+        (setting(rice=9), "rice=9"),
+        (setting(bits=b"\x80"), "does not end"),
+        (setting(escapes=[7]), "2 escapes, got 1"),
+        (setting(escapes=[7, 2**62]), f"escapes .* {2**62}"),
+        (setting(recent_gaps=[0, 0]), "2 indices and 3"),
+        (setting(recent_offsets=[1, 2]), "3 indices and 2"),
+        (setting(recent_gaps=[0, 0, 18]), "index 20 "),
+        (setting(recent_gaps=[2**32 - 1, 2**32 - 1, 2**32 - 1]), "index 12884901887"),
+        (setting(recent_gaps=[0] * 21, recent_offsets=[1] * 21), "21 indices"),
+        (setting(recent_offsets=[1, 2, 2**62]), "states_versions must"),
         (setting(cut_before_ms=2**32 - 1), None),
     ],
 )
 def test_columns_of_a_syn_that_no_honest_peer_sends(change: Callable[[Wire], None], what: str | None) -> None:
-    wire = digests_out(GOOD, AS_OF_MS)
+    wire = encode_compact_digests(GOOD, AS_OF_MS)
     change(wire)
     if what is None:
-        digests_in(wire, AS_OF_MS)
+        decode_compact_digests(wire, AS_OF_MS)
         return
     with pytest.raises(PeerProtocolError, match=what) as caught:
-        digests_in(wire, AS_OF_MS)
+        decode_compact_digests(wire, AS_OF_MS)
     assert caught.value.reason == "malformed"
 
 
 def test_a_cut_before_the_epoch() -> None:
-    with pytest.raises(PeerProtocolError, match="before the epoch"):
-        digests_in(digests_out(GOOD, AS_OF_MS), 19_999)
+    with pytest.raises(PeerProtocolError, match="cut_before_ms"):
+        decode_compact_digests(encode_compact_digests(GOOD, AS_OF_MS), 19_999)
 
 
 @pytest.mark.parametrize(
@@ -248,26 +253,26 @@ def test_a_cut_before_the_epoch() -> None:
     [
         (setting(bits=b"\xff" * 21), "compact column"),
         (setting(alphabet=b""), "compact column"),
-        (setting(escapes=[]), "0 escapes for 1 symbols"),
-        (setting(escapes=[2**62]), "escapes holds"),
-        (setting(request_gaps=[0]), "1 indices for 2"),
-        (setting(request_gaps=[0, 19]), "index 20 in a roster of 20"),
-        (setting(request_versions=[0, 2**62]), "states_versions holds"),
+        (setting(escapes=[]), "1 escapes, got 0"),
+        (setting(escapes=[2**62]), "escapes must"),
+        (setting(request_gaps=[0]), "1 indices and 2"),
+        (setting(request_gaps=[0, 19]), "index 20 "),
+        (setting(request_versions=[0, 2**62]), "states_versions must"),
         (setting(request_gaps=[0] * 21, request_versions=[0] * 21), "21 indices"),
-        (setting(behind_heartbeats=[1] * 21), "21 heartbeats behind in a roster of 20"),
-        (setting(behind_heartbeats=[2**63]), "behind_heartbeats holds"),
+        (setting(behind_heartbeats=[1] * 21), "21 behind_heartbeats"),
+        (setting(behind_heartbeats=[2**63]), "behind_heartbeats must"),
     ],
 )
 def test_an_answer_that_no_honest_peer_sends(change: Callable[[WireAnswer], None], what: str) -> None:
-    wire = answer_out(ANSWER)
+    wire = encode_compact_reply(ANSWER)
     change(wire)
     with pytest.raises(PeerProtocolError, match=what) as caught:
-        answer_in(wire, GOOD)
+        decode_compact_reply(wire, GOOD)
     assert caught.value.reason == "malformed"
 
 
 def test_an_answer_to_columns_that_were_not_sent() -> None:
-    with pytest.raises(PeerProtocolError, match="an answer to columns that were not sent"):
+    with pytest.raises(PeerProtocolError, match="not compact"):
         codec.decode_ack(codec.encode(ack_of(ANSWER)))
 
 
@@ -313,7 +318,7 @@ def test_the_largest_column_fits_a_message() -> None:
 def test_no_column_makes_more_of_itself_than_a_byte_per_endpoint(wire: Wire) -> None:
     """What a few bytes claim costs no more than what they may claim; what many bytes claim is refused by its length."""
     try:
-        compact = digests_in(wire, AS_OF_MS)
+        compact = decode_compact_digests(wire, AS_OF_MS)
     except PeerProtocolError as error:
         assert error.reason == "malformed"  # noqa: PT017 - both outcomes are allowed
     else:

@@ -36,7 +36,7 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 import gossiper.core.exchange.compact as compact_module
 import gossiper.core.exchange.roster as roster_module
-from gossiper.core.effects import Answer, Count, ReplyReceived, RequestReceived, Send
+from gossiper.core.effects import Count, ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import CAPABILITIES, GossipEngine
 from gossiper.core.messages import (
     CompactAnswer,
@@ -67,8 +67,8 @@ def snapshot(node: GossipEngine) -> tuple[dict[str, bytes], list[dict[str, Any]]
 def plain_too(one: GossipEngine, other: GossipEngine, now: Now, other_now: Now) -> Exchanged:
     """A compact exchange, whose result must be that of a plain one."""
     plain_one, plain_other = copy.deepcopy((one, other))
-    plain_syn = first_syn(plain_one, now=now, plain=True)
-    exchange(plain_one, plain_other, now, syn=plain_syn, other_now=other_now)
+    build_plain_syn = first_syn(plain_one, now=now, plain=True)
+    exchange(plain_one, plain_other, now, syn=build_plain_syn, other_now=other_now)
     result = exchange(one, other, now, other_now=other_now)
     assert told(one) == told(plain_one)
     assert told(other) == told(plain_other)
@@ -101,7 +101,7 @@ def test_ticks_far_behind_and_huge_ones() -> None:
         quick = replace(state(101, age_seconds=30 * YEAR_SECONDS), interval_ms=10)
         quick = replace(quick, heartbeat=30 * YEAR_SECONDS * 100 - more)
         tell(node, [slow, quick])
-        assert node.state.table.row(name(101)) is not None
+        assert node.state.table.find_slot(name(101)) is not None
     result = plain_too(one, other, NOW, NOW)
     assert result.kind == "compact"
     assert told(other)[name(101)][1] == 30 * YEAR_SECONDS * 100
@@ -158,7 +158,7 @@ def test_a_hash_that_is_equal_by_chance_costs_delay(what: str, monkeypatch: pyte
     if what == "heartbeats behind":
         for node, heartbeat in ((one, 400), (other, 401)):
             tell(node, [state(100, heartbeat=heartbeat)])
-            node.state.table.set_liveness(node.state.table.row(name(100)), LivenessCode.DOWN)
+            node.state.table.set_liveness(node.state.table.find_slots((name(100),))[0], LivenessCode.DOWN)
     else:
         tell(one, [state(7, tick=50, values=[("x", "1")])])
     result = exchange(one, other)
@@ -182,7 +182,7 @@ def nothing_invented(node: GossipEngine, before: dict[str, Any], now: Now = NOW)
     limits = (now.wall + 86_400 - table.generation) * 1000 / np.maximum(table.interval_ms, 1)
     for endpoint, (generation, heartbeat, version, values) in after.items():
         assert (generation, version, values) == (before[endpoint][0], before[endpoint][2], before[endpoint][3])
-        assert before[endpoint][1] <= heartbeat <= max(before[endpoint][1], limits[table.row(endpoint)])
+        assert before[endpoint][1] <= heartbeat <= max(before[endpoint][1], limits[table.find_slot(endpoint)])
     own = node.config.endpoint
     assert after[own] == before[own]
 
@@ -245,7 +245,7 @@ def test_hostile_columns_of_a_syn_change_nothing_but_heartbeats(data: st.DataObj
         assert snapshot(other) == columns_before
         return
     nothing_invented(other, before)
-    answer = next(effect.reply for effect in effects if isinstance(effect, Answer))
+    answer = next(effect.reply for effect in effects if isinstance(effect, SendReply))
     codec.decode_reply_to(request, codec.encode(answer))
 
 
@@ -263,7 +263,7 @@ def test_hostile_answers_change_nothing_but_heartbeats(data: st.DataObject) -> N
     """And what is sent then are states that are known."""
     one, _ = copy.deepcopy(_PAIR)
     tell(one, [state(number, heartbeat=300) for number in range(20, 50)])
-    one.state.table.set_liveness(one.state.table.row(name(21)), LivenessCode.DOWN)
+    one.state.table.set_liveness(one.state.table.find_slots((name(21),))[0], LivenessCode.DOWN)
     before = told(one)
     request: GossipDigestSyn | None = first_syn(one)
     legs = 0
@@ -271,7 +271,7 @@ def test_hostile_answers_change_nothing_but_heartbeats(data: st.DataObject) -> N
         legs += 1
         assert legs <= 3
         answer = data.draw(hostile_answers(request.compact))
-        empty = request.digests.from_rows([])
+        empty = request.digests.from_tuples([])
         ack = GossipDigestAck(Sender("c", 1, B, int(WALL) - 1000), AS_OF_MS, empty, empty, (), 0, answer)
         reply = codec.decode_reply_to(request, codec.encode(ack))
         effects = one.handle(ReplyReceived(B, request, reply), NOW)
@@ -291,7 +291,7 @@ def test_heartbeats_beyond_what_time_allows_are_refused_and_counted() -> None:
     before = told(other)
     syn = first_syn(one)
     assert syn.compact is not None
-    own = next(i for i, row in enumerate(roster(other).rows) if other.state.table.endpoint(int(row)) == B)
+    own = next(i for i, slot in enumerate(roster(other).slots) if other.state.table.get_endpoint(int(slot)) == B)
     symbols = np.zeros(syn.compact.count, dtype=np.uint8)
     escapes = np.full(len(symbols), 2**58 - 1, dtype=np.int64)
     hostile = replace(syn, compact=replace(syn.compact, symbols=symbols, escapes=escapes), context=None)
@@ -311,7 +311,7 @@ def test_a_heartbeat_whose_versions_would_not_fit_is_refused_whole(heartbeat: in
     symbols[3] = 0
     changed = replace(syn.compact, symbols=symbols, escapes=np.array([heartbeat], dtype=np.int64))
     before = snapshot(other)
-    with pytest.raises(PeerProtocolError, match="beyond") as caught:
+    with pytest.raises(PeerProtocolError, match="below") as caught:
         other.handle(RequestReceived(codec.decode_syn(codec.encode(replace(syn, compact=changed)))), NOW)
     assert caught.value.reason == "invalid_heartbeat"
     assert snapshot(other) == before
@@ -324,7 +324,7 @@ def test_a_version_that_does_not_fit_is_refused_whole(offset: int) -> None:
     assert syn.compact is not None
     changed = replace(syn.compact, recent_index=np.array([5]), recent_offsets=np.array([offset], dtype=np.int64))
     before = snapshot(other)
-    with pytest.raises(PeerProtocolError, match="states_version beyond"):
+    with pytest.raises(PeerProtocolError, match="states_version must"):
         other.handle(RequestReceived(codec.decode_syn(codec.encode(replace(syn, compact=changed)))), NOW)
     assert snapshot(other) == before
 
@@ -357,11 +357,11 @@ def swap(node: GossipEngine, old: str, newcomer: Any) -> Callable[[GossipDigestA
     """While an answer is under way ``old`` is forgotten, and its row given to a newcomer."""
 
     def act(ack: GossipDigestAck) -> GossipDigestAck:
-        row = node.state.table.row(old)
-        if row is not None:
-            node.state._drop(row)
+        slot = node.state.table.find_slot(old)
+        if slot is not None:
+            node.state._drop(slot)
             tell(node, [newcomer])
-            assert node.state.table.row(newcomer.endpoint) == row
+            assert node.state.table.find_slot(newcomer.endpoint) == slot
         return ack
 
     return act
@@ -379,7 +379,7 @@ def test_an_answer_after_rows_were_reused_touches_nobody_else(form: str) -> None
         case "behind":
             for node, heartbeat in ((one, 400), (other, 500)):
                 tell(node, [state(200, heartbeat=heartbeat)])
-                node.state.table.set_liveness(node.state.table.row(name(200)), LivenessCode.DOWN)
+                node.state.table.set_liveness(node.state.table.find_slots((name(200),))[0], LivenessCode.DOWN)
         case "states":
             tell(one, [state(7, values=[("x", "1")], tick=50)])
         case "roster":
@@ -422,7 +422,7 @@ def test_a_node_that_does_not_know_the_columns_at_all_costs_bytes() -> None:
     assert syn.compact is not None
     stripped = codec.decode_syn(codec.encode(replace(syn, compact=None, context=None)))
     effects = other.handle(RequestReceived(stripped), NOW)
-    ack = next(effect.reply for effect in effects if isinstance(effect, Answer))
+    ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
     assert isinstance(ack, GossipDigestAck)
     assert len(ack.states) == SIZE + 2
     counted = one.handle(ReplyReceived(B, syn, codec.decode_reply_to(syn, codec.encode(ack))), NOW)
