@@ -103,7 +103,7 @@ class Bootstrap:
 
     def _read_checkpoint(self) -> tuple[str, int]:
         """Return the checkpoint's owner and time, or ``("", 0)`` if no node has used this store."""
-        owner, _, complete_until = (self._store.read_mark(CHECKPOINT_KEY) or b"").decode().partition(" ")
+        owner, _, complete_until = (self._store.read_metadata(CHECKPOINT_KEY) or b"").decode().partition(" ")
         return owner, int(complete_until or 0)
 
     def check_rejoin(self) -> None:
@@ -129,9 +129,9 @@ class Bootstrap:
         A full disk must abort the start before gossip allocates a generation. Otherwise the next start would mistake
         that generation for a run that acknowledged writes.
         """
-        checkpoint = self._store.read_mark(CHECKPOINT_KEY)
+        checkpoint = self._store.read_metadata(CHECKPOINT_KEY)
         if checkpoint is not None:
-            await asyncio.to_thread(self._store.write_mark, CHECKPOINT_KEY, checkpoint)
+            await asyncio.to_thread(self._store.write_metadata, CHECKPOINT_KEY, checkpoint)
 
     async def write_checkpoint(self, generation: int = 0) -> None:
         """Write a checkpoint for the current time. It has no owner if rows are missing or the node has left.
@@ -149,7 +149,7 @@ class Bootstrap:
             # The time always increases, even if the clock has been set back.
             complete_until = max(self.complete_until + 1, generation, int(self._wall_clock()))
             owner = NO_OWNER if self.reason or self._has_left else self._host_id
-            self._store.write_mark(CHECKPOINT_KEY, f"{owner} {complete_until}".encode())
+            self._store.write_metadata(CHECKPOINT_KEY, f"{owner} {complete_until}".encode())
             self.generation, self.complete_until = max(self.generation, generation), complete_until
 
     async def wait_initialized(self) -> None:

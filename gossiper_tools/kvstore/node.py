@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Self
 
-from antientropy.admin import RepairAdmin, repair_overview
+from antientropy.admin import RepairAdmin, build_repair_overview
 from antientropy.errors import AntiEntropyError, StoreClosedError, StoreError, StoreInUseError
 from antientropy.metrics import TEXTS as REPAIR_TEXTS
 from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
@@ -292,7 +292,7 @@ class KvStoreNode:
         loop = asyncio.get_running_loop()
 
         def repairs() -> object:
-            return asyncio.run_coroutine_threadsafe(repair_overview(self.repair, scheduler), loop).result()
+            return asyncio.run_coroutine_threadsafe(build_repair_overview(self.repair, scheduler), loop).result()
 
         try:
             listener = WebListener(WebPage(self.gossiper, repairs=repairs), self.config.listen_web)
@@ -443,7 +443,7 @@ def _collect_samples(store: NodeStore, replica: LocalReplica) -> Iterable[Sample
         yield Sample("kvstore_rows", store.row_count)
         yield Sample("kvstore_tombstones", store.tombstone_count)
         yield Sample("kvstore_stored_bytes", store.stored_bytes)
-        yield Sample("kvstore_rows_refused_total", store.rows_refused)
+        yield Sample("kvstore_rows_refused_total", store.rows_rejected)
         yield Sample("kvstore_commits_total", replica.commits)
         yield Sample("kvstore_commit_seconds_total", replica.commit_seconds)
         yield Sample("kvstore_commit_failures_total", replica.failures)

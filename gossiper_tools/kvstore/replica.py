@@ -16,7 +16,7 @@ from typing import Final
 
 from antientropy.core.rows import Row
 from antientropy.core.tombstones import is_below
-from antientropy.errors import RowRefusedError, StoreClosedError, StoreError
+from antientropy.errors import RowRejectedError, StoreClosedError, StoreError
 from antientropy.stores.base import EnforcedWatermarks
 from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
@@ -169,7 +169,7 @@ class LocalReplica:
             TooOldError: A row is below the purge watermark, so it could resurrect deleted data.
         """
         with _translate_store_errors("write failed"):
-            purge_watermarks = EnforcedWatermarks(self._store.read_mark).purge_watermarks.tolist()
+            purge_watermarks = EnforcedWatermarks(self._store.read_metadata).purge_watermarks.tolist()
             if any(is_below(row.token, row.version, purge_watermarks) for row in rows):
                 raise TooOldError(_TOO_OLD_MESSAGE)
             await asyncio.to_thread(self._store.apply, rows, from_repair=True)
@@ -184,7 +184,7 @@ class LocalReplica:
         except Exception as error:  # noqa: BLE001 - every store error is reported to the waiting callers
             self.failures += 1
             # LMDB reports the first short write to a full disk as an I/O error, so StoreFullError is not enough.
-            if isinstance(error, StoreError) and not isinstance(error, RowRefusedError | StoreClosedError):
+            if isinstance(error, StoreError) and not isinstance(error, RowRejectedError | StoreClosedError):
                 self._disk_error = f"writes are failing: {error}"[:REASON_LENGTH_MAX]
                 self._failed_at, self._healthy_at = loop.time(), math.inf
             # Log the failure here, because clients never see it if the other replicas acknowledge the writes.
@@ -210,9 +210,9 @@ class LocalReplica:
 
     def _apply_and_detect_rejection(self, rows: Sequence[Row]) -> bool:
         """Apply rows, and return True if the store rejected any of them."""
-        rejected_before = self._store.rows_refused
+        rejected_before = self._store.rows_rejected
         self._store.apply(rows)
-        return self._store.rows_refused > rejected_before
+        return self._store.rows_rejected > rejected_before
 
     @property
     def disk_error(self) -> str:

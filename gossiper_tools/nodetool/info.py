@@ -62,7 +62,7 @@ class ReplicaSummary:
     """The oldest of the ranges' last repair times, in seconds since the epoch. None if a range was never repaired."""
     now: float
     """The current time according to the node."""
-    not_asked: tuple[str, ...] = ()
+    unreachable_replicas: tuple[str, ...] = ()
     """The replicas that could not be queried, and that may have recorded a repair."""
 
     @classmethod
@@ -77,13 +77,14 @@ class ReplicaSummary:
         times = [summary.repaired_at if summary.HasField("repaired_at") else None for summary in ranges]
         known_times = [time for time in times if time is not None]
         oldest = min(known_times) if known_times and len(known_times) == len(times) else None
-        not_asked = {name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked}
-        return cls(*counts, oldest, summaries.now, tuple(sorted(not_asked)))
+        unreachable = {name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked}
+        return cls(*counts, oldest, summaries.now, tuple(sorted(unreachable)))
 
     def format_lines(self) -> list[str]:
         """Return the lines of the text output. The row count excludes tombstones, to match what clients see."""
-        unknown_text = f"(unknown while {', '.join(map(escape_unprintable, self.not_asked))} cannot be reached)"
-        unrepaired_text = unknown_text if self.not_asked else "(not fully repaired yet)"
+        names = ", ".join(map(escape_unprintable, self.unreachable_replicas))
+        unknown_text = f"(unknown while {names} cannot be reached)"
+        unrepaired_text = unknown_text if self.unreachable_replicas else "(not fully repaired yet)"
         last_repair = unrepaired_text if self.repaired_at is None else format_age(self.repaired_at, self.now)
         return [
             format_field("Rows", f"{self.row_count - self.tombstone_count:,}"),

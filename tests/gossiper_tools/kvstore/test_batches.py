@@ -17,7 +17,7 @@ def test_clients_that_resubmit_immediately_share_each_batch() -> None:
         await asyncio.sleep(0.02)
         return requests
 
-    async def submit() -> None:
+    async def run_clients() -> None:
         batcher = Batcher(serve, size_of=lambda _: 1, batch_size_max=100, queue_size_max=100)
 
         async def client(number: int) -> None:
@@ -35,5 +35,5 @@ def test_clients_that_resubmit_immediately_share_each_batch() -> None:
             "only the first request may wait for other clients"
         )
 
-    run(submit())
+    run(run_clients())
     assert sizes[2:9] == [10] * 7

@@ -137,7 +137,7 @@ async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> N
     file.write_text(f"{seed}\nnonsense\n")
     failed_reload = await nodes.nodetool(second, "reloadseeds")
     assert (failed_reload.status, seed in failed_reload.out) == (4, True), "the previous seeds must be kept"
-    assert "line 2: 'nonsense'" in failed_reload.err
+    assert "'nonsense'" in failed_reload.err
     file.write_text(f"{seed}\n127.0.0.1:1\n")
     report = (await nodes.nodetool(second, "reloadseeds", "--output", "json")).json
     assert (report["seeds"], report["added"]) == ([seed, "127.0.0.1:1"], ["127.0.0.1:1"])

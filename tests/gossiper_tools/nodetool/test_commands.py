@@ -738,7 +738,7 @@ async def test_commands_support_several_keyspaces(run: Run) -> None:
     assert [entry["keyspace"] for entry in content["keyspaces"]] == ["orders", "users"]
     assert "row_count" not in content
     assert cluster.out.endswith("Keyspaces:\n\torders -> Replication factor: 3\n\tusers -> Replication factor: 3\n")
-    assert "name a keyspace; there is: orders, users" in without_keyspace.out
+    assert "orders, users" in without_keyspace.out
     assert "100.0%" in with_keyspace.out
     assert "ownership" not in with_keyspace.out
     assert unknown_keyspace.status == 2

@@ -139,7 +139,7 @@ async def test_progress_is_printed_periodically_when_only_the_counters_change(
     ]
     async with serve_node(FakeRepairService(updates=[STARTING, *counter_updates, COMPLETED])) as port:
         throttled_result = await repair(port)
-        monkeypatch.setattr(repair_module, "QUIET_SECONDS_MAX", 0.0)
+        monkeypatch.setattr(repair_module, "PROGRESS_INTERVAL_SECONDS", 0.0)
         unthrottled_result = await repair(port)
     assert "Progress" not in throttled_result.out
     lines = [re.sub(TIMESTAMP_PATTERN, "", line) for line in unthrottled_result.out.splitlines()[:5]]

@@ -73,7 +73,7 @@ async def test_repairs_are_listed(run: Run) -> None:
         active = await run(port, "list")
         full_listing = await run(port, "list", "--all")
     ports = "127.0.0.1:7000,127.0.0.1:7001"
-    numbers = "600            1,200       12.06 KiB      127.0.0.1:7000"
+    numbers = "600            1,200          12.06 KiB      127.0.0.1:7000"
     assert (active.status, active.err) == (0, "")
     titles, *lines = active.out.splitlines()
     assert re.split("  +", titles) == [
