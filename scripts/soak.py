@@ -34,7 +34,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: %(default)s)")
     options = parser.parse_args()
     property_test_files = [
-        str(path) for path in sorted((ROOT / "tests").glob("test_*.py")) if "hypothesis" in path.read_text()
+        str(path) for path in sorted((ROOT / "tests").rglob("test_*.py")) if "hypothesis" in path.read_text()
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-m", "not process", "-p", "no:benchmark"]
