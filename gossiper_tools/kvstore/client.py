@@ -128,7 +128,7 @@ class KeyValueClient:
         This example needs a running cluster, such as the one that ``kvstore cluster`` starts.
 
         >>> from gossiper_tools.kvstore import KeyValueClient
-        >>> with KeyValueClient("127.0.0.1:9042") as client:  # doctest: +SKIP
+        >>> with KeyValueClient("127.0.0.1:9042") as client:
         ...     version = client.put(b"city", b"Paris")
         ...     client.get(b"city").value
         b'Paris'

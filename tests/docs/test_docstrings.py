@@ -33,6 +33,9 @@ EXPORTS: dict[str, Any] = {
     or (inspect.isclass(value) and not value.__module__.startswith(("collections", "typing")))
 }
 
+#: An example that connects to the default address is run against a real node on a free port.
+DEFAULT_CLIENT = 'Client("127.0.0.1:9042")'
+
 #: The library creates these classes and passes them to the user, so they need no example.
 RESULTS = {
     "antientropy.FlowPreview",
@@ -46,7 +49,7 @@ RESULTS = {
     "antientropy.RepairInfo",
     "antientropy.tables.Comparison",
     "antientropy.tables.RowDifference",
-    "antientropy.tables.RowLeft",
+    "antientropy.tables.UnrepairedRow",
     "antientropy.tables.TableRepair",
     "gossiper.Answers",
     "gossiper.Explanation",
@@ -115,9 +118,16 @@ def test_classes_document_their_arguments_and_have_an_example(name: str) -> None
 
 
 @pytest.mark.parametrize("name", [name for name, value in EXPORTS.items() if doctest.DocTestFinder().find(value)])
-def test_examples_print_what_they_show(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_print_what_they_show(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     monkeypatch.chdir(tmp_path)
     runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS)
     # The globals are empty, so that an example works as a user would paste it, with its own imports.
     for test in doctest.DocTestFinder().find(EXPORTS[name], globs={}):
+        for example in test.examples:
+            assert doctest.SKIP not in example.options
+            if DEFAULT_CLIENT in example.source:
+                address = request.getfixturevalue("shared_node").clients
+                example.source = example.source.replace(DEFAULT_CLIENT, f"Client({address!r})")
         assert runner.run(test).failed == 0
