@@ -1,74 +1,78 @@
-"""The errors of repair. Unless said otherwise nothing was changed."""
+"""The exceptions of the repair library. Unless stated otherwise, an operation that raises one has changed nothing."""
 
 from __future__ import annotations
 
 
 class AntiEntropyError(Exception):
-    """The root of all errors of this library."""
+    """The base class of all exceptions in this library."""
 
 
 class ConfigError(AntiEntropyError):
-    """The configuration is unusable; ``faults`` lists everything that is wrong with it."""
+    """The configuration is invalid.
 
-    def __init__(self, faults: list[str]) -> None:
-        self.faults = list(faults)
-        super().__init__("; ".join(faults))
+    Args:
+        problems: One message for each invalid setting. The list is available as the attribute of the same name.
+    """
+
+    def __init__(self, problems: list[str]) -> None:
+        self.problems = list(problems)
+        super().__init__("; ".join(problems))
 
 
 class StoreError(AntiEntropyError):
-    """A store refused or failed. No row of the call was applied; the store stays usable."""
+    """A store operation was rejected or failed. No row of the call was applied, and the store remains usable."""
 
 
 class StoreFullError(StoreError):
-    """No room: the disk, a quota or the map is full."""
+    """The store is out of space, because the disk, a quota or the memory map is full."""
 
 
 class StoreReadOnlyError(StoreError):
-    """The directory cannot be made, read or written."""
+    """The store's directory cannot be created, read or written."""
 
 
 class StoreCorruptError(StoreError):
-    """The files are damaged, not ours, or of a format that this version does not know."""
+    """The store's files are corrupt, do not belong to a row store, or have an unknown format."""
 
 
 class StoreInUseError(StoreError):
-    """Another process, or another object of this process, has the store open."""
+    """The store is already open, in this process or in another one."""
 
 
 class StoreClosedError(StoreError):
     """The store or the snapshot has been closed."""
 
 
-class RowRefusedError(StoreError):
-    """A row that no store takes: key too long, value too large, version out of range."""
+class RowRejectedError(StoreError):
+    """A row is invalid for any store, for example because its key, value or version exceeds a limit."""
 
 
 class RepairError(AntiEntropyError):
-    """A repair could not begin or go on."""
+    """A repair could not start or continue."""
 
 
 class RepairRequestError(RepairError):
-    """The request is wrong: a peer that is no replica, an empty range."""
+    """The repair request is invalid, for example because it names an empty range or a peer that is not a replica."""
 
 
 class UnknownKeyspaceError(RepairRequestError):
-    """No store of that name is served here."""
+    """This node has no store for the requested keyspace."""
 
 
 class RepairRunningError(RepairError):
-    """This node already coordinates a repair of that keyspace."""
+    """This node is already coordinating a repair of the keyspace."""
 
 
 class ServiceStoppedError(RepairError):
     """The service has not been started, or has stopped."""
 
 
-class RangeHeldError(RepairError):
-    """Another repair holds an overlapping range.
+class RangeLeasedError(RepairError):
+    """Another repair holds the lease on an overlapping range.
 
     Args:
-        detail: For people.
-        endpoint: The replica that says so; empty: this node.
+        detail: A human-readable description.
+        endpoint: The replica that reported the conflict, or an empty string for this node.
     """
 
     def __init__(self, detail: str, endpoint: str = "") -> None:
@@ -76,12 +80,19 @@ class RangeHeldError(RepairError):
         super().__init__(detail)
 
 
-class TooLongAwayError(RepairError):
-    """This replica was away for longer than tombstones were kept, and may bring deleted rows back."""
+class StaleReplicaError(RepairError):
+    """The replica was offline for longer than tombstones were kept, so repairing it may resurrect deleted rows."""
 
 
 class PeerError(RepairError):
-    """A peer failed, was too slow or broke the protocol: only its pair fails, and no broken message was applied."""
+    """A peer failed, timed out or violated the protocol.
+
+    Only the repair with this peer fails. No part of an invalid message has been applied.
+
+    Args:
+        endpoint: The endpoint of the peer.
+        detail: A human-readable description that continues the sentence "Endpoint <endpoint> ...".
+    """
 
     def __init__(self, endpoint: str, detail: str) -> None:
         self.endpoint = endpoint
@@ -90,8 +101,8 @@ class PeerError(RepairError):
 
 
 class SessionLostError(PeerError):
-    """The peer no longer knows the session: it expired, was taken over, or the peer was restarted. Compare anew."""
+    """The peer lost the session through expiry, takeover or a restart. The range must be compared again."""
 
 
 class PeerMessageError(AntiEntropyError):
-    """A message of a peer is malformed or beyond a limit; refused whole."""
+    """A message from a peer is malformed or exceeds a limit, and was rejected entirely."""

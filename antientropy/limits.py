@@ -1,97 +1,97 @@
-"""Every bound of the repair library, with its reason. Input beyond one is refused whole, never truncated."""
+"""The limits of the repair library, each with its reason. Input that exceeds a limit is rejected, never truncated."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: LMDB keys end at 511 bytes; the token in front of the key takes 8 of them.
+#: The maximum key size. LMDB keys are limited to 511 bytes, of which the token prefix takes 8.
 KEY_BYTES_MAX: Final = 503
-#: A row must fit a chunk with its neighbours' framing; larger values belong in pieces.
+#: The maximum value size. A row must fit into one chunk, so applications have to split larger values.
 VALUE_BYTES_MAX: Final = 512 * 1024
-#: Versions are unsigned 64-bit integers.
+#: The highest row version. Versions are unsigned 64-bit integers.
 VERSION_MAX: Final = 2**64 - 1
-#: Rows in one message stay below 1 MiB, a quarter of gRPC's default receive limit, so that a chunk is applied and
-#: acknowledged in well under a second and little is lost with a connection.
+#: The maximum size of the rows in one message. It is a quarter of gRPC's default receive limit, so that a chunk is
+#: applied and acknowledged in well under a second, and little work is lost if the connection fails.
 CHUNK_BYTES_MAX: Final = 1024 * 1024 - 4 * 1024
-#: Rows in one chunk: bounds the time of one write transaction where rows are tiny.
+#: The maximum number of rows in a received chunk. It bounds the duration of a write transaction when rows are tiny.
 CHUNK_ROWS_MAX: Final = 4_096
-#: Rows in a chunk that is sent. No step on them takes a millisecond, so that the application's threads do not wait long
-#: for the interpreter.
+#: The maximum number of rows in a chunk that this node sends. Each processing step then takes less than a millisecond,
+#: so application threads do not wait long for the GIL.
 CHUNK_ROWS_SENT_MAX: Final = 256
-#: Rows that a store is given at once: a few chunks, as each transaction costs an fsync.
+#: The number of rows that are passed to a store in one call. It spans several chunks, as each commit costs an fsync.
 ROWS_PER_COMMIT: Final = 2_048
-#: Rows in one chunk of row digests: 32 bytes each make 512 KiB.
+#: The maximum number of rows in one chunk of row digests, which is 512 KiB at 32 bytes per row.
 DIGESTS_PER_CHUNK_MAX: Final = 16_384
-#: Nodes in one request: their children's hashes make an answer of 512 KiB.
+#: The maximum number of tree nodes in one request. The hashes of their children take 512 KiB.
 NODES_PER_REQUEST_MAX: Final = 4_096
-#: Tokens in one request for rows: 128 KiB; little is lost with a page.
+#: The maximum number of tokens in one request for rows (128 KiB), so that a failed request is cheap to repeat.
 TOKENS_PER_REQUEST_MAX: Final = 16_384
-#: Rows that one request has sized for a preview: read from a slow disk, they still are far below a deadline.
+#: The maximum number of rows that a preview measures per request. Even a slow disk reads them well within the deadline.
 ROWS_PER_MEASURE_MAX: Final = 2_048
-#: Rows in one push: the same on the other way.
+#: The maximum number of rows in one push, so that a failed push is cheap to repeat.
 ROWS_PER_PUSH_MAX: Final = 16_384
-#: About so many bytes in one push: a stream that was cut off is repeated from its beginning.
+#: The approximate maximum size of one push. An interrupted stream is repeated from its start.
 PUSH_BYTES_MAX: Final = 16 * 1024 * 1024
-#: Differing rows held in memory at once (about 80 bytes each); the rest follows in the next pass.
+#: The maximum number of differing rows held in memory, at about 80 bytes each. The next pass finds the rest.
 DIFFERENCE_ROWS_MAX: Final = 1_000_000
-#: 16**5 leaves: a tree of 27 MB, a hundred rows a leaf at a hundred million rows.
+#: The maximum tree depth. With 16**5 leaves, a tree takes 27 MB and has 100 rows per leaf at 100 million rows.
 TREE_DEPTH_MAX: Final = 5
-#: As a keyspace of Cassandra, generously.
+#: The maximum size of a keyspace name, which is well above Cassandra's limit.
 KEYSPACE_BYTES_MAX: Final = 255
-#: A replica set is a handful of nodes; more is a mistake in the caller.
+#: The maximum number of replicas of a range. A replica set has a handful of nodes, so more indicates a caller's bug.
 REPLICAS_MAX: Final = 64
-#: Updates that wait for a slow listener; beyond it the repair waits too.
+#: The maximum number of updates queued for a slow listener. When the queue is full, the repair waits.
 UPDATES_QUEUED_MAX: Final = 256
-#: Changes that wait to be taken into tree and sketches; who writes then takes them in: one or two milliseconds.
+#: The maximum number of changes queued for the index. Beyond it, the writer applies them, which takes 1 to 2 ms.
 PENDING_CHANGES_MAX: Final = 1_024
-#: Bytes of a mark: 256 versions, or a bitmap and some numbers for each of 256 buckets, with room to spare.
-MARK_BYTES_MAX: Final = 64 * 1024
-#: Bytes of the name of a mark.
-MARK_NAME_BYTES_MAX: Final = 64
-#: Simultaneous LMDB read transactions: each worker thread and each snapshot takes a slot of 64 bytes.
+#: The maximum size of a metadata value. It leaves ample room for a bitmap and a few numbers for each of 256 buckets.
+METADATA_BYTES_MAX: Final = 64 * 1024
+#: The maximum size of a metadata name, encoded as UTF-8.
+METADATA_NAME_BYTES_MAX: Final = 64
+#: The maximum number of concurrent LMDB read transactions. Each worker thread and each snapshot uses a 64-byte slot.
 LMDB_READERS_MAX: Final = 512
-#: Address space that one store may grow into; LMDB maps it, but takes disk only for pages in use.
+#: The default size of a store's memory map. LMDB reserves this address space, but uses disk only for allocated pages.
 LMDB_MAP_BYTES: Final = 64 * 1024**3
-#: Rows that one call of ``scan`` or ``get_many`` may ask for.
+#: The maximum number of rows that one call to ``scan`` or ``get_many`` may request.
 ROWS_PER_READ_MAX: Final = 100_000
-#: What would be logged again and again, such as refusals of one kind, is one line in this time.
+#: The minimum interval between repeated log lines of the same kind, such as rejections for one reason.
 LOG_INTERVAL_SECONDS: Final = 60.0
-#: Repairs that have ended and are remembered: a year of one a day and some hundreds by hand; about 1 kB each.
+#: The number of finished repairs to keep, at about 1 kB each. It covers a year of daily repairs plus manual ones.
 HISTORY_REPAIRS_MAX: Final = 1_000
-#: Lines of the record of repairs, after which it is written anew without what is of no use any more.
-RECORD_LINES_MAX: Final = 10_000
-#: Differing rows that one pass finds and moves, an updated one counted twice: 6 MB here.
+#: The number of lines after which the repair history file is compacted.
+HISTORY_LINES_MAX: Final = 10_000
+#: The maximum number of differing rows that one pass finds and streams (6 MB). An updated row counts twice.
 PASS_ROWS_MAX: Final = 100_000
-#: Bytes of rows that one pass moves: seconds of a fast network.
+#: The maximum size of the rows that one pass streams, which takes seconds on a fast network.
 PASS_BYTES_MAX: Final = 256 * 1024 * 1024
-#: Lines about single steps of one repair: a page or two for people; some thousands would bury what matters.
+#: The maximum number of detail messages per repair. More than a page or two would bury the important ones.
 DETAIL_LINES_MAX: Final = 50
-#: Tombstones removed in one transaction: milliseconds, so that foreground writes hardly notice.
+#: The maximum number of tombstones purged at a time. This takes milliseconds, so it barely delays foreground writes.
 PURGE_ROWS_PER_SLICE_MAX: Final = 2_000
-#: Keys that a preview shows for each direction.
+#: The maximum number of keys that a preview shows for each direction.
 PREVIEW_KEYS_MAX: Final = 10
-#: A version so far ahead of the own clock is not of a write under way, but of a wrong clock.
+#: The tolerated clock skew. A version further ahead of the local clock comes from a wrong clock, not a recent write.
 CLOCK_AHEAD_SECONDS_MAX: Final = 60.0
-#: Sessions that have closed and whose last answer is remembered, a few hundred bytes each: messages of theirs that come
-#: late or again are told from those of a session that was lost.
+#: The number of closed sessions whose last reply is remembered, at a few hundred bytes each. This distinguishes their
+#: late or duplicate messages from those of a lost session.
 FINISHED_SESSIONS_MAX: Final = 1_024
-#: Sessions open at once, with and without snapshots: leases of disjoint ranges of all keyspaces.
+#: The maximum number of open sessions, with or without a snapshot, across all keyspaces. Each leases a disjoint range.
 SERVED_SESSIONS_MAX: Final = 256
-#: The greatest age of a lease: a terabyte takes some hours. Who holds a range for longer only blocks the others.
+#: The maximum age of a lease. Repairing a terabyte takes a few hours, so an older lease only blocks other repairs.
 LEASE_AGE_SECONDS_MAX: Final = 24 * 3600.0
-#: All rows are read again within a week, as in Riak.
+#: The period within which the scrub rereads all rows. Riak also uses one week.
 SCRUB_PERIOD_SECONDS: Final = 7 * 24 * 3600.0
-#: How far the seed epoch of a peer may be ahead: each step is one rotation by the scrub, so more is a broken peer.
+#: The maximum lead of a peer's hash epoch. Each rebuild by the scrub adds one, so a larger lead means a faulty peer.
 EPOCH_STEP_MAX: Final = 1_000
-#: Repaired ranges that a node tells when it is asked: it coordinates the repairs of its own tokens, 256 at most.
+#: The maximum number of repaired ranges that a node reports. It coordinates repairs for at most 256 tokens of its own.
 REPAIRED_RANGES_MAX: Final = 1_024
-#: Symbols in one request: at 22 bytes each an answer of 900 kB, below a quarter of gRPC's default receive limit.
+#: The maximum number of symbols in one request. The reply takes 900 kB, under a quarter of gRPC's default limit.
 SYMBOLS_PER_REQUEST_MAX: Final = 40_960
-#: Symbols of one sketch: enough for 12,000 differing rows of one bucket; beyond that the tree is descended.
+#: The maximum number of symbols in one sketch, enough for 12,000 differing rows. Beyond it, the tree is descended.
 SYMBOLS_PER_SKETCH_MAX: Final = 16_384
-#: Nodes whose children's hashes are sent at once (64 kB): if all differ, the answer has 16 times that, 1 MiB.
+#: The maximum number of nodes whose child hashes are sent in one request (64 kB). If all differ, the reply takes 1 MiB.
 HASH_NODES_PER_REQUEST_MAX: Final = 1_024
-#: Rows listed in one answer: with digests 1 MiB. Rows of one token stay together; one row more says that it has others.
-ROWS_LISTED_PER_ANSWER_MAX: Final = 32_768
-#: Requests of one search for differences. A million rows listed take some dozens; a peer that leads on for ever ends.
+#: The maximum number of rows listed in one reply (1 MiB with digests). One extra row signals that a token overflows it.
+ROWS_LISTED_PER_REPLY_MAX: Final = 32_768
+#: The maximum number of requests in one search, so that a peer cannot prolong it forever. A million rows need dozens.
 LOCATE_REQUESTS_MAX: Final = 4_096

@@ -29,7 +29,7 @@ from antientropy.metrics import RepairMetrics
 from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.replica.watermarks import initialize_watermarks
-from antientropy.stores.base import quarantining, rereading
+from antientropy.stores.base import as_quarantining_store, as_scrubbing_reader
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -142,7 +142,7 @@ class Maintenance:
             logger.warning("keyspace %s: rolled back a write fence that was set while the clock was ahead", keyspace)
         await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
         watermarks = await in_thread(self._executor, watermark_store.read)
-        highest_version = max(int(watermarks.repaired.max()), int(watermarks.floors.max()))
+        highest_version = max(int(watermarks.repaired.max()), int(watermarks.purge_watermarks.max()))
         if config.version_time is not None and highest_version > max(self._logged_version, version_max):
             self._logged_version = highest_version
             logger.error(
@@ -177,7 +177,7 @@ class Maintenance:
     def _purge_batch(self, keyspace: str, purge_limits: tombstones.Versions) -> int:
         store = self._replicas[keyspace].store
         purge_watermarks = (
-            self._peer_service.watermarks[keyspace].read().purged(purge_limits, self._config.purge).floors
+            self._peer_service.watermarks[keyspace].read().with_purge(purge_limits, self._config.purge).purge_watermarks
         )
         removed_count = (
             store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX)
@@ -192,7 +192,9 @@ class Maintenance:
         """Return, for each bucket, the version below which tombstones may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
-            return tombstones.compute_time_based_watermarks(self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds)
+            return tombstones.compute_time_based_watermarks(
+                self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds
+            )
         local_ranges = self._membership.ranges(keyspace)
         purgeable_ranges = [
             (overlap, entry.acknowledged_version)
@@ -279,13 +281,13 @@ def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
     rows_read, corrupt_keys = 0, list[bytes]()
     reader = replica.store.read()
     try:
-        verifier = rereading(reader)
-        for batch in () if verifier is None else verifier.reread(node_range(BUCKET_LEVEL, bucket)):
+        verifier = as_scrubbing_reader(reader)
+        for batch in () if verifier is None else verifier.scrub(node_range(BUCKET_LEVEL, bucket)):
             rows_read += batch.rows
-            corrupt_keys += batch.damaged
+            corrupt_keys += batch.corrupt_ids
     finally:
         reader.close()
-    store = quarantining(replica.store)
+    store = as_quarantining_store(replica.store)
     if corrupt_keys and store is not None:
         quarantined_count = store.quarantine(corrupt_keys)
         logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", quarantined_count)

@@ -262,7 +262,9 @@ class RepairService:
         if ask_peers:
             peer_entries, unreachable = await fetch_peer_histories(self._transport, self._membership, keyspace)
             repaired_ranges += peer_entries
-        purge_watermarks = (await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)).floors
+        purge_watermarks = (
+            await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)
+        ).purge_watermarks
         return summarize_ranges(
             keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable
         )

@@ -27,14 +27,14 @@ from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair import (
     Compare,
-    End,
+    DiffResult,
+    Finish,
     Locate,
-    Located,
-    Move,
     PassLimits,
     Rebuild,
     SessionStateMachine,
     Step,
+    Stream,
     Wait,
 )
 from antientropy.core.rows import RowSums
@@ -79,7 +79,7 @@ class SessionWatermarks:
 class SessionResult:
     """The outcome of one repair session."""
 
-    end: End
+    end: Finish
     peers: tuple[str, ...]
     """The peers that participated until the end."""
     failures: Mapping[str, str]
@@ -208,16 +208,16 @@ class RepairSession:
     async def _run_steps(self) -> SessionResult:
         counted_differing = counted_conflicting = 0
         while True:
-            step = self._state_machine.next(self._context.clock())
+            step = self._state_machine.next_step(self._context.clock())
             rows_differing, rows_conflicting = self._state_machine.rows_differing, self._state_machine.rows_conflicting
             self._progress.add_differences(
                 rows_differing=rows_differing - counted_differing,
                 rows_conflicting=rows_conflicting - counted_conflicting,
             )
             counted_differing, counted_conflicting = rows_differing, rows_conflicting
-            if not isinstance(step, End):
+            if not isinstance(step, Finish):
                 await self._execute_step(step)
-            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure(step.left):
+            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure(step.remaining):
                 return await self._build_result(step)
 
     async def _execute_step(self, step: Step) -> None:
@@ -228,7 +228,7 @@ class RepairSession:
                 await self._compare(peers)
             case Locate(peers, with_digests):
                 await self._locate(peers, with_digests=with_digests)
-            case Move(plan, complete_to):
+            case Stream(plan, complete_to):
                 await self._stream_rows(plan, complete_to)
             case Wait(seconds):
                 await asyncio.sleep(seconds)
@@ -236,17 +236,17 @@ class RepairSession:
                 self._progress.report(f"{reason}: rebuilding the index with a new hash seed")
                 await rebuild_index(self._context.replica, self._context.replica.epoch + 1, self._progress)
 
-    async def _build_result(self, end: End) -> SessionResult:
+    async def _build_result(self, end: Finish) -> SessionResult:
         state_machine = self._state_machine
         self._progress.add_session_totals(
-            pairs_compared=len(state_machine.live),
+            pairs_compared=len(state_machine.active_peers),
             pairs_equal=state_machine.pairs_equal,
             # Requests to different peers run concurrently, so only the longest chain counts.
             round_trips=max((client.request_count for client in self._clients.values()), default=0),
         )
         return SessionResult(
             end=end,
-            peers=tuple(state_machine.live),
+            peers=tuple(state_machine.active_peers),
             failures=state_machine.failures,
             session=self._session_id,
             differences=state_machine.rows_differing,
@@ -283,7 +283,7 @@ class RepairSession:
             await rebuild_index(context.replica, max(newer_epochs.values()), self._progress)
         elif not (await self._wait_for_unready_peers() or await self._adopt_peer_watermarks()):
             for endpoint, result in self._compare_results.items():
-                self._state_machine.compared(endpoint, equal=result.equal)
+                self._state_machine.record_comparison(endpoint, equal=result.equal)
                 if result.equal:
                     self._progress.report_detail(
                         f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
@@ -321,7 +321,7 @@ class RepairSession:
             watermark_store.raise_fence(self._session_id, self._range, self._watermarks.repaired_version)
         if not self._context.options.force:
             self._purge_watermarks = np.where(
-                tombstones.overlapping_buckets(self._range), watermark_store.read().floors, np.uint64(0)
+                tombstones.overlapping_buckets(self._range), watermark_store.read().purge_watermarks, np.uint64(0)
             )
 
     async def _wait_for_unready_peers(self) -> bool:
@@ -343,7 +343,7 @@ class RepairSession:
                 self._progress.report(f"Waiting: {'; '.join(reasons.values())}")
         if now - readiness_wait.changed_at > self._context.config.not_ready_wait_seconds:
             for endpoint, reason in reasons.items():
-                self._state_machine.failed(endpoint, f"cannot participate: {reason}")
+                self._state_machine.mark_failed(endpoint, f"cannot participate: {reason}")
         await asyncio.sleep(_NOT_READY_POLL_SECONDS)
         return True
 
@@ -378,15 +378,15 @@ class RepairSession:
             for endpoint, purge_watermarks in higher_watermarks.items()
             if bool((purge_watermarks > repaired_watermarks).any())
         ]
-        if 2 * len(suspect_peers) <= len(self._state_machine.live):
+        if 2 * len(suspect_peers) <= len(self._state_machine.active_peers):
             for endpoint in suspect_peers:
                 del higher_watermarks[endpoint]
-                self._state_machine.failed(
+                self._state_machine.mark_failed(
                     endpoint, "reports purging tombstones that other replicas have not repaired yet"
                 )
         for endpoint in higher_watermarks:
             self._state_machine.retry_peer(endpoint, "keeps raising its purge watermark")
-        self._purge_watermarks = tombstones.merged(local_watermarks, *higher_watermarks.values())
+        self._purge_watermarks = tombstones.merge_versions(local_watermarks, *higher_watermarks.values())
         return bool(higher_watermarks)
 
     # --- finding differences ---
@@ -416,7 +416,7 @@ class RepairSession:
                 result = await self._locate_with(client, snapshot, with_digests=with_digests)
             except PeerMessageError as error:
                 raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
-            self._state_machine.located(client.endpoint, result)
+            self._state_machine.record_diff(client.endpoint, result)
             self._progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(result.difference)} rows "
                 f"out of sync for {context.keyspace}"
@@ -424,7 +424,7 @@ class RepairSession:
 
         await self._run_for_each_peer(peers, locate)
 
-    async def _locate_with(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> Located:
+    async def _locate_with(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> DiffResult:
         context, result = self._context, self._compare_results[client.endpoint]
         salt = context.random.getrandbits(_SALT_BITS)
 
@@ -451,11 +451,11 @@ class RepairSession:
                 await context.run_in_thread(locator.feed, response)
         async with self._snapshot_lock:
             difference = await context.run_in_thread(lambda: locator.difference)
-        self._progress.add_strategies(locator.found_by)
+        self._progress.add_strategies(locator.rows_by_strategy)
         is_complete = locator.complete_to == TOKEN_MAX
         # A write between the root comparison and the snapshot may have brought the replicas in sync.
         is_root_unchanged = snapshot.root == self._root
-        return Located(
+        return DiffResult(
             difference,
             complete_to=locator.complete_to,
             with_digests=with_digests,
@@ -480,7 +480,7 @@ class RepairSession:
         if plan is None or self._snapshot is None:
             return True
         snapshot = self._snapshot
-        live_peers = self._state_machine.live
+        live_peers = self._state_machine.active_peers
         flows: dict[tuple[str, str], RowSums] = {}
         try:
             for transfer in plan.transfers:
@@ -494,7 +494,7 @@ class RepairSession:
                 endpoints = [context.local_endpoint, *live_peers]
                 flows[endpoints[transfer.source], endpoints[transfer.target]] = sums
         except PeerError as error:
-            self._state_machine.failed(error.endpoint, error.detail)
+            self._state_machine.mark_failed(error.endpoint, error.detail)
             self._state_machine.restart()
             return False
         for (source, target), sums in flows.items():
@@ -512,9 +512,9 @@ class RepairSession:
         self._progress.start_streaming_pass(
             plan.copies, start_fraction + (end_fraction - start_fraction) * _STREAMING_FRACTION * range_fraction
         )
-        clients = [self._clients[endpoint] for endpoint in self._state_machine.live]
+        clients = [self._clients[endpoint] for endpoint in self._state_machine.active_peers]
         sync_task = SyncTask(self._context, self._progress, self._state_machine, clients, self._open_session)
-        self._state_machine.moved(all_delivered=await sync_task.run(plan))
+        self._state_machine.record_streamed(all_delivered=await sync_task.run(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
         """Open a session on a peer that is in sync with this node, because it accepts rows only within a session."""
@@ -541,7 +541,7 @@ class RepairSession:
             except SessionLostError as error:
                 self._state_machine.retry_peer(client.endpoint, error.detail)
             except PeerError as error:
-                self._state_machine.failed(client.endpoint, error.detail)
+                self._state_machine.mark_failed(client.endpoint, error.detail)
 
         await run_concurrently(run_step(self._clients[endpoint]) for endpoint in peers)
 
@@ -582,7 +582,7 @@ class RepairSession:
 
 
 def _measure_local_rows(snapshot: ReplicaSnapshot, tokens: NDArray[np.uint64]) -> RowSums:
-    return RowSums.of(snapshot.rows_at(tokens.tolist()))
+    return RowSums.from_rows(snapshot.rows_at(tokens.tolist()))
 
 
 async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:

@@ -1,1 +1,1 @@
-"""Decides; no I/O, no clock, no randomness of its own, no asyncio, no protobuf."""
+"""The repair algorithms, which have no I/O, clock or source of randomness, and do not use asyncio or protobuf."""

@@ -1,8 +1,10 @@
-"""The hashes of repair: the token of a key, the digest of a row, the hash of a tree node.
+"""The hash functions for key tokens, row digests and tree nodes.
 
-XOR of digests is only safe with a non-linear hash (CRC32 and XOR let regular changes of several rows cancel out), and
-only with lengths in front of variable fields (``x0|y`` must not equal ``x|0y``). Callers use these functions through
-the module, so that a test can make tokens collide.
+Combining digests with XOR is safe only under two conditions. The hash must be non-linear, because with CRC32 similar
+changes to several rows cancel out. Variable-length fields must have a length prefix, so that ``x0|y`` differs from
+``x|0y``.
+
+Call these functions through the module instead of importing them, so that tests can patch them to force collisions.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-#: Changes with any change of the functions below or of the meaning of a tree node; replicas that differ in it refuse.
+#: The version of these hash functions and of the tree node format. Replicas with different versions reject each other.
 HASH_VERSION: Final = 2
 DIGEST_BYTES: Final = 16
 EMPTY_DIGEST: Final = bytes(DIGEST_BYTES)
@@ -25,26 +27,42 @@ _LENGTH: Final = struct.Struct("<I")
 _MIX_1: Final = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2: Final = np.uint64(0x94D049BB133111EB)
 _MIX_3: Final = np.uint64(0x9E3779B97F4A7C15)
-_EVERY_BIT: Final = (2**64 - 1, 2**64 - 1)
-#: Rows whose columns stay in the cache while they are mixed.
-_PIECE: Final = 16_384
-#: Bits of an epoch digest that are kept, high half and low half; a test cuts them to force collisions.
+_FULL_MASK: Final = (2**64 - 1, 2**64 - 1)
+#: The number of rows that are mixed at a time, so that their columns stay in the CPU cache.
+_BLOCK_ROWS: Final = 16_384
+#: The masks for the high and low halves of an epoch digest. Tests narrow them to force collisions.
 EPOCH_DIGEST_MASK: tuple[int, int] = (2**64 - 1, 2**64 - 1)
-#: An epoch is a small number: it travels with every comparison of roots.
+#: The highest hash epoch. Epochs are kept small because they are sent with root comparisons.
 EPOCH_MAX: Final = 2**32 - 1
 
 
 def token_of(key: bytes) -> int:
-    """Where a key lies on the token line: xxh3_64, 0 to 2**64 - 1."""
+    """Return the token of a key, which determines the range that its row belongs to.
+
+    Args:
+        key: The row key.
+
+    Returns:
+        The XXH3 64-bit hash of the key, from 0 to 2**64 - 1.
+    """
     return xxhash.xxh3_64_intdigest(key)
 
 
 def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int = 0) -> bytes:
-    """16 bytes over key, version, tombstone flag and value; their first bit is the tombstone flag.
+    """Return the digest of a row.
 
-    Of two rows with one key, the greater (version, digest) wins: total, by content, and a deletion wins a tie.
-    A tombstone has no value: whatever is given is hashed, so stores refuse a tombstone that carries one. Stored
-    digests have seed 0; what is compared is seeded anew from them, see :func:`epoch_digests`.
+    Of two rows with the same key, the one with the higher (version, digest) wins. This order is total and depends only
+    on content. The first bit of the digest is the tombstone flag, so a deletion wins a tie.
+
+    Args:
+        key: The row key.
+        version: The row version, from 0 to 2**64 - 1.
+        deleted: Whether the row is a tombstone.
+        value: The row value. It is hashed even for a tombstone, which is why stores reject tombstones with a value.
+        seed: The hash seed. Stored digests use 0, and are mixed with the hash epoch before they are compared.
+
+    Returns:
+        A 16-byte digest based on XXH3-128.
     """
     head = _LENGTH.pack(len(key)) + key + _TAIL.pack(version, deleted)
     digest = xxhash.xxh3_128_digest(head + xxhash.xxh3_128_digest(value), seed)
@@ -53,47 +71,47 @@ def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int 
 
 
 def digest_columns(digests: bytes) -> NDArray[np.uint64]:
-    """Concatenated digests (16 bytes each, big-endian) as columns of shape (n, 2): high half, low half."""
+    """Convert concatenated 16-byte big-endian digests to an array of high and low halves. Shape (n, 2)."""
     columns: NDArray[np.uint64] = np.frombuffer(digests, dtype=">u8").astype(np.uint64).reshape(-1, 2)
     return columns
 
 
 def digest_bytes(digests: NDArray[np.uint64]) -> bytes:
-    """The inverse of :func:`digest_columns`."""
+    """Convert digests of shape (n, 2) to concatenated bytes. This is the inverse of :func:`digest_columns`."""
     return digests.astype(">u8").tobytes()
 
 
 def epoch_digests(digests: NDArray[np.uint64], epoch: int) -> NDArray[np.uint64]:
-    """Stored digests, shape (n, 2), under a seed epoch: what the nodes of a tree XOR. The tombstone flag is gone.
+    """Return stored digests of shape (n, 2) mixed with a hash epoch, ready to be combined in tree nodes.
 
-    For each epoch a bijection of 128 bits that is not linear (an unbalanced Feistel network of splitmix64's steps), so
-    two sets of rows whose XOR is equal by chance under one epoch differ under the next, and rotating the epoch needs no
-    values. Replicas compare under one epoch. Works through cache-sized pieces.
+    Each epoch defines a non-linear bijection on 128 bits: an unbalanced Feistel network of splitmix64 steps. Two sets
+    of rows whose XOR collides in one epoch therefore differ in the next, and changing the epoch does not require
+    reading any values. Replicas must use the same epoch to compare. The result does not preserve the tombstone flag.
     """
-    seed_high = _scrambled(2 * epoch + 1)
-    seed_low = _scrambled(2 * epoch + 2)
+    seed_high = _derive_seed(2 * epoch + 1)
+    seed_low = _derive_seed(2 * epoch + 2)
     mixed = np.empty((len(digests), 2), np.uint64)
-    for start in range(0, len(digests), _PIECE):
-        high = digests[start : start + _PIECE, 0] ^ seed_high
-        low = digests[start : start + _PIECE, 1] ^ seed_low
-        low += _finalized(high)
-        high ^= _finalized(low)
-        low += _finalized(high)
-        high ^= _finalized(low)
-        mixed[start : start + _PIECE, 0] = high
-        mixed[start : start + _PIECE, 1] = low
-    if EPOCH_DIGEST_MASK != _EVERY_BIT:
+    for start in range(0, len(digests), _BLOCK_ROWS):
+        high = digests[start : start + _BLOCK_ROWS, 0] ^ seed_high
+        low = digests[start : start + _BLOCK_ROWS, 1] ^ seed_low
+        low += _finalize(high)
+        high ^= _finalize(low)
+        low += _finalize(high)
+        high ^= _finalize(low)
+        mixed[start : start + _BLOCK_ROWS, 0] = high
+        mixed[start : start + _BLOCK_ROWS, 1] = low
+    if EPOCH_DIGEST_MASK != _FULL_MASK:
         mixed &= np.array(EPOCH_DIGEST_MASK, np.uint64)
     return mixed
 
 
-def _scrambled(number: int) -> np.uint64:
-    """A seed from a small number, by splitmix64."""
-    return np.uint64(_finalized(np.array([number * int(_MIX_3) % 2**64], np.uint64))[0])
+def _derive_seed(number: int) -> np.uint64:
+    """Derive a 64-bit seed from a small number, using splitmix64."""
+    return np.uint64(_finalize(np.array([number * int(_MIX_3) % 2**64], np.uint64))[0])
 
 
-def _finalized(column: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """splitmix64's finalizer, without its last shift."""
+def _finalize(column: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Apply the splitmix64 finalizer, without its last shift."""
     mixed = column >> np.uint64(30)
     mixed ^= column
     mixed *= _MIX_1
@@ -103,9 +121,9 @@ def _finalized(column: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def node_hashes(high: NDArray[np.uint64], low: NDArray[np.uint64], counts: NDArray[np.int64]) -> NDArray[np.uint64]:
-    """8 bytes for each tree node, for the wire: digest and count mixed non-linearly (splitmix64's steps).
+    """Return an 8-byte hash for each tree node, mixing its digest and row count with splitmix64 steps.
 
-    The count keeps rows that cancel each other out in the XOR visible.
+    Including the count exposes rows that cancel each other out in the XOR.
     """
     mixed: NDArray[np.uint64] = high ^ (counts.astype(np.uint64) * _MIX_3)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * _MIX_1

@@ -1,7 +1,7 @@
-"""What is kept over the rows of a store so that nobody has to scan it: hash tree and sketches, under one seed epoch.
+"""The repair index of a store: a hash tree and sketches that let replicas be compared without a scan.
 
-They are over the same rows at every moment, so they are changed, cut and compared together. Both sides of a search for
-differences read them, and the rows below some of their nodes, from a snapshot (:class:`Searched`).
+The tree and the sketches always cover the same rows and use the same hash epoch, so they are updated, restricted and
+compared together. During a search for differences, both replicas read them from a :class:`SearchSnapshot`.
 """
 
 from __future__ import annotations
@@ -14,122 +14,123 @@ import numpy as np
 
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, RowDigests
-from antientropy.core.sketch import SYMBOLS_KEPT, Indices, SketchBank, Symbols, spans_of, symbols_of
-from antientropy.core.tokens import BUCKET_LEVEL, TOKEN_MAX, TokenRange, edges_of, nodes_above, ranges_below
-from antientropy.limits import ROWS_LISTED_PER_ANSWER_MAX
+from antientropy.core.sketch import PRECOMPUTED_SYMBOLS, Indices, SketchBank, Symbols, compute_symbols, expand_spans
+from antientropy.core.tokens import BUCKET_LEVEL, TOKEN_MAX, TokenRange, find_edges, nodes_for_tokens, ranges_for_nodes
+from antientropy.limits import ROWS_LISTED_PER_REPLY_MAX
 
 
 @dataclass(slots=True, eq=False)
 class Index:
-    """Tree and sketches. Not thread-safe: whoever keeps it serialises changes and hands out copies."""
+    """A hash tree and sketches of the same rows. It is not thread-safe, so its owner must serialize updates."""
 
     tree: HashTree
     bank: SketchBank
 
     @classmethod
     def empty(cls, depth: int, epoch: int) -> Index:
-        """Over no rows."""
+        """Return an index without any rows."""
         return cls(HashTree(depth, epoch=epoch), SketchBank(epoch))
 
     @property
     def epoch(self) -> int:
-        """The seed epoch of all hashes."""
+        """The hash epoch of the tree and the sketches."""
         return self.tree.epoch
 
     @property
     def depth(self) -> int:
-        """Levels of the tree below its root."""
+        """The number of tree levels below the root."""
         return self.tree.depth
 
-    def fold(self, changes: Changes) -> None:
-        """Take changes in."""
+    def apply_changes(self, changes: Changes) -> None:
+        """Update the index with added and removed rows."""
         if not len(changes):
             return
         order = np.argsort(changes.tokens, kind="stable")
         tokens, signs = changes.tokens[order], changes.signs[order]
-        self.tree.fold(tokens, changes.digests[order], signs)
-        self.bank.fold(tokens, changes.versions[order], signs)
+        self.tree.apply_changes(tokens, changes.digests[order], signs)
+        self.bank.apply_changes(tokens, changes.versions[order], signs)
 
-    def fold_rows(self, rows: RowDigests) -> None:
-        """Take rows in that came, in token order."""
-        self.tree.fold(rows.tokens, rows.digests, np.ones(len(rows), np.int8))
-        self.bank.fold(rows.tokens, rows.versions, None)
+    def add_rows(self, rows: RowDigests) -> None:
+        """Add rows, which should be in token order."""
+        self.tree.apply_changes(rows.tokens, rows.digests, np.ones(len(rows), np.int8))
+        self.bank.apply_changes(rows.tokens, rows.versions, None)
 
     def copy(self) -> Index:
-        """An independent copy."""
+        """Return an independent copy."""
         return Index(self.tree.copy(), self.bank.copy())
 
     def edges(self, token_range: TokenRange) -> list[TokenRange]:
-        """The parts of a range whose rows :meth:`trim` must be given, at most two."""
-        return edges_of(token_range, min(self.depth, BUCKET_LEVEL))
+        """Return the parts of a range whose rows :meth:`trim` needs. There are at most two."""
+        return find_edges(token_range, min(self.depth, BUCKET_LEVEL))
 
-    def cut(self, token_range: TokenRange) -> Index:
-        """An independent copy of what lies around a range: the first step of a restriction, which reads no rows."""
-        return Index(self.tree.cut(token_range), self.bank.copy())
+    def copy_range(self, token_range: TokenRange) -> Index:
+        """Return a copy of the part that overlaps a range, without reading any rows. Call :meth:`trim` on it next."""
+        return Index(self.tree.copy_range(token_range), self.bank.copy())
 
     def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
-        """The second step: make a :meth:`cut` the index of the rows of the range. ``edge_rows``: all of its edges."""
+        """Restrict the result of :meth:`copy_range` to its range, given all rows in the :meth:`edges` of the range."""
         if not token_range.is_full:
-            self.tree.trim(token_range, _within(edge_rows, self.tree.edges(token_range)))
-            self.bank = self.bank.restricted(token_range, _within(edge_rows, self.bank.edges(token_range)))
+            self.tree.trim(token_range, _filter_rows(edge_rows, self.tree.edges(token_range)))
+            self.bank = self.bank.restrict_to(token_range, _filter_rows(edge_rows, self.bank.edges(token_range)))
 
-    def same_as(self, other: Index) -> bool:
-        """Whether both are over the same rows, as far as can be told."""
-        return self.tree.epoch == other.tree.epoch and self.tree.same_as(other.tree) and self.bank.same_as(other.bank)
+    def equals(self, other: Index) -> bool:
+        """Return True if `other` has the same epoch, tree nodes and symbols."""
+        return self.tree.epoch == other.tree.epoch and self.tree.equals(other.tree) and self.bank.equals(other.bank)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of memory that it takes."""
+        """The memory that the index uses, in bytes."""
         return self.tree.nbytes + self.bank.nbytes
 
 
-def _within(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:
-    """The rows in some ranges."""
+def _filter_rows(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:
+    """Return the rows that are in any of `ranges`."""
     keep = np.zeros(len(rows), np.bool_)
     for part in ranges:
-        keep |= part.holds(rows.tokens)
+        keep |= part.contains_each(rows.tokens)
     return rows.take(keep)
 
 
-class Searched(Protocol):
-    """The rows to search: tree, sketch and rows of a range at one point in time."""
+class SearchSnapshot(Protocol):
+    """The tree, sketches and rows of a range at one point in time, as needed to search for differences."""
 
     @property
     def tree(self) -> HashTree:
-        """The tree of exactly the rows of the range."""
+        """The hash tree of exactly the rows in the range."""
         ...
 
     @property
     def sketch(self) -> SketchBank:
-        """The sketch of exactly the rows of the range."""
+        """The sketches of exactly the rows in the range."""
         ...
 
     @property
     def token_range(self) -> TokenRange:
-        """The range."""
+        """The range that the snapshot covers."""
         ...
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Digests of all rows of some ranges (ascending, disjoint), in token order, in bounded batches."""
+        """Yield the digests of all rows in ascending, disjoint ranges, in token order and in bounded batches."""
         ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Page:
-    """Rows of some nodes in token order, complete up to token ``last``."""
+    """One page of a row listing, in token order and complete up to token ``last``."""
 
     rows: RowDigests
     last: int
 
 
-def list_rows(snapshot: Searched, bits: int, nodes: Indices, token: int) -> Page:
-    """The rows of some nodes from ``token`` on, bounded by what an answer holds; rows of one token stay together.
+def list_rows(snapshot: SearchSnapshot, bits: int, nodes: Indices, token: int) -> Page:
+    """Return one page of the rows of `nodes`, starting at `token`.
 
-    Where these alone are too many, the list is of the first ones, see :func:`is_crowded`.
+    Rows that share a token are never split across pages. If a single token has more rows than fit, the page contains
+    only the first of them, which :func:`is_overflowing` detects.
     """
-    rows_max = ROWS_LISTED_PER_ANSWER_MAX
+    rows_max = ROWS_LISTED_PER_REPLY_MAX
     within = TokenRange(token, TOKEN_MAX).intersection(snapshot.token_range)
-    ranges = ranges_below(bits, nodes, within) if within is not None else []
+    ranges = ranges_for_nodes(bits, nodes, within) if within is not None else []
     parts: list[RowDigests] = []
     count = 0
     for part in snapshot.digests(ranges):
@@ -140,38 +141,41 @@ def list_rows(snapshot: Searched, bits: int, nodes: Indices, token: int) -> Page
     rows = RowDigests.concatenate(parts)
     if count <= rows_max:
         return Page(rows, TOKEN_MAX)
-    # What follows the last row that was read is unknown, and may have its token: the list ends before that token.
-    cut = int(np.searchsorted(rows.tokens, rows.tokens[rows_max]))
-    if cut:
-        return Page(rows.take(slice(0, cut)), int(rows.tokens[cut]) - 1)
-    # One token has them all, and perhaps more: the row beyond the limit says so.
+    # Unread rows may share the token of the first row beyond the limit, so end the page before that token.
+    page_end = int(np.searchsorted(rows.tokens, rows.tokens[rows_max]))
+    if page_end:
+        return Page(rows.take(slice(0, page_end)), int(rows.tokens[page_end]) - 1)
+    # A single token fills the page. One row beyond the limit signals the overflow.
     return Page(rows.take(slice(0, rows_max + 1)), int(rows.tokens[0]))
 
 
-def is_crowded(rows: RowDigests) -> bool:
-    """True if these are the first rows of one token that has more of them than a list holds."""
-    return len(rows) > ROWS_LISTED_PER_ANSWER_MAX
+def is_overflowing(rows: RowDigests) -> bool:
+    """Return True if `rows` are the first rows of a token that has more rows than fit on a page."""
+    return len(rows) > ROWS_LISTED_PER_REPLY_MAX
 
 
-def node_symbols(snapshot: Searched, bits: int, nodes: Indices, firsts: Indices, lasts: Indices) -> Symbols:
-    """Symbols of the sketches of some nodes: those that are kept, and others from the rows of their nodes."""
-    spans, _ = spans_of(firsts, lasts)
+def node_symbols(snapshot: SearchSnapshot, bits: int, nodes: Indices, firsts: Indices, lasts: Indices) -> Symbols:
+    """Return symbols of the sketches of `nodes`, computing them from rows where they are not precomputed."""
+    spans, _ = expand_spans(firsts, lasts)
     symbols = Symbols.zero(len(spans))
-    beyond = lasts > SYMBOLS_KEPT
-    kept = np.flatnonzero(~beyond)
-    symbols.put(np.flatnonzero(~beyond[spans]), snapshot.sketch.symbols(bits, nodes[kept], firsts[kept], lasts[kept]))
-    if bool(beyond.any()):
-        far = np.flatnonzero(beyond)
-        cells = np.flatnonzero(beyond[spans])
-        for part in snapshot.digests(ranges_below(bits, nodes[far], snapshot.token_range)):
-            groups = np.searchsorted(nodes[far], nodes_above(part.tokens, bits))
-            more = symbols_of(
+    needs_rows = lasts > PRECOMPUTED_SYMBOLS
+    precomputed_nodes = np.flatnonzero(~needs_rows)
+    symbols.put(
+        np.flatnonzero(~needs_rows[spans]),
+        snapshot.sketch.symbols(bits, nodes[precomputed_nodes], firsts[precomputed_nodes], lasts[precomputed_nodes]),
+    )
+    if bool(needs_rows.any()):
+        scanned_nodes = np.flatnonzero(needs_rows)
+        cells = np.flatnonzero(needs_rows[spans])
+        for part in snapshot.digests(ranges_for_nodes(bits, nodes[scanned_nodes], snapshot.token_range)):
+            groups = np.searchsorted(nodes[scanned_nodes], nodes_for_tokens(part.tokens, bits))
+            computed = compute_symbols(
                 part.tokens,
                 part.versions,
                 groups=groups,
-                firsts=firsts[far],
-                lasts=lasts[far],
+                firsts=firsts[scanned_nodes],
+                lasts=lasts[scanned_nodes],
                 epoch=snapshot.sketch.epoch,
             )
-            symbols.put(cells, symbols.take(cells).plus(more))
+            symbols.put(cells, symbols.take(cells).plus(computed))
     return symbols

@@ -1,4 +1,4 @@
-"""What a repair does with rows that differ, and how it searches for them."""
+"""The repair modes, and the strategies for finding differing rows."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from enum import Enum
 
 
 class Strategy(Enum):
-    """The way in which differing rows are found; all but AUTO are for measurement."""
+    """The strategy for finding differing rows. All values except ``AUTO`` are intended for benchmarks."""
 
     AUTO = "auto"
-    """The way that costs the fewest bytes, by an estimate of the difference."""
+    """Choose the strategy that needs the fewest bytes, based on an estimate of the difference."""
     SKETCH = "sketch"
-    """Rateless sketches of the sets of (token, version), in growing batches."""
+    """Decode rateless sketches of the (token, version) pairs, requested in growing batches."""
     DESCENT = "descent"
-    """Down the hash trees, two levels per round trip, then the rows of the differing leaves."""
+    """Descend the hash trees by two levels per round trip, then list the rows of the differing leaves."""
     ROWS = "rows"
-    """Token and version of every row of the range."""
+    """List the token and version of every row in the range."""
 
 
 class RepairMode(Enum):
-    """The things that a repair can do with rows that differ."""
+    """The action that a repair takes on differing rows."""
 
     REPAIR = "repair"
-    """Each winning row goes to every replica that lacks it."""
+    """Stream each winning row to every replica that lacks it."""
     PREVIEW = "preview"
-    """Nothing moves; the exact rows and bytes of each direction are told."""
+    """Stream nothing, but report the exact rows and bytes that would be sent in each direction."""
     PULL = "pull"
-    """Rows come to the coordinator only."""
+    """Stream rows to the coordinator only."""

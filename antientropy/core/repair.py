@@ -1,25 +1,26 @@
-"""Decides what to do next until all replicas of a range are equal. No I/O, no clock.
+"""The state machine of a repair session, which chooses each step until all replicas of a range are equal.
 
-This node is replica 0, its peers are replicas 1, 2, ... :class:`~antientropy.coordinator.session.RepairSession` asks
-:meth:`SessionStateMachine.next` for a step, carries it out, reports what came of it, and asks again:
+It has no I/O and no clock. This node is replica 0, and its peers are replicas 1, 2 and so on.
+:class:`~antientropy.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes the step,
+reports the outcome, and repeats. The steps are:
 
-* ``Compare`` the roots. If all are equal, the range has ended after one round trip for each peer.
-* ``Locate`` the rows that differ, with each peer whose root is another one.
-* ``Move`` the newest version of each row to the replicas that lack it; then compare again.
-* ``Wait`` a moment, where rows differ that were written just before the repair: they may still be on their way.
-* ``Rebuild`` the hashes of this node, which contradict its rows. Once; if that does not help, the peer has failed.
-* ``End``.
+* ``Compare``: compare the roots. If all are equal, the session finishes after one round trip per peer.
+* ``Locate``: find the differing rows with each peer whose root differs.
+* ``Stream``: send the newest version of each row to the replicas that lack it, and then compare again.
+* ``Wait``: pause if the differing rows were written just before the repair, because they may still be in flight.
+* ``Rebuild``: rebuild the local index, because the hashes contradict the rows. This is tried once, and the peer is
+  marked as failed if the contradiction remains.
+* ``Finish``: stop.
 
-Rules:
+Invariants:
 
-1. A range ends without differences only if every peer that takes part had the same root as this node, all compared
-   with one root.
-2. A peer that fails is left out of the range and not asked again; the others go on. One that has only lost its session,
-   because it was restarted or this node stood still for too long, is compared anew, a few times.
-3. Passes, waits and rebuilds are bounded, so the range ends whatever the peers answer and however fast rows are
-   written.
-4. A row that was written less than ``in_flight_seconds`` before it was looked at does not move: its write brings it.
-5. What differs is found in the order of tokens. If it is too much for one pass, the next pass finds the rest.
+1. A session finishes without differences only if the root of every participating peer equaled the same local root.
+2. A peer that fails is skipped for the rest of the session, and the others continue. A peer that has merely lost its
+   session, because it restarted or this node stalled, is compared again a limited number of times.
+3. Passes, waits and rebuilds are bounded, so the session finishes regardless of the replies and the write rate.
+4. A row that was written less than ``in_flight_seconds`` before the comparison is not streamed, because the original
+   write will deliver it.
+5. Differences are found in token order. If there are too many for one pass, the next pass finds the rest.
 """
 
 from __future__ import annotations
@@ -37,113 +38,113 @@ from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
 
-#: A peer that has to be compared anew more often than this in one range has failed.
-STARTS_ANEW_MAX: Final = 3
-_NOTHING: Final = Difference.concatenate([])
+#: The number of times that a peer may be retried in one session before it is marked as failed.
+PEER_RETRIES_MAX: Final = 3
+_NO_DIFFERENCE: Final = Difference.concatenate([])
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Compare the own root, taken now, with those of these peers."""
+    """A step that compares the current local root with the roots of the given peers."""
 
     peers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Locate:
-    """Find the rows that differ with these peers; all peers of a range are searched against one snapshot."""
+    """A step that finds the differing rows with the given peers, using the same local snapshot for all of them."""
 
     peers: tuple[str, ...]
     with_digests: bool
-    """Also find rows of equal version and different content, whatever else differs."""
+    """Whether to compare digests, which also finds rows with equal versions and different content."""
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
-    """Move rows, then tell :meth:`SessionStateMachine.moved`."""
+class Stream:
+    """A step that streams rows. Report its outcome with :meth:`SessionStateMachine.record_streamed`."""
 
     plan: RepairPlan
     complete_to: int
-    """The plan holds all differences up to this token."""
+    """The last token up to which the plan covers all differences."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Let so many seconds pass."""
+    """A step that waits for in-flight writes to arrive."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """Make the hashes of this node anew; peers follow when they are compared."""
+    """A step that rebuilds the local index in a new hash epoch. Peers adopt the epoch at the next comparison."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class End:
-    """The range has ended."""
+class Finish:
+    """The final step of a session."""
 
-    left: RepairPlan | None = None
-    """Rows that still differ: of a preview all, else those that were written meanwhile. None: no rows."""
+    remaining: RepairPlan | None = None
+    """The rows that still differ, or None. Outside a preview, these are usually recent writes."""
     complete: bool = True
-    """False: rows may differ that were written before the repair began."""
+    """False if rows that were written before the repair started may still differ."""
 
     def is_settled(self, version: int) -> bool:
-        """True if every replica has all rows of lesser versions, or newer ones in their place."""
-        return self.left is None or (self.complete and version > 0 and self.left.is_settled(version))
+        """Return True if every replica has every row below `version`, or a newer row for the same key."""
+        return self.remaining is None or (self.complete and version > 0 and self.remaining.is_settled(version))
 
 
-Step = Compare | Locate | Move | Wait | Rebuild | End
+Step = Compare | Locate | Stream | Wait | Rebuild | Finish
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PassLimits:
-    """See :class:`~antientropy.config.RepairConfig`."""
+    """The limits of a session. :class:`~antientropy.config.RepairConfig` documents the settings of the same names."""
 
     passes_max: int = 4
     in_flight_seconds: float = 0.5
     version_at: Callable[[float], int] | None = None
-    """None: versions do not tell when a row was written, so that none passes for one that is on its way."""
+    """A function that converts a Unix time to a version. If None, no row is considered to be in flight."""
 
 
 @dataclass(frozen=True, slots=True)
-class Located:
-    """The rows that differ with one peer."""
+class DiffResult:
+    """The result of searching for differing rows with one peer."""
 
     difference: Difference
     complete_to: int = TOKEN_MAX
-    """All differences up to this token are in it."""
+    """The last token up to which the difference is complete."""
     with_digests: bool = False
-    hashes_lie: bool = False
-    """The roots differ, and no row does."""
+    has_inconsistent_hashes: bool = False
+    """Whether the roots differ although all rows are equal."""
 
 
 @dataclass(slots=True)
-class _Peer:
-    """The state of a peer."""
+class _PeerState:
+    """The state of one peer within a session."""
 
     equal: bool | None = None
-    """None: it has to be compared."""
-    located: Located | None = None
-    sent: Difference | None = None
-    """Rows that differed in the last pass and were moved. If they differ as before, somebody did not keep them."""
-    differed: bool = False
-    starts_anew: int = 0
+    """Whether the peer's root equals the local root, or None if it has yet to be compared."""
+    diff: DiffResult | None = None
+    streamed: Difference | None = None
+    """The differences that the last pass streamed. If they reappear unchanged, a replica did not store the rows."""
+    has_differed: bool = False
+    retries: int = 0
     failure: str = ""
 
 
 @dataclass(slots=True)
 class SessionStateMachine:
-    """See the module.
+    """Chooses the steps that make all replicas of one range equal.
 
     Args:
-        token_range: The range.
-        peers: Endpoints, in the order of the plan's replicas 1, 2, ...
-        mode: Of the repair.
-        limits: As configured.
-        broken_links: (source, target) of peers that cannot reach each other; may grow.
+        token_range: The range to repair.
+        peers: The endpoints of the peers, which are replicas 1, 2 and so on in a plan.
+        mode: The repair mode.
+        limits: The limits on passes and in-flight writes.
+        broken_links: The (source, target) pairs of peers that cannot reach each other. The caller may add to it.
     """
 
     token_range: TokenRange
@@ -152,207 +153,209 @@ class SessionStateMachine:
     limits: PassLimits = field(default_factory=PassLimits)
     broken_links: Collection[tuple[str, str]] = ()
     rows_differing: int = 0
-    """Rows that were to be moved, or in a preview would be."""
+    """The number of rows that had to be streamed, or that a preview would stream."""
     rows_conflicting: int = 0
-    """Those of them of which two replicas had the same version with different content."""
+    """The number of differing rows for which two replicas had the same version but different content."""
 
-    _states: dict[str, _Peer] = field(init=False)
-    _began: float = math.inf
+    _states: dict[str, _PeerState] = field(init=False)
+    _started_at: float = math.inf
     _compared_at: float = math.inf
     _passes: int = 0
-    _reached: int = -1
-    """The last token of the last pass."""
-    _counted: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
-    """Of the last pass: a row that is found twice counts once."""
-    _waited: bool = False
-    _rebuilt: bool = False
-    _anew: set[str] = field(default_factory=set)
-    """Peers that have to be compared anew since the last step."""
+    _previous_complete_to: int = -1
+    """The last token that the previous pass covered."""
+    _counted_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
+    """The tokens that the previous pass counted, so that a row that is found again is not counted twice."""
+    _has_waited: bool = False
+    _has_rebuilt: bool = False
+    _peers_to_retry: set[str] = field(default_factory=set)
+    """The peers for which a retry has been requested since the last step."""
 
     def __post_init__(self) -> None:
-        self._states = {endpoint: _Peer() for endpoint in self.peers}
+        self._states = {endpoint: _PeerState() for endpoint in self.peers}
 
     @property
-    def live(self) -> list[str]:
-        """Peers that have not failed, in order."""
+    def active_peers(self) -> list[str]:
+        """The peers that have not failed, in their original order."""
         return [endpoint for endpoint, peer in self._states.items() if not peer.failure]
 
     @property
     def failures(self) -> dict[str, str]:
-        """Peers that have failed, and why."""
+        """The failure reason of each peer that has failed."""
         return {endpoint: peer.failure for endpoint, peer in self._states.items() if peer.failure}
 
     @property
     def pairs_equal(self) -> int:
-        """Peers that differed in nothing but what was being written."""
-        return sum(not peer.failure and not peer.differed for peer in self._states.values())
+        """The number of peers that had no differences other than in-flight writes."""
+        return sum(not peer.failure and not peer.has_differed for peer in self._states.values())
 
-    # --- what has happened ---
+    # --- outcomes of steps ---
 
-    def compared(self, endpoint: str, *, equal: bool) -> None:
-        """The roots were compared."""
+    def record_comparison(self, endpoint: str, *, equal: bool) -> None:
+        """Record the result of comparing roots with a peer."""
         peer = self._states[endpoint]
-        peer.equal, peer.located = equal, None
+        peer.equal, peer.diff = equal, None
 
-    def located(self, endpoint: str, located: Located) -> None:
-        """The rows that differ with a peer were found."""
-        self._states[endpoint].located = located
+    def record_diff(self, endpoint: str, diff: DiffResult) -> None:
+        """Record the differing rows that were found with a peer."""
+        self._states[endpoint].diff = diff
 
-    def moved(self, *, all_arrived: bool) -> None:
-        """The rows of the plan were moved, as far as that was possible."""
-        self._compare_again()
-        if not all_arrived:
-            self._forget_sent()
+    def record_streamed(self, *, all_delivered: bool) -> None:
+        """Record that the plan was executed. `all_delivered` is False if some rows could not be streamed."""
+        self._clear_comparisons()
+        if not all_delivered:
+            self._clear_streamed()
 
-    def failed(self, endpoint: str, reason: str) -> None:
-        """A peer is left out from now on."""
+    def mark_failed(self, endpoint: str, reason: str) -> None:
+        """Mark a peer as failed, so that it is skipped for the rest of the session."""
         self._states[endpoint].failure = reason
 
-    def compare_anew(self, endpoint: str, reason: str) -> None:
-        """A peer does not know the session any more, has purged deletes, or made its hashes anew."""
-        self._anew.add(endpoint)
-        if self._states[endpoint].starts_anew >= STARTS_ANEW_MAX:
-            self.failed(endpoint, reason)
+    def retry_peer(self, endpoint: str, reason: str) -> None:
+        """Restart the comparison because a peer lost the session, purged tombstones or rebuilt its index."""
+        self._peers_to_retry.add(endpoint)
+        if self._states[endpoint].retries >= PEER_RETRIES_MAX:
+            self.mark_failed(endpoint, reason)
         self.restart()
 
-    def takes_part(self, endpoint: str) -> bool:
-        """True if rows can be moved to and from a peer now."""
+    def is_participating(self, endpoint: str) -> bool:
+        """Return True if rows can currently be streamed to and from a peer."""
         peer = self._states[endpoint]
         return not peer.failure and peer.equal is not None
 
     def restart(self) -> None:
-        """Hashes were made anew, or other rows count: everything is compared again."""
-        self._compare_again()
-        self._forget_sent()
+        """Discard all comparisons, because an index was rebuilt or the set of compared rows has changed."""
+        self._clear_comparisons()
+        self._clear_streamed()
 
-    def _compare_again(self) -> None:
+    def _clear_comparisons(self) -> None:
         for peer in self._states.values():
-            peer.equal, peer.located = None, None
+            peer.equal, peer.diff = None, None
 
-    def _forget_sent(self) -> None:
+    def _clear_streamed(self) -> None:
         for peer in self._states.values():
-            peer.sent = None
+            peer.streamed = None
 
-    # --- what to do ---
+    # --- choosing the next step ---
 
-    def next(self, now: float) -> Step:
-        """The next step. ``now``: seconds since the epoch."""
-        self._began = min(self._began, now)
-        for endpoint in self._anew:
-            self._states[endpoint].starts_anew += 1
-        self._anew.clear()
-        live = self.live
-        unknown = tuple(endpoint for endpoint in live if self._states[endpoint].equal is None)
-        if unknown:
+    def next_step(self, now: float) -> Step:
+        """Return the next step, given the current Unix time in seconds."""
+        self._started_at = min(self._started_at, now)
+        for endpoint in self._peers_to_retry:
+            self._states[endpoint].retries += 1
+        self._peers_to_retry.clear()
+        active_peers = self.active_peers
+        uncompared_peers = tuple(endpoint for endpoint in active_peers if self._states[endpoint].equal is None)
+        if uncompared_peers:
             self._compared_at = now
-            return Compare(unknown)
-        differing: dict[str, Located] = {}
-        unlocated: list[str] = []
-        for endpoint in live:
+            return Compare(uncompared_peers)
+        differing: dict[str, DiffResult] = {}
+        undiffed_peers: list[str] = []
+        for endpoint in active_peers:
             peer = self._states[endpoint]
-            if peer.located is not None:
-                differing[endpoint] = peer.located
+            if peer.diff is not None:
+                differing[endpoint] = peer.diff
             elif not peer.equal:
-                unlocated.append(endpoint)
-        if unlocated:
-            return Locate(tuple(unlocated), with_digests=self.mode is RepairMode.PREVIEW)
-        return self._decide(live, differing) if differing else End()
+                undiffed_peers.append(endpoint)
+        if undiffed_peers:
+            return Locate(tuple(undiffed_peers), with_digests=self.mode is RepairMode.PREVIEW)
+        return self._decide(active_peers, differing) if differing else Finish()
 
-    def _decide(self, live: list[str], differing: dict[str, Located]) -> Step:
-        """All differences are known."""
-        if contradicting := {endpoint: why for endpoint in differing if (why := self._contradiction(endpoint))}:
-            return self._distrust(contradicting)
-        complete_to = min(located.complete_to for located in differing.values())
-        plan = self._plan(live, differing, complete_to)
-        written_before, on_their_way = self._ages(plan)
-        due = plan.only(~on_their_way)
-        for endpoint, located in differing.items():
-            difference = located.difference
-            differs = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due.tokens).any())
-            self._states[endpoint].differed |= differs
-        previews = self.mode is RepairMode.PREVIEW
-        if not self._waited and (previews or due.is_idle) and (written_before & on_their_way).any():
-            self._waited = True
-            self._compare_again()
+    def _decide(self, active_peers: list[str], differing: dict[str, DiffResult]) -> Step:
+        """Choose the next step once the differences with all peers are known."""
+        if contradictions := {
+            endpoint: reason for endpoint in differing if (reason := self._find_contradiction(endpoint))
+        }:
+            return self._handle_contradictions(contradictions)
+        complete_to = min(diff.complete_to for diff in differing.values())
+        plan = self._make_plan(active_peers, differing, complete_to)
+        written_before, in_flight = self._classify_by_age(plan)
+        due_plan = plan.select(~in_flight)
+        for endpoint, diff in differing.items():
+            difference = diff.difference
+            differs = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due_plan.tokens).any())
+            self._states[endpoint].has_differed |= differs
+        is_preview = self.mode is RepairMode.PREVIEW
+        if not self._has_waited and (is_preview or due_plan.is_idle) and (written_before & in_flight).any():
+            self._has_waited = True
+            self._clear_comparisons()
             return Wait(self.limits.in_flight_seconds)
-        if not (previews or due.is_idle or self._passes >= self.limits.passes_max):
-            return self._move(live, due, complete_to)
-        # Rows of equal version and different content may hide behind those that are left.
-        if blind := tuple(endpoint for endpoint, located in differing.items() if not located.with_digests):
-            return Locate(blind, with_digests=True)
-        is_whole = complete_to >= self.token_range.last
-        if previews:
-            self._count(due)
-            return End(due, complete=is_whole)
-        return End(plan, complete=is_whole and not (written_before & ~on_their_way & plan.is_moving).any())
+        if not (is_preview or due_plan.is_idle or self._passes >= self.limits.passes_max):
+            return self._start_streaming(active_peers, due_plan, complete_to)
+        # The remaining differences may mask rows with equal versions and different content.
+        if peers_without_digests := tuple(endpoint for endpoint, diff in differing.items() if not diff.with_digests):
+            return Locate(peers_without_digests, with_digests=True)
+        is_complete = complete_to >= self.token_range.last
+        if is_preview:
+            self._count_rows(due_plan)
+            return Finish(due_plan, complete=is_complete)
+        return Finish(plan, complete=is_complete and not (written_before & ~in_flight & plan.transfer_mask).any())
 
-    def _plan(self, live: list[str], differing: dict[str, Located], complete_to: int) -> RepairPlan:
-        numbers = {endpoint: number for number, endpoint in enumerate(live, start=1)}
+    def _make_plan(self, active_peers: list[str], differing: dict[str, DiffResult], complete_to: int) -> RepairPlan:
+        numbers = {endpoint: number for number, endpoint in enumerate(active_peers, start=1)}
         return plan_repair(
             [
-                differing[endpoint].difference.up_to(complete_to) if endpoint in differing else _NOTHING
-                for endpoint in live
+                differing[endpoint].difference.up_to(complete_to) if endpoint in differing else _NO_DIFFERENCE
+                for endpoint in active_peers
             ],
-            blind=[numbers[endpoint] - 1 for endpoint, located in differing.items() if not located.with_digests],
+            without_digests=[numbers[endpoint] - 1 for endpoint, diff in differing.items() if not diff.with_digests],
             pull=self.mode is RepairMode.PULL,
-            # A peer that is equal has no snapshot open, and this node has its rows.
-            broken=[
+            # An equal peer cannot be a source, because it has no open snapshot. This node has the same rows.
+            broken_links=[
                 (numbers[source], numbers[target])
-                for source in live
-                for target in live
+                for source in active_peers
+                for target in active_peers
                 if source not in differing or (source, target) in self.broken_links
             ],
         )
 
-    def _ages(self, plan: RepairPlan) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-        """Which rows were written before the repair began, and which so lately that their writes may bring them."""
+    def _classify_by_age(self, plan: RepairPlan) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+        """Return two masks: the rows written before the repair started, and the rows that may still be in flight."""
         versions, version_at = plan.winners.versions, self.limits.version_at
         if version_at is None:
             return np.zeros(len(versions), np.bool_), np.zeros(len(versions), np.bool_)
-        written_before = versions < np.uint64(version_at(self._began))
-        lately = versions >= np.uint64(version_at(self._compared_at - self.limits.in_flight_seconds))
-        # A version far ahead of this clock is that of a wrong clock, and would never become old enough.
-        possible = versions <= np.uint64(version_at(self._compared_at + CLOCK_AHEAD_SECONDS_MAX))
-        return written_before, lately & possible & (self.limits.in_flight_seconds > 0)
+        written_before = versions < np.uint64(version_at(self._started_at))
+        is_recent = versions >= np.uint64(version_at(self._compared_at - self.limits.in_flight_seconds))
+        # A version far in the future comes from a wrong clock. Treating it as in flight would block it indefinitely.
+        is_plausible = versions <= np.uint64(version_at(self._compared_at + CLOCK_AHEAD_SECONDS_MAX))
+        return written_before, is_recent & is_plausible & (self.limits.in_flight_seconds > 0)
 
-    def _move(self, live: list[str], plan: RepairPlan, complete_to: int) -> Move:
-        # Where more differs than one pass holds, passes count only if they get no further.
-        if complete_to >= self.token_range.last or complete_to <= self._reached:
+    def _start_streaming(self, active_peers: list[str], plan: RepairPlan, complete_to: int) -> Stream:
+        # When the difference spans several passes, only the passes that make no progress count toward the limit.
+        if complete_to >= self.token_range.last or complete_to <= self._previous_complete_to:
             self._passes += 1
-        self._reached = complete_to
-        self._count(plan)
-        for number, endpoint in enumerate(live, start=1):
+        self._previous_complete_to = complete_to
+        self._count_rows(plan)
+        for number, endpoint in enumerate(active_peers, start=1):
             peer = self._states[endpoint]
-            arriving = plan.tokens[(plan.sources[number] >= 0) | (plan.sources[0] >= 0)]
-            peer.sent = None if peer.located is None else peer.located.difference.at(arriving)
-        return Move(plan, complete_to)
+            streamed_tokens = plan.tokens[(plan.sources[number] >= 0) | (plan.sources[0] >= 0)]
+            peer.streamed = None if peer.diff is None else peer.diff.difference.at(streamed_tokens)
+        return Stream(plan, complete_to)
 
-    def _count(self, plan: RepairPlan) -> None:
-        tokens = plan.moving_tokens
-        fresh = np.setdiff1d(tokens, self._counted, assume_unique=True)
-        self.rows_differing += len(fresh)
-        self.rows_conflicting += int(np.isin(plan.tokens[plan.conflicting], fresh).sum())
-        self._counted = tokens
+    def _count_rows(self, plan: RepairPlan) -> None:
+        tokens = plan.transfer_tokens
+        new_tokens = np.setdiff1d(tokens, self._counted_tokens, assume_unique=True)
+        self.rows_differing += len(new_tokens)
+        self.rows_conflicting += int(np.isin(plan.tokens[plan.conflicting], new_tokens).sum())
+        self._counted_tokens = tokens
 
-    def _contradiction(self, endpoint: str) -> str:
-        """Why hashes or disks of a pair cannot be trusted; empty: they can."""
+    def _find_contradiction(self, endpoint: str) -> str:
+        """Return the reason why the hashes or disks of a pair cannot be trusted, or an empty string if they can."""
         peer = self._states[endpoint]
-        if peer.located is None:
+        if peer.diff is None:
             return ""
-        if peer.sent is not None and len(peer.sent.repeated_in(peer.located.difference)):
-            return "rows that were moved differ as before"
-        return "the hashes differ, but all rows are equal" if peer.located.hashes_lie else ""
+        if peer.streamed is not None and len(peer.streamed.unchanged_in(peer.diff.difference)):
+            return "rows that were streamed still differ"
+        return "the hashes differ although all rows are equal" if peer.diff.has_inconsistent_hashes else ""
 
-    def _distrust(self, contradicting: dict[str, str]) -> Step:
-        if not self._rebuilt:
-            self._rebuilt = True
+    def _handle_contradictions(self, contradictions: dict[str, str]) -> Step:
+        if not self._has_rebuilt:
+            self._has_rebuilt = True
             self.restart()
-            return Rebuild(next(iter(contradicting.values())))
-        for endpoint, why in contradicting.items():
-            self.failed(
+            return Rebuild(next(iter(contradictions.values())))
+        for endpoint, reason in contradictions.items():
+            self.mark_failed(
                 endpoint,
-                f"cannot be made equal: {why}, even with new hashes; its log names rows that it refused; if there are"
-                " none, check the disks of both nodes",
+                f"cannot be made equal: {reason}, even after rebuilding the index. Check its log for rejected rows,"
+                " and if there are none, check the disks of both nodes",
             )
-        # What the others lack can still be moved.
-        return self.next(self._compared_at)
+        # The remaining peers can still be repaired.
+        return self.next_step(self._compared_at)

@@ -1,4 +1,4 @@
-"""The row, and rows without keys and values as columns."""
+"""Rows, and columnar summaries of rows that omit their keys and values."""
 
 from __future__ import annotations
 
@@ -14,11 +14,23 @@ from antientropy.limits import PREVIEW_KEYS_MAX
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row: the newest value of a key, or its tombstone.
+    """The latest value of a key, or its tombstone.
 
-    ``version`` is a 64-bit timestamp chosen by the application (a hybrid logical clock in the key-value store).
-    Of two rows with the same key the one with the greater ``(version, digest)`` wins; the digest's first bit is the
-    tombstone flag, so a deletion wins a tie. The order is total and decided by content alone, so replicas converge.
+    Of two rows with the same key, the one with the higher ``(version, digest)`` wins. The first bit of the digest is
+    the tombstone flag, so a deletion wins a tie. This order is total and depends only on content, so replicas converge.
+
+    Args:
+        key: The key, of 1 to 503 bytes.
+        version: An unsigned 64-bit timestamp that the application chooses, for example from a hybrid logical clock.
+        value: The value, of at most 512 KiB. It must be empty for a tombstone.
+        deleted: Whether the row is a tombstone.
+
+    Example:
+        >>> from antientropy import Row
+        >>> row = Row(b"user:7", version=1, value=b"Ada")
+        >>> tombstone = Row(b"user:7", version=2, value=b"", deleted=True)
+        >>> tombstone.wins_over(row)
+        True
     """
 
     key: bytes
@@ -28,33 +40,40 @@ class Row:
 
     @property
     def token(self) -> int:
-        """Where the row lies on the token line, 0 to 2**64 - 1."""
+        """The hash of the key, from 0 to 2**64 - 1."""
         return hashing.token_of(self.key)
 
     @property
     def digest(self) -> bytes:
-        """16 bytes over key, version, tombstone flag and value."""
+        """The 16-byte hash of the key, version, tombstone flag and value."""
         return hashing.row_digest(self.key, self.version, self.deleted, self.value)
 
     def wins_over(self, other: Row) -> bool:
-        """Whether this row replaces ``other``, a row of the same key. No row replaces itself."""
+        """Check whether this row replaces another. A row never replaces itself.
+
+        Args:
+            other: A row with the same key.
+
+        Returns:
+            True if this row has the higher ``(version, digest)``.
+        """
         return (self.version, self.digest) > (other.version, other.digest)
 
 
 @dataclass(frozen=True, slots=True)
 class RowSums:
-    """What some rows come to: enough to tell people what would travel, without travelling."""
+    """Totals for a set of rows, which a preview reports instead of streaming them."""
 
     rows: int = 0
     row_bytes: int = 0
-    """Keys and values."""
+    """The total size of the keys and values."""
     tombstones: int = 0
     first_keys: tuple[bytes, ...] = ()
-    """At most ``PREVIEW_KEYS_MAX``."""
+    """The keys of the first ``PREVIEW_KEYS_MAX`` rows."""
 
     @classmethod
-    def of(cls, rows: Iterable[Row]) -> RowSums:
-        """Of rows in their order; they are not kept."""
+    def from_rows(cls, rows: Iterable[Row]) -> RowSums:
+        """Compute the totals of `rows` without retaining them."""
         count = row_bytes = tombstones = 0
         keys: list[bytes] = []
         for row in rows:
@@ -66,7 +85,7 @@ class RowSums:
         return cls(count, row_bytes, tombstones, tuple(keys))
 
     def plus(self, other: RowSums) -> RowSums:
-        """With the rows that follow."""
+        """Return the totals of these rows followed by those of `other`."""
         return RowSums(
             self.rows + other.rows,
             self.row_bytes + other.row_bytes,
@@ -77,32 +96,66 @@ class RowSums:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowDigests:
-    """Digests of n rows as columns of length n, ordered by (token, key): what is compared, without keys and values."""
+    """The tokens, versions and digests of n rows, as columns in token order.
+
+    Replicas compare these instead of keys and values.
+
+    Args:
+        tokens: The token of each row. Shape (n,), dtype uint64.
+        versions: The version of each row. Shape (n,), dtype uint64.
+        digests: The high and low halves of each row's digest. Shape (n, 2), dtype uint64.
+
+    Example:
+        >>> from antientropy import Row, RowDigests
+        >>> row = Row(b"user:7", version=1, value=b"Ada")
+        >>> columns = RowDigests.from_lists([row.token], [row.version], [row.digest])
+        >>> columns.digests.shape
+        (1, 2)
+    """
 
     tokens: NDArray[np.uint64]
     versions: NDArray[np.uint64]
     digests: NDArray[np.uint64]
-    """Shape (n, 2): high and low half of each row digest."""
 
     def __len__(self) -> int:
-        """The number of rows."""
+        """Return the number of rows."""
         return len(self.tokens)
 
     @classmethod
     def empty(cls) -> RowDigests:
-        """No rows."""
+        """Create columns without any rows.
+
+        Returns:
+            Columns of length 0.
+        """
         return cls(np.empty(0, np.uint64), np.empty(0, np.uint64), np.empty((0, 2), np.uint64))
 
     @classmethod
-    def of(cls, tokens: Sequence[int], versions: Sequence[int], digests: Sequence[bytes]) -> RowDigests:
-        """From Python values."""
+    def from_lists(cls, tokens: Sequence[int], versions: Sequence[int], digests: Sequence[bytes]) -> RowDigests:
+        """Create columns from Python sequences of equal length.
+
+        Args:
+            tokens: The token of each row.
+            versions: The version of each row.
+            digests: The 16-byte digest of each row.
+
+        Returns:
+            The rows as columns, in the given order.
+        """
         return cls(
             np.array(tokens, np.uint64), np.array(versions, np.uint64), hashing.digest_columns(b"".join(digests))
         )
 
     @classmethod
     def concatenate(cls, parts: Sequence[RowDigests]) -> RowDigests:
-        """All rows of the parts, in their order."""
+        """Join several sets of rows.
+
+        Args:
+            parts: The rows to join.
+
+        Returns:
+            The rows of all parts, in the given order.
+        """
         if not parts:
             return cls.empty()
         if len(parts) == 1:
@@ -114,39 +167,68 @@ class RowDigests:
         )
 
     def take(self, where: NDArray[np.bool_] | NDArray[np.int64] | slice) -> RowDigests:
-        """Some of the rows."""
+        """Select some of the rows.
+
+        Args:
+            where: A boolean mask of shape (n,), an int64 index array, or a slice.
+
+        Returns:
+            The selected rows.
+        """
         return RowDigests(self.tokens[where], self.versions[where], self.digests[where])
 
     @property
     def tombstones(self) -> NDArray[np.bool_]:
-        """Which rows are tombstones: the first bit of their digests."""
+        """A mask of the rows that are tombstones, taken from the first bit of each digest. Shape (n,), dtype bool."""
         flags: NDArray[np.bool_] = (self.digests[:, 0] >> np.uint64(63)) != 0
         return flags
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Changes:
-    """What writes did to a set of rows, as columns of length n: a replaced row is one that went and one that came.
+    """The rows that a commit added to and removed from a store, as columns of length n.
 
-    Changes commute: whoever takes them in may do so in any order and in any pieces.
+    Replacing a row counts as one removal and one addition. Changes commute, so they can be applied in any order and in
+    batches of any size.
+
+    Args:
+        tokens: The token of each row. Shape (n,), dtype uint64.
+        versions: The version of each row. Shape (n,), dtype uint64.
+        digests: The high and low halves of each row's digest. Shape (n, 2), dtype uint64.
+        signs: +1 for an added row and -1 for a removed row. Shape (n,), dtype int8.
+
+    Example:
+        >>> from antientropy import Changes, Row
+        >>> old, new = Row(b"user:7", 1, b"Ada"), Row(b"user:7", 2, b"Grace")
+        >>> changes = Changes.from_lists([old.token, new.token], [1, 2], [old.digest, new.digest], [-1, 1])
+        >>> len(changes)
+        2
     """
 
     tokens: NDArray[np.uint64]
     versions: NDArray[np.uint64]
     digests: NDArray[np.uint64]
-    """Shape (n, 2)."""
     signs: NDArray[np.int8]
-    """+1 came, -1 went."""
 
     def __len__(self) -> int:
-        """The number of rows that came or went."""
+        """Return the number of additions and removals."""
         return len(self.tokens)
 
     @classmethod
-    def of(
+    def from_lists(
         cls, tokens: Sequence[int], versions: Sequence[int], digests: Sequence[bytes], signs: Sequence[int]
     ) -> Changes:
-        """From Python values."""
+        """Create changes from Python sequences of equal length.
+
+        Args:
+            tokens: The token of each row.
+            versions: The version of each row.
+            digests: The 16-byte digest of each row.
+            signs: +1 for an added row and -1 for a removed row.
+
+        Returns:
+            The changes as columns.
+        """
         return cls(
             np.array(tokens, np.uint64),
             np.array(versions, np.uint64),
@@ -155,24 +237,52 @@ class Changes:
         )
 
     @classmethod
-    def came(cls, rows: RowDigests) -> Changes:
-        """Rows that came."""
+    def from_added(cls, rows: RowDigests) -> Changes:
+        """Create the changes that add rows.
+
+        Args:
+            rows: The added rows.
+
+        Returns:
+            One change with sign +1 per row.
+        """
         return cls(rows.tokens, rows.versions, rows.digests, np.ones(len(rows), np.int8))
 
     @classmethod
-    def went(cls, rows: RowDigests) -> Changes:
-        """Rows that went."""
+    def from_removed(cls, rows: RowDigests) -> Changes:
+        """Create the changes that remove rows.
+
+        Args:
+            rows: The removed rows.
+
+        Returns:
+            One change with sign -1 per row.
+        """
         return cls(rows.tokens, rows.versions, rows.digests, np.full(len(rows), -1, np.int8))
 
     def take(self, where: NDArray[np.bool_]) -> Changes:
-        """Some of the changes."""
+        """Select some of the changes.
+
+        Args:
+            where: A mask of the changes to keep. Shape (n,), dtype bool.
+
+        Returns:
+            The selected changes.
+        """
         return Changes(self.tokens[where], self.versions[where], self.digests[where], self.signs[where])
 
     @classmethod
     def concatenate(cls, parts: Sequence[Changes]) -> Changes:
-        """All changes of the parts."""
+        """Join several sets of changes.
+
+        Args:
+            parts: The changes to join.
+
+        Returns:
+            The changes of all parts, in the given order.
+        """
         if not parts:
-            return cls.came(RowDigests.empty())
+            return cls.from_added(RowDigests.empty())
         if len(parts) == 1:
             return parts[0]
         return cls(

@@ -1,17 +1,16 @@
-"""Rows that differ between replicas, and which of them travel where: exact, on columns.
+"""Computes the exact differences between replicas, and plans which rows to stream where.
 
-Rows are matched by token. Where one side has several rows at a token (two keys with one token: once in 2**64 pairs of
-keys), columns without keys cannot tell which row answers to which; such tokens are set apart, and their rows are moved
-as rows and decided by key when they are applied.
+Rows are matched by token. Two keys share a token with probability 2**-64, and columns without keys cannot match up such
+rows. Colliding tokens are therefore tracked separately: all of their rows are streamed, and the receiving store
+resolves them by key.
 
-Several replicas are repaired at once around one coordinator. All pairs are compared with one snapshot of it, so what
-every replica holds at a differing token is known before a row moves. The winner of a token goes once to each replica
-that lacks it, straight from one that holds it: exactly as many copies as are missing, and the holders share the work.
-(Cassandra streams whole leaves both ways in each pair; with three replicas of which one is stale four transfers where
-one would do.)
+One coordinator repairs all replicas together. Every peer is compared with the same snapshot of the coordinator, so the
+row that each replica has at a differing token is known before streaming starts. The winning row is sent once to each
+replica that lacks it, directly from a replica that has it, and the sources share the load. Cassandra instead streams
+entire leaves in both directions for each pair, so one stale replica out of three causes four transfers instead of one.
 
-Replica 0 is the coordinator, replica i the peer of difference i - 1. A pair whose rows were found by sketches knows no
-digests: a digest of zeros says nothing, so that rows of equal version then count as equal.
+Replica 0 is the coordinator, and replica i is the peer of difference i - 1. A search by sketches does not reveal remote
+digests. An all-zero digest therefore means "unknown", and rows with equal versions then count as equal.
 """
 
 from __future__ import annotations
@@ -26,33 +25,33 @@ from antientropy.core.rows import RowDigests
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class States:
-    """The rows of one replica at m tokens, at most one each; version and digest are 0 where it has none."""
+class RowStates:
+    """The row that one replica has at each of m tokens. The version and digest are zero where it has none."""
 
     present: NDArray[np.bool_]
     versions: NDArray[np.uint64]
     digests: NDArray[np.uint64]
-    """Shape (m, 2)."""
+    """The high and low halves of each digest. Shape (m, 2)."""
 
     @classmethod
-    def at(cls, rows: RowDigests, tokens: NDArray[np.uint64]) -> States:
-        """Look ``tokens`` (ascending) up in rows of which none shares a token of theirs with another."""
+    def at(cls, rows: RowDigests, tokens: NDArray[np.uint64]) -> RowStates:
+        """Look up ascending `tokens` in `rows`, which must have at most one row at each of these tokens."""
         if not len(rows):
-            return cls(np.zeros(len(tokens), np.bool_), np.zeros(len(tokens), np.uint64), _no_digests(len(tokens)))
+            return cls(np.zeros(len(tokens), np.bool_), np.zeros(len(tokens), np.uint64), _zero_digests(len(tokens)))
         where = np.minimum(np.searchsorted(rows.tokens, tokens), len(rows) - 1)
         present = rows.tokens[where] == tokens
         versions = np.where(present, rows.versions[where], np.uint64(0))
         digests = np.where(present[:, None], rows.digests[where], np.uint64(0))
         return cls(present, versions, digests)
 
-    def same(self, other: States) -> NDArray[np.bool_]:
-        """Where both hold the same row, or both none."""
+    def matches(self, other: RowStates) -> NDArray[np.bool_]:
+        """Return a mask of the tokens where both replicas have the same row, or neither has one."""
         equal: NDArray[np.bool_] = (self.digests == other.digests).all(axis=1)
         equal &= (self.present == other.present) & (self.versions == other.versions)
         return equal
 
-    def wins_over(self, other: States) -> NDArray[np.bool_]:
-        """Where this row is present and greater by (version, digest), or the other is missing."""
+    def wins_over(self, other: RowStates) -> NDArray[np.bool_]:
+        """Return a mask of the tokens where this replica has a row, and the other has none or a losing one."""
         high, low = self.digests[:, 0], self.digests[:, 1]
         other_high, other_low = other.digests[:, 0], other.digests[:, 1]
         digest_greater = (high > other_high) | ((high == other_high) & (low > other_low))
@@ -60,40 +59,40 @@ class States:
         wins: NDArray[np.bool_] = self.present & (~other.present | greater)
         return wins
 
-    def below(self, version: int) -> States:
-        """Only the rows with lesser versions."""
+    def below(self, version: int) -> RowStates:
+        """Return a copy that keeps only the rows with versions below `version`."""
         keep = self.present & (self.versions < np.uint64(version))
-        return States(
+        return RowStates(
             keep, np.where(keep, self.versions, np.uint64(0)), np.where(keep[:, None], self.digests, np.uint64(0))
         )
 
-    def take(self, where: NDArray[np.bool_] | NDArray[np.int64]) -> States:
-        """Some of the tokens."""
-        return States(self.present[where], self.versions[where], self.digests[where])
+    def take(self, where: NDArray[np.bool_] | NDArray[np.int64]) -> RowStates:
+        """Return the entries selected by a mask or an index array."""
+        return RowStates(self.present[where], self.versions[where], self.digests[where])
 
-    def put(self, where: NDArray[np.bool_] | NDArray[np.int64], other: States) -> States:
-        """A copy in which some tokens are taken from ``other`` (of just their number)."""
+    def put(self, where: NDArray[np.bool_] | NDArray[np.int64], other: RowStates) -> RowStates:
+        """Return a copy in which the selected entries are replaced by `other`, which has one entry for each."""
         present, versions, digests = self.present.copy(), self.versions.copy(), self.digests.copy()
         present[where], versions[where], digests[where] = other.present, other.versions, other.digests
-        return States(present, versions, digests)
+        return RowStates(present, versions, digests)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Difference:
-    """Where two replicas differ: m tokens, ascending, with what each side holds, and the tokens shared by keys."""
+    """The difference between two replicas: m ascending tokens, with the local and the remote row at each."""
 
     tokens: NDArray[np.uint64]
-    local: States
-    remote: States
+    local: RowStates
+    remote: RowStates
     colliding: NDArray[np.uint64]
-    """Ascending; in none of the columns above."""
+    """The differing tokens that several keys share, in ascending order. They are not included in ``tokens``."""
 
     def __len__(self) -> int:
-        """Differing tokens, colliding ones included."""
+        """Return the number of differing tokens, including colliding ones."""
         return len(self.tokens) + len(self.colliding)
 
     def up_to(self, token: int) -> Difference:
-        """The part at tokens not greater than ``token``."""
+        """Return the part of the difference up to and including `token`."""
         keep = self.tokens <= np.uint64(token)
         return Difference(
             self.tokens[keep],
@@ -103,25 +102,27 @@ class Difference:
         )
 
     def at(self, tokens: NDArray[np.uint64]) -> Difference:
-        """The part at some tokens, without those that keys share."""
+        """Return the part of the difference at `tokens`, without any colliding tokens."""
         keep = np.isin(self.tokens, tokens)
         return Difference(self.tokens[keep], self.local.take(keep), self.remote.take(keep), self.colliding[:0])
 
     def without(self, tokens: NDArray[np.uint64]) -> Difference:
-        """The part at other tokens; ``colliding`` stays."""
+        """Return the difference without `tokens`. Colliding tokens are always kept."""
         keep = ~np.isin(self.tokens, tokens)
         return Difference(self.tokens[keep], self.local.take(keep), self.remote.take(keep), self.colliding)
 
-    def repeated_in(self, later: Difference) -> NDArray[np.uint64]:
-        """Tokens at which ``later`` shows exactly the same two rows: whatever was done in between had no effect."""
-        common, mine, theirs = np.intersect1d(self.tokens, later.tokens, assume_unique=True, return_indices=True)
-        same = self.local.take(mine).same(later.local.take(theirs))
-        same &= self.remote.take(mine).same(later.remote.take(theirs))
+    def unchanged_in(self, later: Difference) -> NDArray[np.uint64]:
+        """Return the tokens at which `later` has exactly the same two rows, so streaming had no effect."""
+        common, earlier_indices, later_indices = np.intersect1d(
+            self.tokens, later.tokens, assume_unique=True, return_indices=True
+        )
+        same = self.local.take(earlier_indices).matches(later.local.take(later_indices))
+        same &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
         return common[same]
 
     @classmethod
     def concatenate(cls, parts: Sequence[Difference]) -> Difference:
-        """Differences of ascending, disjoint parts of the token line as one."""
+        """Join the differences of ascending, disjoint token ranges."""
         if not parts:
             return difference(RowDigests.empty(), RowDigests.empty())
         return cls(
@@ -133,34 +134,36 @@ class Difference:
 
 
 def difference(local: RowDigests, remote: RowDigests) -> Difference:
-    """Compare all rows that two replicas hold in the same leaves; both in token order."""
+    """Compare the rows that two replicas have in the same leaves. Both must be in token order."""
     tokens = _union([local.tokens, remote.tokens])
-    shared = np.union1d(_repeated(local.tokens), _repeated(remote.tokens))
+    shared = np.union1d(_find_duplicates(local.tokens), _find_duplicates(remote.tokens))
     if len(shared):
         tokens = np.setdiff1d(tokens, shared, assume_unique=True)
-    here, there = States.at(local, tokens), States.at(remote, tokens)
-    differs = ~here.same(there)
+    local_states, remote_states = RowStates.at(local, tokens), RowStates.at(remote, tokens)
+    differs = ~local_states.matches(remote_states)
     colliding = [token for token in shared.tolist() if _rows_at(local, token) != _rows_at(remote, token)]
-    return Difference(tokens[differs], here.take(differs), there.take(differs), np.array(colliding, np.uint64))
+    return Difference(
+        tokens[differs], local_states.take(differs), remote_states.take(differs), np.array(colliding, np.uint64)
+    )
 
 
-def _repeated(tokens: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def _find_duplicates(tokens: NDArray[np.uint64]) -> NDArray[np.uint64]:
     return np.unique(tokens[1:][tokens[1:] == tokens[:-1]])
 
 
 def _rows_at(rows: RowDigests, token: int) -> list[tuple[int, int, int]]:
-    """The rows at a shared token as a sorted list. The digest covers the key, so equal lists are equal rows."""
+    """Return the sorted rows at a colliding token. Digests cover the key, so equal lists imply equal rows."""
     first, last = (int(np.searchsorted(rows.tokens, np.uint64(token), side)) for side in ("left", "right"))
     span = slice(first, last)
     return sorted(zip(rows.versions[span].tolist(), *rows.digests[span].T.tolist(), strict=True))
 
 
-def _no_digests(count: int) -> NDArray[np.uint64]:
+def _zero_digests(count: int) -> NDArray[np.uint64]:
     return np.zeros((count, 2), np.uint64)
 
 
-def _join(parts: Sequence[States]) -> States:
-    return States(
+def _join(parts: Sequence[RowStates]) -> RowStates:
+    return RowStates(
         np.concatenate([part.present for part in parts]),
         np.concatenate([part.versions for part in parts]),
         np.concatenate([part.digests for part in parts]),
@@ -169,7 +172,7 @@ def _join(parts: Sequence[States]) -> States:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Transfer:
-    """Rows that go from one replica to another, at strictly ascending tokens."""
+    """The strictly ascending tokens of the rows that one replica streams to another."""
 
     source: int
     target: int
@@ -178,62 +181,65 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RepairPlan:
-    """The plan of one pass over m differing tokens."""
+    """The streaming plan of one pass, covering m differing tokens."""
 
     tokens: NDArray[np.uint64]
-    """Shape (m,), ascending; those of which one row is to move. Colliding ones are not among them."""
-    held: tuple[States, ...]
-    """The rows of each replica there, as far as they are known; of the coordinator, those of its snapshot."""
-    winners: States
-    """The rows that every replica will hold there."""
+    """The differing tokens in ascending order, excluding colliding ones. Shape (m,)."""
+    replica_rows: tuple[RowStates, ...]
+    """The known rows of each replica at these tokens. Those of the coordinator are from its snapshot."""
+    winners: RowStates
+    """The winning row at each token, which every replica should end up with."""
     lacks: NDArray[np.bool_]
-    """Shape (replicas, m): who lacks the winner."""
+    """Whether each replica lacks the winning row. Shape (replicas, m)."""
     sources: NDArray[np.int64]
-    """Shape (replicas, m): who gives it to them; -1 where nothing is lacking, or nothing shall be given."""
+    """The replica that sends each replica the winning row, or -1 if nothing is sent. Shape (replicas, m)."""
     colliding: tuple[NDArray[np.uint64], ...]
-    """Tokens that several keys share, for each replica where it differs there; empty for the coordinator. All rows
-    there are fetched from these replicas, then given to every other: only their receivers see what is new to them."""
+    """The colliding tokens at which each replica differs from the coordinator, whose own entry is empty.
+
+    All rows at these tokens are fetched from those replicas and then sent to all others, because only the receiver can
+    determine which of them are new.
+    """
     conflicting: NDArray[np.bool_]
-    """Shape (m,): where a replica holds the winner's version with another content."""
+    """Whether some replica has the winning version with different content. Shape (m,)."""
 
     def __len__(self) -> int:
-        """Differing tokens, colliding ones included."""
+        """Return the number of differing tokens, including colliding ones."""
         return len(self.tokens) + len(self.colliding_tokens)
 
     @property
-    def local(self) -> States:
-        """The rows of the coordinator's snapshot there."""
-        return self.held[0]
+    def local(self) -> RowStates:
+        """The rows of the coordinator's snapshot at the differing tokens."""
+        return self.replica_rows[0]
 
     @property
     def colliding_tokens(self) -> NDArray[np.uint64]:
-        """Those of any replica. Ascending."""
+        """The colliding tokens of all replicas, in ascending order."""
         return _union(self.colliding)
 
     @property
-    def is_moving(self) -> NDArray[np.bool_]:
-        """Shape (m,): where a row is to move."""
+    def transfer_mask(self) -> NDArray[np.bool_]:
+        """A mask of the tokens at which a row is to be streamed. Shape (m,)."""
         moving: NDArray[np.bool_] = np.logical_or.reduce(self.sources >= 0)
         return moving
 
     @property
-    def moving_tokens(self) -> NDArray[np.uint64]:
-        """Those of which a row is to move, colliding ones included. Ascending."""
-        return _union((self.tokens[self.is_moving], *self.colliding))
+    def transfer_tokens(self) -> NDArray[np.uint64]:
+        """The tokens at which a row is to be streamed, including colliding ones, in ascending order."""
+        return _union((self.tokens[self.transfer_mask], *self.colliding))
 
     @property
     def copies(self) -> int:
-        """The fewest row copies that make all replicas the same; where keys share tokens that is seen on arrival."""
+        """The minimum number of row copies that make all replicas equal, not counting colliding tokens."""
         return int((self.sources >= 0).sum())
 
     @property
     def is_idle(self) -> bool:
-        """True if no row is to move."""
+        """Whether there is nothing to stream."""
         return not self.copies and not len(self.colliding_tokens)
 
     @property
     def transfers(self) -> list[Transfer]:
-        """Every pair of replicas between which rows move, those to the coordinator first."""
+        """One transfer for each source and target that have rows to stream, starting with those to the coordinator."""
         count = len(self.lacks)
         transfers = [
             Transfer(source, target, self.tokens[self.sources[target] == source])
@@ -243,27 +249,28 @@ class RepairPlan:
         return [transfer for transfer in transfers if len(transfer.tokens)]
 
     def is_settled(self, as_of: int) -> bool:
-        """True if every write with a version below ``as_of`` is on every replica, or something newer in its place.
+        """Return True if every replica has every write below version `as_of`, or a newer row for the same key.
 
-        A winner that is newer is not enough: who lacks it may lack what it replaced, too.
+        It is not enough that the winner is newer than `as_of`. A replica that lacks the winner may also lack the row
+        that the winner replaced.
         """
         if len(self.colliding_tokens):
             return False
-        before = [states.below(as_of) for states in self.held]
-        due = _nothing(len(self.tokens))
-        for states in before:
-            better = _wins(states, due)
-            due = due.put(better, states.take(better))
+        older_states = [states.below(as_of) for states in self.replica_rows]
+        required = _empty_states(len(self.tokens))
+        for states in older_states:
+            wins = _wins(states, required)
+            required = required.put(wins, states.take(wins))
         return all(
-            bool((~due.present | (states.present & ~older.present) | _same(older, due)).all())
-            for states, older in zip(self.held, before, strict=True)
+            bool((~required.present | (states.present & ~older.present) | _matches(older, required)).all())
+            for states, older in zip(self.replica_rows, older_states, strict=True)
         )
 
-    def only(self, keep: NDArray[np.bool_]) -> RepairPlan:
-        """The plan at some of the m tokens; colliding ones stay."""
+    def select(self, keep: NDArray[np.bool_]) -> RepairPlan:
+        """Return the plan for the tokens that the mask `keep` selects. Colliding tokens are always kept."""
         return RepairPlan(
             self.tokens[keep],
-            tuple(states.take(keep) for states in self.held),
+            tuple(states.take(keep) for states in self.replica_rows),
             self.winners.take(keep),
             self.lacks[:, keep],
             self.sources[:, keep],
@@ -275,50 +282,53 @@ class RepairPlan:
 def plan_repair(
     differences: Sequence[Difference],
     *,
-    blind: Collection[int] = (),
+    without_digests: Collection[int] = (),
     pull: bool = False,
-    broken: Collection[tuple[int, int]] = (),
+    broken_links: Collection[tuple[int, int]] = (),
 ) -> RepairPlan:
-    """Plan from each pair's difference with one snapshot of the coordinator.
+    """Plan the transfers that make all replicas equal.
 
     Args:
-        differences: Of replicas 1, 2, ...
-        blind: Differences (0, 1, ...) that were found without digests: content that differs at equal versions is not in
-            them.
-        pull: Rows come to the coordinator only.
-        broken: (source, target) of peers between which nothing gets through. What only such a source has goes to the
-            coordinator now, and on from there in the next pass.
+        differences: The difference of each peer from the same snapshot of the coordinator.
+        without_digests: The indices of the differences that were found without comparing digests. These omit rows with
+            equal versions and different content.
+        pull: Whether to stream rows to the coordinator only.
+        broken_links: The (source, target) pairs of replicas that cannot stream directly. A row that only such a source
+            has is sent to the coordinator now, and forwarded in the next pass.
+
+    Returns:
+        The plan for one pass.
     """
     colliding = _union([pair.colliding for pair in differences])
-    plain = [pair.without(colliding) for pair in differences]
-    tokens = _union([pair.tokens for pair in plain])
-    wheres = [np.searchsorted(tokens, pair.tokens) for pair in plain]
-    local = _nothing(len(tokens))
-    for pair, where in zip(plain, wheres, strict=True):
-        local = local.put(where, _better_known(local.take(where), pair.local))
-    # A pair that does not list a token holds there what the coordinator holds.
-    replicas = [local] + [local.put(where, pair.remote) for pair, where in zip(plain, wheres, strict=True)]
+    non_colliding = [pair.without(colliding) for pair in differences]
+    tokens = _union([pair.tokens for pair in non_colliding])
+    positions = [np.searchsorted(tokens, pair.tokens) for pair in non_colliding]
+    local = _empty_states(len(tokens))
+    for pair, where in zip(non_colliding, positions, strict=True):
+        local = local.put(where, _merge_known(local.take(where), pair.local))
+    # A peer whose difference does not list a token has the same row there as the coordinator.
+    replicas = [local] + [local.put(where, pair.remote) for pair, where in zip(non_colliding, positions, strict=True)]
     winners = local
     for states in replicas:
-        better = _wins(states, winners)
-        winners = winners.put(better, states.take(better))
-    lacks = np.array([~_same(states, winners) for states in replicas]).reshape(len(replicas), len(tokens))
+        wins = _wins(states, winners)
+        winners = winners.put(wins, states.take(wins))
+    lacks = np.array([~_matches(states, winners) for states in replicas]).reshape(len(replicas), len(tokens))
     conflicts = np.zeros(len(tokens), np.bool_)
-    for states, lack in zip(replicas, lacks, strict=True):
-        conflicts |= lack & states.present & (states.versions == winners.versions)
-    # What a peer holds that was searched without digests, at another pair's conflict, shows in the next pass.
-    unsure = np.zeros(lacks.shape, np.bool_)
-    for number, where in enumerate(wheres, start=1):
+    for states, lacks_winner in zip(replicas, lacks, strict=True):
+        conflicts |= lacks_winner & states.present & (states.versions == winners.versions)
+    # If a peer was searched without digests, its row at another peer's conflict is unknown until the next pass.
+    uncertain = np.zeros(lacks.shape, np.bool_)
+    for number, where in enumerate(positions, start=1):
         states = replicas[number]
-        unsure[number] = conflicts & states.present & ~_known(states)
-        if number - 1 in blind:
+        uncertain[number] = conflicts & states.present & ~_has_digest(states)
+        if number - 1 in without_digests:
             listed = np.zeros(len(tokens), np.bool_)
             listed[where] = True
-            unsure[number] |= conflicts & ~listed
-    sources = _sources(lacks, unsure, broken)
+            uncertain[number] |= conflicts & ~listed
+    sources = _choose_sources(lacks, uncertain, broken_links)
     if pull:
         sources[1:] = -1
-    # A token that collides in any pair is treated as such by each pair that lists it.
+    # A token that collides for one peer is treated as colliding for every peer that differs there.
     shared = [np.union1d(pair.colliding, pair.tokens[np.isin(pair.tokens, colliding)]) for pair in differences]
     return RepairPlan(
         tokens,
@@ -331,57 +341,57 @@ def plan_repair(
     )
 
 
-def _sources(
-    lacks: NDArray[np.bool_], unsure: NDArray[np.bool_], broken: Collection[tuple[int, int]]
+def _choose_sources(
+    lacks: NDArray[np.bool_], uncertain: NDArray[np.bool_], broken_links: Collection[tuple[int, int]]
 ) -> NDArray[np.int64]:
-    """For each replica and token who gives it the winner; the holders of a token take turns from token to token.
+    """Return the source of the winning row for each replica and token, rotating among the replicas that have it.
 
-    Those of which it is ``unsure`` what they hold neither give nor get.
+    A replica whose row is marked in `uncertain` is neither a source nor a target for that token.
     """
     replicas, count = lacks.shape
-    turn = np.arange(count)
+    rotation = np.arange(count)
     sources = np.full(lacks.shape, -1, np.int64)
     for target in range(replicas):
-        usable = np.array([(source, target) not in broken for source in range(replicas)])
-        holds = ~lacks & ~unsure & usable[:, None]
+        usable = np.array([(source, target) not in broken_links for source in range(replicas)])
+        holds = ~lacks & ~uncertain & usable[:, None]
         rank = np.cumsum(holds, axis=0)
         holders = rank[-1]
-        chosen = np.argmax(holds & (rank == turn % np.maximum(holders, 1) + 1), axis=0)
-        sources[target] = np.where(lacks[target] & ~unsure[target] & (holders > 0), chosen, -1)
-        # Of one token, the next target asks the next holder.
-        turn = turn + lacks[target]
+        chosen = np.argmax(holds & (rank == rotation % np.maximum(holders, 1) + 1), axis=0)
+        sources[target] = np.where(lacks[target] & ~uncertain[target] & (holders > 0), chosen, -1)
+        # Rotate, so that the next target of the same token uses a different source.
+        rotation = rotation + lacks[target]
     return sources
 
 
-def _known(states: States) -> NDArray[np.bool_]:
+def _has_digest(states: RowStates) -> NDArray[np.bool_]:
     known: NDArray[np.bool_] = (states.digests[:, 0] | states.digests[:, 1]) != 0
     return known
 
 
-def _same(left: States, right: States) -> NDArray[np.bool_]:
-    """As :meth:`States.same`, but an unknown digest is like any."""
-    unknown = ~(_known(left) & _known(right))
+def _matches(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
+    """Compare like :meth:`RowStates.matches`, except that an unknown digest matches any digest."""
+    unknown = ~(_has_digest(left) & _has_digest(right))
     same_row = (left.present == right.present) & (left.versions == right.versions)
     equal: NDArray[np.bool_] = np.where(unknown, same_row, same_row & (left.digests == right.digests).all(axis=1))
     return equal
 
 
-def _wins(left: States, right: States) -> NDArray[np.bool_]:
-    """As :meth:`States.wins_over`, but of rows with equal versions and an unknown digest none wins."""
-    tie = left.present & right.present & (left.versions == right.versions) & ~(_known(left) & _known(right))
+def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
+    """Compare like :meth:`RowStates.wins_over`, except that equal versions tie if a digest is unknown."""
+    tie = left.present & right.present & (left.versions == right.versions) & ~(_has_digest(left) & _has_digest(right))
     return np.where(tie, False, left.wins_over(right))
 
 
-def _better_known(left: States, right: States) -> States:
-    """The same rows as two pairs tell them: with the digest, if one of them knows it."""
-    return left.put(~_known(left), right.take(~_known(left)))
+def _merge_known(left: RowStates, right: RowStates) -> RowStates:
+    """Merge two reports of the same rows, preferring the one that knows the digest."""
+    return left.put(~_has_digest(left), right.take(~_has_digest(left)))
 
 
 def _union(columns: Sequence[NDArray[np.uint64]]) -> NDArray[np.uint64]:
-    """Each token once, ascending. ``np.unique`` takes four times as long since it hashes (numpy 2.3)."""
+    """Return the sorted, distinct tokens. ``np.unique`` is four times slower in numpy 2.3, because it hashes."""
     tokens = np.sort(np.concatenate([*columns, np.empty(0, np.uint64)]))
     return np.delete(tokens, np.flatnonzero(tokens[1:] == tokens[:-1]))
 
 
-def _nothing(count: int) -> States:
-    return States(np.zeros(count, np.bool_), np.zeros(count, np.uint64), np.zeros((count, 2), np.uint64))
+def _empty_states(count: int) -> RowStates:
+    return RowStates(np.zeros(count, np.bool_), np.zeros(count, np.uint64), np.zeros((count, 2), np.uint64))

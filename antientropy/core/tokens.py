@@ -1,7 +1,7 @@
-"""The token line: 0 to 2**64 - 1, where ``token = xxh3_64(key)``, its ranges, and how tree nodes lie on it.
+"""Tokens, token ranges, and the mapping between tokens and tree nodes.
 
-Cassandra's ranges exclude their start and may wrap around; here both ends belong to a range and nothing wraps. Whoever
-speaks Cassandra's form maps it at the edge.
+A token is ``xxh3_64(key)``, from 0 to 2**64 - 1. Ranges include both ends and never wrap around. Cassandra's ranges
+exclude their start and may wrap, so code that uses that form must convert it at the boundary.
 """
 
 from __future__ import annotations
@@ -15,22 +15,34 @@ from numpy.typing import NDArray
 
 TOKEN_BITS: Final = 64
 TOKEN_MAX: Final = 2**TOKEN_BITS - 1
-#: Bits of the token that one level of the tree takes: a fan-out of 16.
+#: The number of token bits per tree level, which gives a fan-out of 16.
 LEVEL_BITS: Final = 4
-#: A bucket is a node of this level: the unit of kept sketches, of progress and of what is known about a range.
+#: The tree level whose nodes are called buckets. Precomputed sketches, progress and watermarks are kept per bucket.
 BUCKET_LEVEL: Final = 2
 BUCKET_BITS: Final = LEVEL_BITS * BUCKET_LEVEL
 BUCKETS: Final = 1 << BUCKET_BITS
 BUCKET_FIRSTS: Final = np.arange(BUCKETS, dtype=np.uint64) << np.uint64(TOKEN_BITS - BUCKET_BITS)
-"""The first token of each."""
+"""The first token of each bucket."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class TokenRange:
-    """All tokens from ``first`` to ``last``, both inclusive.
+    """A range of tokens that includes both of its ends.
+
+    Args:
+        first: The first token, from 0 to 2**64 - 1.
+        last: The last token, from `first` to 2**64 - 1.
 
     Raises:
-        ValueError: an end is no token, or ``first`` is greater than ``last``.
+        ValueError: A token is out of bounds, or `first` is greater than `last`.
+
+    Example:
+        >>> from antientropy import TokenRange
+        >>> lower_half = TokenRange(0, 2**63 - 1)
+        >>> lower_half.contains(42)
+        True
+        >>> print(lower_half)
+        0000000000000000-7fffffffffffffff
     """
 
     first: int
@@ -38,80 +50,105 @@ class TokenRange:
 
     def __post_init__(self) -> None:
         if not 0 <= self.first <= self.last <= TOKEN_MAX:
-            raise ValueError(f"not a token range: {self.first} to {self.last}; allowed is 0 <= first <= last < 2**64")
+            raise ValueError(f"invalid token range {self.first} to {self.last}: expected 0 <= first <= last < 2**64")
 
     @classmethod
     def full(cls) -> TokenRange:
-        """Every token."""
+        """Create the range of all tokens.
+
+        Returns:
+            The range from 0 to 2**64 - 1.
+        """
         return cls(0, TOKEN_MAX)
 
     @property
     def is_full(self) -> bool:
-        """Whether every token belongs to it."""
+        """Whether the range contains every token."""
         return self.first == 0 and self.last == TOKEN_MAX
 
     def contains(self, token: int) -> bool:
-        """Whether ``token`` belongs to the range."""
+        """Check whether the range contains a token.
+
+        Args:
+            token: The token to check.
+
+        Returns:
+            True if ``first <= token <= last``.
+        """
         return self.first <= token <= self.last
 
-    def holds(self, tokens: NDArray[np.uint64]) -> NDArray[np.bool_]:
-        """Which of some tokens belong to the range."""
+    def contains_each(self, tokens: NDArray[np.uint64]) -> NDArray[np.bool_]:
+        """Check for each of several tokens whether the range contains it.
+
+        Args:
+            tokens: The tokens to check. Shape (n,), dtype uint64.
+
+        Returns:
+            A mask of the tokens in the range. Shape (n,), dtype bool.
+        """
         inside: NDArray[np.bool_] = (tokens >= np.uint64(self.first)) & (tokens <= np.uint64(self.last))
         return inside
 
     def intersection(self, other: TokenRange) -> TokenRange | None:
-        """The tokens in both, or None."""
+        """Intersect this range with another.
+
+        Args:
+            other: The other range.
+
+        Returns:
+            The tokens that are in both ranges, or None if the ranges are disjoint.
+        """
         first, last = max(self.first, other.first), min(self.last, other.last)
         return TokenRange(first, last) if first <= last else None
 
     def __str__(self) -> str:
-        """As the tables of nodetool show it."""
+        """Format the range in hexadecimal, as nodetool prints it."""
         return f"{self.first:016x}-{self.last:016x}"
 
 
 def node_range(level: int, index: int) -> TokenRange:
-    """The tokens below node ``index`` of ``level``."""
+    """Return the token range of node `index` on `level`."""
     shift = TOKEN_BITS - LEVEL_BITS * level
     return TokenRange(index << shift, ((index + 1) << shift) - 1)
 
 
-def covering(token_range: TokenRange, level: int) -> tuple[int, int]:
-    """First and last node of ``level`` that have a token in the range: the tree-aligned cover of it."""
+def node_span(token_range: TokenRange, level: int) -> tuple[int, int]:
+    """Return the first and last nodes on `level` that overlap the range."""
     shift = TOKEN_BITS - LEVEL_BITS * level
     return token_range.first >> shift, token_range.last >> shift
 
 
-def edges_of(token_range: TokenRange, level: int) -> list[TokenRange]:
-    """The parts of a range that cover a node of a level only in part, at most two."""
+def find_edges(token_range: TokenRange, level: int) -> list[TokenRange]:
+    """Return the parts of a range that only partially cover a node on `level`. There are at most two."""
     edges = []
-    for node in sorted(set(covering(token_range, level))):
-        whole = node_range(level, node)
-        part = whole.intersection(token_range)
-        if part is not None and part != whole:
+    for node in sorted(set(node_span(token_range, level))):
+        node_tokens = node_range(level, node)
+        part = node_tokens.intersection(token_range)
+        if part is not None and part != node_tokens:
             edges.append(part)
     return edges
 
 
-def nodes_above(tokens: NDArray[np.uint64], bits: int) -> NDArray[np.int64]:
-    """The node of ``bits`` bits above each token."""
+def nodes_for_tokens(tokens: NDArray[np.uint64], bits: int) -> NDArray[np.int64]:
+    """Return the node that contains each token, as a prefix of `bits` bits."""
     if not bits:
         return np.zeros(len(tokens), np.int64)
     return (tokens >> np.uint64(TOKEN_BITS - bits)).astype(np.int64)
 
 
 def last_token(bits: int, node: int) -> int:
-    """The last token below a node."""
+    """Return the last token of the node with the given prefix."""
     return ((node + 1) << (TOKEN_BITS - bits)) - 1
 
 
 def node_cover(bits: int, token_range: TokenRange) -> NDArray[np.int64]:
-    """All nodes of ``bits`` bits that have a token in the range."""
+    """Return all nodes with a prefix of `bits` bits that overlap the range."""
     shift = TOKEN_BITS - bits
     return np.arange(token_range.first >> shift, (token_range.last >> shift) + 1)
 
 
-def ranges_below(bits: int, nodes: NDArray[np.int64], within: TokenRange) -> list[TokenRange]:
-    """The tokens below some nodes (ascending), cut to ``within``; neighbouring nodes make one range."""
+def ranges_for_nodes(bits: int, nodes: NDArray[np.int64], within: TokenRange) -> list[TokenRange]:
+    """Return the token ranges of ascending `nodes`, clipped to `within`. Adjacent nodes form a single range."""
     if not len(nodes):
         return []
     shift = TOKEN_BITS - bits
@@ -119,26 +156,26 @@ def ranges_below(bits: int, nodes: NDArray[np.int64], within: TokenRange) -> lis
     firsts = nodes[np.concatenate(([0], breaks + 1))].tolist()
     lasts = nodes[np.concatenate((breaks, [len(nodes) - 1]))].tolist()
     spans = [TokenRange(first << shift, ((last + 1) << shift) - 1) for first, last in zip(firsts, lasts, strict=True)]
-    return [cut for span in spans if (cut := span.intersection(within)) is not None]
+    return [overlap for span in spans if (overlap := span.intersection(within)) is not None]
 
 
-def clipped(ranges: Sequence[TokenRange], within: TokenRange) -> list[TokenRange]:
-    """The parts of ``ranges`` that lie in ``within``."""
-    return [cut for part in ranges if (cut := part.intersection(within)) is not None]
+def clip_ranges(ranges: Sequence[TokenRange], within: TokenRange) -> list[TokenRange]:
+    """Return the parts of `ranges` that are inside `within`."""
+    return [overlap for part in ranges if (overlap := part.intersection(within)) is not None]
 
 
 def subtract(token_range: TokenRange, parts: Sequence[TokenRange]) -> list[TokenRange]:
-    """The tokens of a range that are in none of some parts (ascending, disjoint)."""
-    left, first = [], token_range.first
-    for part in clipped(parts, token_range):
+    """Return what remains of a range after removing `parts`, which must be ascending and disjoint."""
+    remainder, first = [], token_range.first
+    for part in clip_ranges(parts, token_range):
         if part.first > first:
-            left.append(TokenRange(first, part.first - 1))
+            remainder.append(TokenRange(first, part.first - 1))
         first = part.last + 1
     if first <= token_range.last:
-        left.append(TokenRange(first, token_range.last))
-    return left
+        remainder.append(TokenRange(first, token_range.last))
+    return remainder
 
 
 def bucket_of(tokens: NDArray[np.uint64]) -> NDArray[np.int64]:
-    """The bucket above each token, 0 to 255. Shape (n,)."""
-    return nodes_above(tokens, BUCKET_BITS)
+    """Return the bucket of each token, from 0 to 255. Shape (n,)."""
+    return nodes_for_tokens(tokens, BUCKET_BITS)

@@ -1,82 +1,112 @@
-"""When a tombstone may be forgotten, so that no deleted row ever returns.
+"""The rules for purging tombstones without ever resurrecting a deleted row, and a proof of their safety.
 
-A deleted row returns when a tombstone is purged while an older row of its key is still somewhere: on a replica that
-was away, in a delayed write, in a repeated push, in a backup. Everything here keeps one promise:
+A deleted row is resurrected if its tombstone is purged while an older row with the same key still exists somewhere: on
+a replica that was offline, in a delayed write, in a repeated push, or in a backup. This module maintains one invariant:
 
-    (*) If a tombstone of version t may be purged, no replica of its range holds, and none will ever take, a row of
-    its key that is older than t.
+    (*) If a tombstone with version t may be purged, then no replica of its range has a row with the same key that is
+    older than t, and no replica will ever accept one.
 
-Three versions per bucket (1/256 of the token line), kept durably with the rows, say what a replica has promised:
+Watermarks
+----------
 
-    fence     From now on nothing below it is taken, unless repair brings it: the past is closed. Enforced by the
-              store, which refuses and counts such rows (whether the key is stored or not; a row that loses anyway is
-              no refusal). A promise and no more: it may be raised at any time, and a session that fails later does no
-              harm.
-    repaired  A complete session as of this version has been confirmed (below): whatever any replica held below it,
-              this replica holds, or something newer.
-    floor     Tombstones below it may have been purged. Recorded before the first of them is removed, and adopted from
-              others, so that this is not forgotten when replicas are replaced.
+Each replica durably stores three versions per bucket (1/256 of the token space), in the same store as its rows:
 
-    Each only grows, but for :meth:`Marks.dated`; floor <= repaired <= fence, but for a purge driven by time. A replica
-    restored from a backup has the marks of the backup, because they lie in the same store as the rows.
+write fence
+    The store accepts no row below this version, except from a repair. It rejects and counts such rows whether or not
+    their key is stored. A row that would lose to the stored row anyway does not count as rejected. The fence is only a
+    promise about future writes, so it may be raised at any time, and a session that later fails does no harm.
+repaired watermark
+    A complete session as of this version has been confirmed (step 5 below). For every row below this version that any
+    replica had, this replica has that row or a newer one.
+purge watermark
+    Tombstones below this version may have been purged. It is recorded before the first of them is removed. Replicas
+    also adopt it from each other, so that it survives the replacement of replicas.
 
-A session with *all* replicas of a range, as of F = version of (its start - propagation delay):
+Watermarks only increase, except in :meth:`Watermarks.without_future_fence`. They satisfy purge watermark <= repaired
+watermark <= write fence, except with time-based purging. Because they are stored with the rows, a replica that is
+restored from a backup has the watermarks of that backup.
 
- 1. Every replica raises its fence to F (and to the floors that it is told), durably, and only then opens the snapshot
-    that is compared. Floors are read after that, so that they are no less than what had been purged in the snapshot.
- 2. A replica whose `repaired` is less than another's floor in a bucket where it holds rows is *unclean*: it may hold
-    rows whose tombstones are gone. It is refused. A bucket without rows is clean whatever its marks say.
- 3. All tombstones below the greatest floor of the participants are left out of all snapshots (they are *expired*),
-    else replicas that have purged and those that have not would differ for nothing, or copy them back.
- 4. Differences are located, and the winner of each is applied wherever it is missing. A range is *settled* when every
-    replica holds the newest row below F of each key that still differs, or a row above F in its place
-    (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`): a young winner does not tell what others lack below it.
- 5. The coordinator, having seen every pair settled, records `repaired` = F and confirms the session to the others
-    with its next request. A replica that took part in *that* session since its last start records `repaired` = F,
-    and the greatest floors of all.
- 6. When all have confirmed, the coordinator permits the purge below F with a later request. Each replica records its
-    floor = min(F, its own `repaired`), then purges, at leisure.
+Protocol
+--------
 
-Why (*) holds. After step 1 the rows below F in the replica set are a closed set: they only move by repair among the
-same replicas, or give way to newer ones. Step 4 makes every replica hold, for each key, the winner of all snapshots
-or something newer, so at least every tombstone below F that is anywhere. Nothing older of such a key is left, and the
-fence lets nothing older in. Step 5 is needed because equality with the coordinator is not enough with three replicas:
-B may equal A while C holds a tombstone that A takes afterwards. Step 6 is needed so that no clean replica is ever
-refused: at the time of the purge every replica knows that it is clean. Step 3 is sound by (*): an expired tombstone
-has nothing left to hide.
+A session with *all* replicas of a range runs as of F, the version of its start time minus the propagation delay:
 
-Ways in which a deleted row could come back, and what closes them:
+1. Every replica durably raises its write fence to F, and to the purge watermarks that it receives. Only then does it
+   open the snapshot to compare. It reads its purge watermarks after opening the snapshot, so they cover everything that
+   has been purged from the snapshot.
+2. A replica is *stale* if it has rows in a bucket where its repaired watermark is below another replica's purge
+   watermark. It may have rows whose tombstones are gone, so it is rejected. An empty bucket is never stale, regardless
+   of its watermarks.
+3. Tombstones below the highest purge watermark of all participants are *expired*, and are excluded from all snapshots.
+   Otherwise, replicas that have purged would differ from those that have not, and would get the tombstones back.
+4. The differences are located, and each winner is applied wherever it is missing. The range is *settled* when, for each
+   key that still differs, every replica has either the newest row below F or a row at or above F
+   (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`). A recent winner alone is not enough, because it does not
+   show which older rows the other replicas lack.
+5. Once the range is settled with every peer, the coordinator raises its repaired watermark to F, and confirms the
+   session to the peers in its next request. A replica that has participated in *that* session since it last started
+   raises its repaired watermark to F, and adopts the highest purge watermarks of all participants.
+6. Once all replicas have confirmed, a later request from the coordinator permits purging below F. Each replica records
+   min(F, its own repaired watermark) as its purge watermark, and then purges in the background.
 
- * A write, hint or read repair delivered late, older than a purged tombstone: the fence.
- * A *tombstone* that is delivered late, with an old timestamp, to one replica over a stored row: it would be purged
-   there at once and the row would return from the others. The fence refuses it, like everything late; the writer is
-   told, so such a delete was never acknowledged. Writers must not acknowledge what the store refused.
- * A replica that was down or partitioned: no complete session, so no purge (repair-driven). With purge driven by time
-   it is unclean once it returns, and refused.
- * A replica restored from a backup: its marks are old, too; unclean if anything was purged since.
- * A replica that gave a range away, kept its rows, and holds the range again: a bucket never counts as repaired while
-   the store has rows there that this node does not hold, so it is unclean if anything was purged since.
- * A store with rows and without marks (adopted): never repaired, so unclean as soon as anybody has purged.
- * A store that is born empty: it records birth as `fence` and `repaired`, so that late old rows do not enter it.
- * A crash between purge and record: the record comes first.
- * A crash of anybody before step 5 or 6: nothing is recorded; the next session begins anew.
- * Two coordinators: marks only grow, and each confirmed session is true by itself, whatever clocks they had.
- * Repairs of some replicas, of a data centre, of one direction, with dead replicas left out:
-   :func:`counts_as_repaired`.
- * A push of an old session that is delayed or repeated: refused by sessions, as a push needs the open session it
-   belongs to, and leases keep a second one from running.
- * Replica sets that change: a session counts for the set that both sides agree on (step 1 compares them); a replica
-   that leaves and comes back with its data missed sessions, so its `repaired` stays behind the floors of the others.
- * A forced repair of an unclean replica: it may bring deleted rows back. That is its named risk. Nothing is expired
-   in it, so that every tombstone that is left still wins.
+Proof of (*)
+------------
 
-What is not closed: stores that lose acknowledged writes or, all replicas of a range at once, their marks; an
-application that gives one store two sets of replicas;
-a clock more than the propagation delay ahead of the others' (their writes are refused, and counted, not lost
-silently).
+After step 1, the rows below F in the replica set form a closed set. They can only be copied among the same replicas by
+repair, or be replaced by newer rows. After step 4, every replica has, for each key, the winner among the rows below F
+in all snapshots, or a newer row. In particular, it has every tombstone below F that exists anywhere, or a newer row for
+that key. No older row with such a key remains, and the write fence prevents one from being accepted. Step 6 purges only
+below F, so (*) holds for every tombstone that it purges.
 
-Sources: facts of Cassandra's only_purge_repaired_tombstones (CASSANDRA-6434), of ScyllaDB's tombstone_gc=repair, and
-the rule of two consecutive repairs within gc_grace (M. Sun, 2025).
+Step 5 is necessary because, with three replicas, being equal to the coordinator is not enough: B may equal A while C
+has a tombstone that A receives afterward. Step 6 ensures that a current replica is never rejected as stale, because
+every replica has recorded its repaired watermark before any replica purges. Step 3 is safe because of (*): an expired
+tombstone has no row left to shadow.
+
+Failure scenarios
+-----------------
+
+* A write, hint or read repair arrives late and is older than a purged tombstone. The write fence rejects it.
+* A *tombstone* with an old version arrives late at one replica, which has a row for its key. If it were accepted, it
+  would be purged immediately, and the row would return from the other replicas. The write fence rejects it like any
+  other late write. The writer is notified, so the delete is never acknowledged. Writers must not acknowledge a write
+  that the store rejected.
+* A replica is down or partitioned. No session is complete, so repair-based purging stops. With time-based purging, the
+  replica is stale when it returns, and is rejected.
+* A replica is restored from a backup. Its watermarks are as old as its rows, so it is stale if anything has been purged
+  since.
+* A replica gives up a range, keeps its rows, and later replicates the range again. A bucket never counts as repaired
+  while it has rows that the node does not replicate, so the replica is stale if anything has been purged since.
+* An existing store has rows but no watermarks. It counts as never repaired, so it is stale once any replica has purged.
+* A store is created empty. It records its creation time as its write fence and repaired watermark, so that old rows
+  cannot arrive late.
+* A node crashes during a purge. The purge watermark was recorded before any tombstone was removed.
+* Any node crashes before step 5 or 6. That step is not recorded, and the next session starts over.
+* Two coordinators repair the same range. Watermarks only increase, and each confirmed session is valid on its own,
+  regardless of the coordinators' clocks.
+* A repair covers only some replicas, one data center or one direction, or skips dead replicas.
+  :func:`counts_as_repaired` prevents its confirmation.
+* A push from an old session is delayed or repeated. It is rejected, because a push requires its session to be open, and
+  leases prevent a second session from running concurrently.
+* The replica set changes. A session counts only for the set that both sides agree on, which step 1 checks. A replica
+  that leaves and returns with its data has missed sessions, so its repaired watermark stays below the purge watermarks
+  of the others.
+* A repair of a stale replica is forced. This may resurrect deleted rows, which is its documented risk. No tombstone is
+  expired in such a repair, so every tombstone that remains still wins.
+
+Limitations
+-----------
+
+The protocol does not protect against:
+
+* a store that loses acknowledged writes;
+* all replicas of a range losing their watermarks at the same time;
+* an application that uses one store with two different replica sets;
+* a clock that is ahead of the others by more than the propagation delay. The writes of the other nodes are then
+  rejected and counted, so they are not lost silently.
+
+Sources: Cassandra's only_purge_repaired_tombstones (CASSANDRA-6434), ScyllaDB's tombstone_gc=repair, and the rule of
+two consecutive repairs within gc_grace (M. Sun, 2025).
 """
 
 from __future__ import annotations
@@ -99,229 +129,239 @@ from antientropy.core.tokens import (
     TOKEN_MAX,
     TokenRange,
     bucket_of,
-    covering,
+    node_span,
 )
 from antientropy.limits import VERSION_MAX
 
 Versions = NDArray[np.uint64]
-"""One version per bucket: shape (256,)."""
+"""An array with one version per bucket. Shape (256,)."""
 Buckets = NDArray[np.bool_]
-"""Some of the buckets: shape (256,)."""
+"""A mask that selects some of the buckets. Shape (256,)."""
 
-#: Names of the marks in a store. The store itself reads and writes the first and the last.
-FENCE_MARK: Final = "fence"
-REPAIRED_MARK: Final = "repaired"
-FLOORS_MARK: Final = "floors"
-MARKS: Final = (FENCE_MARK, REPAIRED_MARK, FLOORS_MARK)
+#: The metadata names of the watermarks. A store itself enforces the write fence and the purge watermarks.
+WRITE_FENCE_KEY: Final = "fence"
+REPAIRED_WATERMARK_KEY: Final = "repaired"
+PURGE_WATERMARK_KEY: Final = "floors"
+WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMARK_KEY)
 
-#: Sessions in which this replica took part and that may still be confirmed: coordinators confirm with the next request,
-#: so a few for each range are enough; beyond it the oldest is forgotten and never counts.
+#: The maximum number of sessions that await confirmation. Coordinators confirm in their next request, so a few per
+#: range are enough. Beyond the limit, the oldest session is dropped and can no longer be confirmed.
 PENDING_SESSIONS_MAX: Final = 4_096
 _BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
 class PurgeMode(Enum):
-    """What permits the purge of tombstones."""
+    """The condition under which tombstones may be purged."""
 
     REPAIR = "repair"
-    """Complete repairs: a dead replica keeps all tombstones alive, and nothing ever returns."""
+    """Purge after a complete repair. A dead replica blocks purging, but deleted rows are never resurrected."""
     TIME = "time"
-    """Age (gc_grace, as Cassandra does it): a replica that is away for longer is refused when it returns."""
+    """Purge by age, like Cassandra's gc_grace. A replica that is offline for longer is rejected when it returns."""
     NEVER = "never"
-    """Tombstones stay."""
+    """Never purge tombstones."""
 
 
-# --- columns ---
+# --- arrays of versions ---
 
 
-def no_versions() -> Versions:
-    """All 0: nothing promised, nothing purged."""
+def zero_versions() -> Versions:
+    """Return version 0 for every bucket, which is the initial value of each watermark."""
     return np.zeros(BUCKETS, np.uint64)
 
 
-def uniform(version: int) -> Versions:
-    """The same version in every bucket."""
+def uniform_versions(version: int) -> Versions:
+    """Return the same version for every bucket."""
     return np.full(BUCKETS, version, np.uint64)
 
 
-def buckets_touched(token_range: TokenRange) -> Buckets:
-    """The buckets that have a token in the range."""
-    first, last = covering(token_range, BUCKET_LEVEL)
-    touched = np.zeros(BUCKETS, np.bool_)
-    touched[first : last + 1] = True
-    return touched
+def overlapping_buckets(token_range: TokenRange) -> Buckets:
+    """Return a mask of the buckets that overlap the range."""
+    first, last = node_span(token_range, BUCKET_LEVEL)
+    overlaps = np.zeros(BUCKETS, np.bool_)
+    overlaps[first : last + 1] = True
+    return overlaps
 
 
-def within(version: int, buckets: Buckets) -> Versions:
-    """A version in some buckets, 0 in the others: what is to be merged into marks."""
+def versions_in_buckets(version: int, buckets: Buckets) -> Versions:
+    """Return `version` for the selected buckets and 0 for the others, ready to be merged into a watermark."""
     return np.where(buckets, np.uint64(version), np.uint64(0))
 
 
-def merged(*columns: Versions) -> Versions:
-    """The greatest of each bucket: floors of participants, or marks and what is added to them."""
-    greatest: Versions = np.maximum.reduce([no_versions(), *columns])
-    return greatest
+def merge_versions(*columns: Versions) -> Versions:
+    """Return the highest version of each bucket across all `columns`."""
+    highest: Versions = np.maximum.reduce([zero_versions(), *columns])
+    return highest
 
 
 def encode_versions(versions: Versions) -> bytes:
-    """The value of a mark: 8 bytes for each bucket, big-endian.
+    """Return the stored form of a watermark, which is 8 big-endian bytes per bucket.
 
     Raises:
-        ValueError: not one version for each bucket.
+        ValueError: `versions` does not have shape (256,) and dtype uint64.
     """
     if versions.shape != (BUCKETS,) or versions.dtype != np.uint64:
-        raise ValueError(f"{BUCKETS} unsigned 64-bit versions are needed, not {versions.dtype}{versions.shape}")
+        raise ValueError(f"expected {BUCKETS} uint64 versions, got dtype {versions.dtype} and shape {versions.shape}")
     return versions.astype(">u8").tobytes()
 
 
-def decode_versions(mark: bytes | None) -> Versions:
-    """The inverse; a mark that was never written is all 0.
+def decode_versions(data: bytes | None) -> Versions:
+    """Return the versions of a stored watermark, or all zeros if it has never been written.
 
     Raises:
-        ValueError: it is no such mark.
+        ValueError: `data` has the wrong length.
     """
-    if mark is None:
-        return no_versions()
-    if len(mark) != BUCKETS * 8:
-        raise ValueError(f"{len(mark)} bytes are no versions of {BUCKETS} buckets")
-    return np.frombuffer(mark, ">u8").astype(np.uint64)
+    if data is None:
+        return zero_versions()
+    if len(data) != BUCKETS * 8:
+        raise ValueError(f"invalid watermark: expected {BUCKETS * 8} bytes for {BUCKETS} buckets, got {len(data)}")
+    return np.frombuffer(data, ">u8").astype(np.uint64)
 
 
-# --- rules of the store ---
+# --- rules for a store ---
 
 
-def below(tokens: NDArray[np.uint64], versions: NDArray[np.uint64], limits: Versions) -> NDArray[np.bool_]:
-    """Which of n rows are older than the version of their bucket. Shape (n,).
+def find_rows_below(
+    tokens: NDArray[np.uint64], versions: NDArray[np.uint64], watermarks: Versions
+) -> NDArray[np.bool_]:
+    """Return a mask of the rows that are older than the watermark of their bucket. Shape (n,).
 
-    With the fence: rows that a store must not take from anybody but repair. With the session's floors, and of
-    tombstones: those that are expired. With a purge's floors, and of tombstones: those that are removed.
+    With the write fence, these are the rows that a store accepts only from a repair. With purge watermarks, the
+    tombstones among them are those that a session treats as expired, or that a purge removes.
     """
-    older: NDArray[np.bool_] = versions < limits[bucket_of(tokens)]
+    older: NDArray[np.bool_] = versions < watermarks[bucket_of(tokens)]
     return older
 
 
-def limit_at(token: int, limits: Sequence[int]) -> int:
-    """The limit of a row's bucket; ``limits``: one for each bucket."""
-    return limits[token >> _BUCKET_SHIFT]
+def get_watermark(token: int, watermarks: Sequence[int]) -> int:
+    """Return the watermark of the bucket that contains `token`, given one watermark per bucket."""
+    return watermarks[token >> _BUCKET_SHIFT]
 
 
-def is_below(token: int, version: int, limits: Sequence[int]) -> bool:
-    """The same for one row."""
-    return version < limit_at(token, limits)
+def is_below(token: int, version: int, watermarks: Sequence[int]) -> bool:
+    """Return True if `version` is below the watermark of the bucket that contains `token`."""
+    return version < get_watermark(token, watermarks)
 
 
-def expired(rows: RowDigests, floors: Versions) -> NDArray[np.bool_]:
-    """Which rows a session leaves out: tombstones older than the floor of their bucket."""
-    return rows.tombstones & below(rows.tokens, rows.versions, floors)
+def find_expired(rows: RowDigests, purge_watermarks: Versions) -> NDArray[np.bool_]:
+    """Return a mask of the tombstones below the purge watermark of their bucket, which a session excludes."""
+    return rows.tombstones & find_rows_below(rows.tokens, rows.versions, purge_watermarks)
 
 
-def row_expired(row: Row, floors: Sequence[int]) -> bool:
-    """The same for one row."""
-    return row.deleted and is_below(row.token, row.version, floors)
+def is_row_expired(row: Row, purge_watermarks: Sequence[int]) -> bool:
+    """Return True if `row` is a tombstone below the purge watermark of its bucket."""
+    return row.deleted and is_below(row.token, row.version, purge_watermarks)
 
 
-# --- rules of a replica ---
+# --- rules for a replica ---
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Marks:
-    """What one replica has promised: see the head of this module."""
+class Watermarks:
+    """The write fence, repaired watermark and purge watermark of each bucket of one replica."""
 
-    fence: Versions = field(default_factory=no_versions)
-    repaired: Versions = field(default_factory=no_versions)
-    floors: Versions = field(default_factory=no_versions)
-
-    @classmethod
-    def born(cls, version: int) -> Marks:
-        """Of a store that was empty when it was made: ``version`` is that of (now - propagation delay)."""
-        return cls(fence=uniform(version), repaired=uniform(version))
+    fence: Versions = field(default_factory=zero_versions)
+    repaired: Versions = field(default_factory=zero_versions)
+    purge_watermarks: Versions = field(default_factory=zero_versions)
 
     @classmethod
-    def of(cls, fence: bytes | None, repaired: bytes | None, floors: bytes | None) -> Marks:
-        """As a store has them; a store without marks was never repaired.
+    def for_new_store(cls, version: int) -> Watermarks:
+        """Return the watermarks of a new, empty store. `version` corresponds to now minus the propagation delay."""
+        return cls(fence=uniform_versions(version), repaired=uniform_versions(version))
+
+    @classmethod
+    def decode(cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None) -> Watermarks:
+        """Return the watermarks decoded from a store's metadata. A store without any counts as never repaired.
 
         Raises:
-            ValueError: a mark is damaged.
+            ValueError: A stored watermark is corrupt.
         """
-        columns = [decode_versions(mark) for mark in (fence, repaired, floors)]
-        return cls(merged(*columns), columns[1], columns[2])
+        columns = [decode_versions(data) for data in (fence, repaired, purge_watermarks)]
+        return cls(merge_versions(*columns), columns[1], columns[2])
 
-    def fenced(self, as_of: int, buckets: Buckets) -> Marks:
-        """Before the snapshot of a session is opened."""
-        return replace(self, fence=merged(self.fence, within(as_of, buckets)))
+    def with_fence(self, as_of: int, buckets: Buckets) -> Watermarks:
+        """Return a copy with the write fence raised to `as_of` in `buckets`, which must precede a snapshot."""
+        return replace(self, fence=merge_versions(self.fence, versions_in_buckets(as_of, buckets)))
 
-    def confirmed(self, versions: Versions, floors: Versions) -> Marks:
-        """Complete sessions as of these versions; only what was fenced counts.
+    def with_confirmed_repair(self, versions: Versions, purge_watermarks: Versions) -> Watermarks:
+        """Return a copy that records complete sessions as of `versions`, but no higher than the write fence (step 5).
 
-        ``floors``, the greatest of all participants, are adopted where they are not beyond that: who purged what must
-        be known as long as the rows are, even when all who purged have been replaced one by one.
+        `purge_watermarks` are the highest of all participants, and are adopted where they do not exceed the new
+        repaired watermark. A purge must be remembered as long as the rows exist, even after every replica that
+        performed it has been replaced.
         """
-        repaired = merged(self.repaired, np.minimum(versions, self.fence))
-        adopted = np.where(floors <= repaired, floors, np.uint64(0))
-        return replace(self, repaired=repaired, floors=merged(self.floors, adopted))
+        repaired = merge_versions(self.repaired, np.minimum(versions, self.fence))
+        adopted = np.where(purge_watermarks <= repaired, purge_watermarks, np.uint64(0))
+        return replace(self, repaired=repaired, purge_watermarks=merge_versions(self.purge_watermarks, adopted))
 
-    def purged(self, permitted: Versions, mode: PurgeMode) -> Marks:
-        """With the floors below which tombstones may go now: to be recorded *before* they go.
+    def with_purge(self, permitted: Versions, mode: PurgeMode) -> Watermarks:
+        """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
 
-        Driven by repair, a replica never goes beyond what it knows to be repaired itself, whatever it is told.
+        With repair-based purging, a replica never exceeds its own repaired watermark, whatever a coordinator permits.
         """
         if mode is PurgeMode.NEVER:
             return self
         if mode is PurgeMode.REPAIR:
             permitted = np.minimum(permitted, self.repaired)
-        floors = merged(self.floors, permitted)
-        return replace(self, floors=floors, fence=merged(self.fence, floors))
+        purge_watermarks = merge_versions(self.purge_watermarks, permitted)
+        return replace(self, purge_watermarks=purge_watermarks, fence=merge_versions(self.fence, purge_watermarks))
 
-    def dated(self, version_max: int) -> Marks:
-        """Without a fence beyond ``version_max``, which is that of about now: a clock that ran ahead has made it.
+    def without_future_fence(self, version_max: int) -> Watermarks:
+        """Return a copy without write fences above `version_max`, which corresponds roughly to the current time.
 
-        It would close the store to all writes until its date comes, and falls back to what is repaired: a session that
-        was not confirmed binds nobody, if it is not confirmed later (see :class:`Ledger`). So this is sound whatever
-        the clock says now. What is repaired stays: a replica that forgets that must be wiped once others have purged.
+        Such a fence comes from a clock that ran ahead, and would block all writes until that time. It is lowered to the
+        repaired or purge watermark, whichever is higher. This is safe regardless of the current clock, because nothing
+        relies on an unconfirmed session as long as it is not confirmed later (see :class:`SessionLedger`). The repaired
+        watermark is kept, because a replica that loses it must be wiped once the others have purged.
         """
-        fence = np.where(self.fence > np.uint64(version_max), merged(self.repaired, self.floors), self.fence)
+        fence = np.where(
+            self.fence > np.uint64(version_max), merge_versions(self.repaired, self.purge_watermarks), self.fence
+        )
         return replace(self, fence=fence)
 
 
-def unclean(repaired: Versions, empty: Buckets, floors: Versions) -> Buckets:
-    """Buckets in which a replica may hold rows whose tombstones are gone elsewhere.
+def find_stale_buckets(repaired: Versions, empty: Buckets, purge_watermarks: Versions) -> Buckets:
+    """Return a mask of the buckets in which a replica may have rows whose tombstones were purged elsewhere.
 
     Args:
-        repaired: Its marks.
-        empty: Buckets in which its snapshot, opened behind its fence, holds no row.
-        floors: The greatest of all *other* participants.
+        repaired: The replica's repaired watermarks.
+        empty: The buckets that have no rows in its snapshot, which must have been opened after raising the fence.
+        purge_watermarks: The highest purge watermarks of all *other* participants.
     """
-    return (repaired < floors) & ~empty
+    return (repaired < purge_watermarks) & ~empty
 
 
-def refusal(
+def describe_stale_replica(
     endpoint: str,
     buckets: Buckets,
     repaired: Versions,
-    floors: Versions,
-    when: Callable[[int], str] = str,
+    purge_watermarks: Versions,
+    format_version: Callable[[int], str] = str,
 ) -> str:
-    """Why a replica with these unclean buckets takes no part, and the way out first, as it may be cut off.
+    """Return the error message for a stale replica. The remedy comes first, because the message may be truncated.
 
     Args:
-        endpoint: The unclean replica.
-        buckets: See :func:`unclean`; not empty.
-        repaired: Its marks.
-        floors: The greatest of all participants.
-        when: A version as a time for people.
+        endpoint: The endpoint of the stale replica.
+        buckets: The result of :func:`find_stale_buckets`, with at least one bucket set.
+        repaired: The replica's repaired watermarks.
+        purge_watermarks: The highest purge watermarks of all participants.
+        format_version: A function that formats a version as a human-readable time.
     """
-    worst = int(np.flatnonzero(buckets)[np.argmin(repaired[buckets])])
-    since = f"since {when(int(repaired[worst]))}" if repaired[worst] else "ever"
+    oldest_bucket = int(np.flatnonzero(buckets)[np.argmin(repaired[buckets])])
+    repair_status = (
+        f"not been repaired since {format_version(int(repaired[oldest_bucket]))}"
+        if repaired[oldest_bucket]
+        else "never been repaired"
+    )
     return (
-        f"{endpoint} may bring deleted rows back: move its store aside and let repair fill a new one, or repair with"
-        " --force and accept that they may return. If the others are refused like this, too, leave all stores: remove"
-        " replicas that are dead, and repair once with --force. It has not been repaired"
-        f" {since}, but tombstones older than {when(int(floors[worst]))} were purged"
+        f"{endpoint} is stale and may resurrect deleted rows. Move its store aside and let repair fill a new one, or"
+        " repair with --force and accept that risk. If the other replicas are also stale, keep all stores, remove the"
+        f" dead replicas, and repair once with --force. It has {repair_status},"
+        f" but tombstones older than {format_version(int(purge_watermarks[oldest_bucket]))} were purged"
         f" ({int(buckets.sum())} of {BUCKETS} buckets)"
     )
 
 
-# --- rules of a session ---
+# --- rules for a session ---
 
 
 def session_version(
@@ -331,97 +371,102 @@ def session_version(
     propagation_delay_seconds: float,
     step_seconds: float = 60.0,
 ) -> int:
-    """As of which version a session counts: its start less the delay that a write may take to arrive.
+    """Return the version as of which a session runs: its start time minus the propagation delay of a write.
 
-    Rounded down to whole steps, so that repairs in quick succession do not write their marks again and again.
+    The time is rounded down to a multiple of `step_seconds`, so that back-to-back repairs do not rewrite watermarks.
     """
     return max(0, version_at(max(0.0, (started_at_seconds - propagation_delay_seconds) // step_seconds * step_seconds)))
 
 
-def counts_as_repaired(replicas: Collection[str], took_part: Collection[str], *, restricted: bool) -> bool:
-    """True if a session with this outcome may be confirmed at all.
+def counts_as_repaired(replicas: Collection[str], participants: Collection[str], *, restricted: bool) -> bool:
+    """Return True if a session with these participants may be confirmed.
 
     Args:
-        replicas: All replicas of the range, dead ones too, as all participants know them.
-        took_part: Those that took part from fence to the last row, the coordinator included.
-        restricted: Something was left out on purpose (:attr:`~antientropy.models.RepairOptions.restricted`).
+        replicas: All replicas of the range, including dead ones, as agreed by all participants.
+        participants: The replicas that participated from start to finish, including the coordinator.
+        restricted: Whether the repair was limited on purpose, for example to some replicas or to one direction.
     """
-    return not restricted and set(replicas) <= set(took_part)
+    return not restricted and set(replicas) <= set(participants)
 
 
-def bucket_versions(completed: Sequence[tuple[TokenRange, int]], held: Sequence[TokenRange]) -> Versions:
-    """What complete sessions of ranges mean for whole buckets. Shape (256,).
+def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: Sequence[TokenRange]) -> Versions:
+    """Return the version up to which complete sessions have repaired each bucket. Shape (256,).
 
-    The version of a bucket is the least over all of its tokens that this replica holds; 0 where such a token is in no
-    complete session, and in a bucket of which nothing is held.
+    The version of a bucket is the minimum over all of its tokens that this node replicates. It is 0 if no complete
+    session covers one of those tokens, or if the node replicates no token in the bucket.
 
     Args:
-        completed: Ranges and as of which version; they may overlap, the greatest counts.
-        held: What this replica holds now, disjoint.
+        completed: The range and version of each complete session. Where ranges overlap, the highest version applies.
+        local_ranges: The disjoint ranges that this node currently replicates.
     """
-    ranges = [*held, *(token_range for token_range, _ in completed)]
+    ranges = [*local_ranges, *(token_range for token_range, _ in completed)]
     ends = [token for part in ranges for token in (part.first, part.last + 1)]
-    # Between two neighbouring cuts all tokens are alike.
-    cuts = np.unique(np.append(BUCKET_FIRSTS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64)))
+    # All tokens between two consecutive boundaries belong to the same bucket and the same ranges.
+    boundaries = np.unique(
+        np.append(BUCKET_FIRSTS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64))
+    )
 
-    def between(part: TokenRange) -> slice:
-        first, last = np.searchsorted(cuts, np.array([part.first, part.last], np.uint64), "right").tolist()
+    def segments_of(part: TokenRange) -> slice:
+        first, last = np.searchsorted(boundaries, np.array([part.first, part.last], np.uint64), "right").tolist()
         return slice(first - 1, last)
 
-    versions = np.zeros(len(cuts), np.uint64)
+    versions = np.zeros(len(boundaries), np.uint64)
     for token_range, version in completed:
-        covered = between(token_range)
+        covered = segments_of(token_range)
         versions[covered] = np.maximum(versions[covered], np.uint64(version))
-    is_held = np.zeros(len(cuts), np.bool_)
-    for token_range in held:
-        is_held[between(token_range)] = True
-    firsts = np.searchsorted(cuts, BUCKET_FIRSTS)
-    least: Versions = np.minimum.reduceat(np.where(is_held, versions, np.uint64(VERSION_MAX)), firsts)
-    return np.where(np.logical_or.reduceat(is_held, firsts), least, np.uint64(0))
+    is_local = np.zeros(len(boundaries), np.bool_)
+    for token_range in local_ranges:
+        is_local[segments_of(token_range)] = True
+    firsts = np.searchsorted(boundaries, BUCKET_FIRSTS)
+    lowest: Versions = np.minimum.reduceat(np.where(is_local, versions, np.uint64(VERSION_MAX)), firsts)
+    return np.where(np.logical_or.reduceat(is_local, firsts), lowest, np.uint64(0))
 
 
-class Ledger:
-    """Sessions in which a replica took part since it was started and which have not been confirmed yet.
+class SessionLedger:
+    """The sessions that a replica has participated in since it started, which a coordinator may still confirm.
 
-    In memory on purpose: after a restart, which is what the restoration of a backup needs, nothing old is confirmed.
+    The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a session from before the
+    restore can never be confirmed.
     """
 
     def __init__(self) -> None:
         self._pending: dict[int, tuple[TokenRange, int]] = {}
         self._completed: list[tuple[TokenRange, int]] = []
 
-    def took_part(self, session: int, token_range: TokenRange, as_of: int) -> None:
-        """The fence stands at ``as_of`` and the snapshot for the session was opened behind it."""
+    def record_participation(self, session: int, token_range: TokenRange, as_of: int) -> None:
+        """Record that the write fence was raised to `as_of` before the session's snapshot was opened."""
         self._pending.pop(session, None)
         self._pending[session] = (token_range, as_of)
         while len(self._pending) > PENDING_SESSIONS_MAX:
             del self._pending[next(iter(self._pending))]
 
-    def failed(self, session: int) -> None:
-        """It ended in another way than complete, or this replica lost rows that it was given."""
+    def discard(self, session: int) -> None:
+        """Discard a session that did not complete, or in which this replica lost rows that it received."""
         self._pending.pop(session, None)
 
-    def whole_buckets(self, session: int, held: Sequence[TokenRange]) -> Buckets:
-        """Buckets of which all tokens that this replica holds are in the range of a session under way."""
+    def covered_buckets(self, session: int, local_ranges: Sequence[TokenRange]) -> Buckets:
+        """Return a mask of the buckets whose locally replicated tokens are all in the range of a pending session."""
         pending = self._pending.get(session)
-        versions = no_versions() if pending is None else bucket_versions([(pending[0], 1)], held)
+        versions = zero_versions() if pending is None else bucket_versions([(pending[0], 1)], local_ranges)
         return versions.astype(np.bool_)
 
-    def confirm(self, session: int, held: Sequence[TokenRange]) -> Versions | None:
-        """A session was complete: what may be merged into ``repaired``. None: not known here, it does not count."""
+    def confirm(self, session: int, local_ranges: Sequence[TokenRange]) -> Versions | None:
+        """Confirm a session. Return the versions to merge into the repaired watermarks, or None if it is unknown."""
         newest = self._pending.pop(session, None)
         if newest is None:
             return None
-        self._completed = [older for older in self._completed if not _covers(newest, older)]
+        self._completed = [older for older in self._completed if not _supersedes(newest, older)]
         self._completed.append(newest)
-        return bucket_versions(self._completed, held)
+        return bucket_versions(self._completed, local_ranges)
 
 
-def _covers(newer: tuple[TokenRange, int], older: tuple[TokenRange, int]) -> bool:
-    """True if a complete session makes an earlier one superfluous."""
+def _supersedes(newer: tuple[TokenRange, int], older: tuple[TokenRange, int]) -> bool:
+    """Return True if the complete session `newer` makes `older` redundant."""
     return newer[0].first <= older[0].first and older[0].last <= newer[0].last and older[1] <= newer[1]
 
 
-def purge_by_time(now_seconds: float, version_at: Callable[[float], int], *, gc_grace_seconds: float) -> Versions:
-    """Below which versions tombstones are purged by age, whoever has seen them."""
-    return uniform(max(0, version_at(max(0.0, now_seconds - gc_grace_seconds))))
+def compute_time_based_watermarks(
+    now_seconds: float, version_at: Callable[[float], int], *, gc_grace_seconds: float
+) -> Versions:
+    """Return the purge watermarks for time-based purging, which ignores whether replicas have seen a tombstone."""
+    return uniform_versions(max(0, version_at(max(0.0, now_seconds - gc_grace_seconds))))

@@ -28,14 +28,14 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing
 from antientropy.core.index import Index
-from antientropy.core.merkle import HashTree, Root, depth_for, outgrown
+from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.sketch import SketchBank
-from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRange, clipped, node_range
-from antientropy.core.tombstones import expired, no_versions, row_expired
+from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRange, clip_ranges, node_range
+from antientropy.core.tombstones import find_expired, is_row_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.stores.base import RowReader, RowStore, quarantining, rereading
+from antientropy.stores.base import RowReader, RowStore, as_quarantining_store, as_scrubbing_reader
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -72,7 +72,7 @@ class ReplicaSnapshot:
         floors: NDArray[np.uint64] | None = None,
     ) -> None:
         self.token_range: Final = token_range
-        self.floors: Final = no_versions() if floors is None else floors
+        self.floors: Final = zero_versions() if floors is None else floors
         self.index: Final = index
         self._store = store
         self._reader = reader
@@ -82,8 +82,8 @@ class ReplicaSnapshot:
             edge_rows = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
             index.trim(token_range, edge_rows)
             for part in reader.tombstones(int(self.floors.max())):
-                expired_rows = part.take(expired(part, self.floors) & token_range.holds(part.tokens))
-                index.fold(Changes.went(expired_rows))
+                expired_rows = part.take(find_expired(part, self.floors) & token_range.contains_each(part.tokens))
+                index.apply_changes(Changes.from_removed(expired_rows))
         except BaseException:
             reader.close()
             raise
@@ -129,8 +129,8 @@ class ReplicaSnapshot:
             StoreClosedError: The snapshot or the store has been closed.
             StoreCorruptError: The token, version or digest of a row is unreadable.
         """
-        for part in self._iterate_locked(self._reader.digests(clipped(ranges, self.token_range))):
-            live_rows = part.take(~expired(part, self.floors))
+        for part in self._iterate_locked(self._reader.digests(clip_ranges(ranges, self.token_range))):
+            live_rows = part.take(~find_expired(part, self.floors))
             if len(live_rows):
                 yield live_rows
 
@@ -150,7 +150,7 @@ class ReplicaSnapshot:
         floors = self.floors.tolist()
         tokens_in_range = [token for token in tokens if self.token_range.contains(token)]
         for row in self._iterate_locked(read_intact_rows(self._store, self._reader, tokens_in_range)):
-            if not row_expired(row, floors):
+            if not is_row_expired(row, floors):
                 yield row
 
     def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
@@ -206,11 +206,11 @@ def read_intact_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) 
 
 def _quarantine_damaged_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
     """Quarantine the damaged rows at ``tokens`` and return their tokens."""
-    quarantining_store, scrubbing_reader = quarantining(store), rereading(reader)
+    quarantining_store, scrubbing_reader = as_quarantining_store(store), as_scrubbing_reader(reader)
     if quarantining_store is None or scrubbing_reader is None:
         return set()
     damaged_by_token = {
-        token: [name for batch in scrubbing_reader.reread(TokenRange(token, token)) for name in batch.damaged]
+        token: [name for batch in scrubbing_reader.scrub(TokenRange(token, token)) for name in batch.corrupt_ids]
         for token in tokens
     }
     quarantined_count = quarantining_store.quarantine([name for names in damaged_by_token.values() for name in names])
@@ -280,8 +280,8 @@ def index_all_rows(
     first_token = 0
     while first_token <= TOKEN_MAX:
         changes, rows, next_token = _read_chunk(store, drain_log, first_token)
-        index.fold(changes.take(changes.tokens < np.uint64(first_token)))
-        index.fold_rows(rows)
+        index.apply_changes(changes.take(changes.tokens < np.uint64(first_token)))
+        index.add_rows(rows)
         first_token = next_token
         progress(first_token / (TOKEN_MAX + 1))
 
@@ -392,7 +392,7 @@ class Replica:
                 return
             epoch = self._configured_epoch
             if epoch is None:
-                epoch = int.from_bytes(self.store.read_mark(EPOCH_MARK) or b"", "big")
+                epoch = int.from_bytes(self.store.read_metadata(EPOCH_MARK) or b"", "big")
             self.store.subscribe(self._record_changes)
             try:
                 self._build_index(epoch, self._configured_depth)
@@ -476,7 +476,7 @@ class Replica:
             try:
                 index = self._get_index()
                 self._apply_log(index, log)
-                index = index.cut(token_range)
+                index = index.copy_range(token_range)
             except BaseException:
                 reader.close()
                 raise
@@ -508,7 +508,7 @@ class Replica:
             epoch = previous_epoch if epoch is None else epoch
             self._build_index(epoch, self._configured_depth)
             if epoch != previous_epoch:
-                self.store.write_mark(EPOCH_MARK, epoch.to_bytes(4, "big"))
+                self.store.write_metadata(EPOCH_MARK, epoch.to_bytes(4, "big"))
         except StoreError as error:
             logger.warning("failed to rebuild the index: %s", error)
             raise
@@ -532,10 +532,10 @@ class Replica:
         with self.snapshot(node_range(level, bucket >> LEVEL_BITS * (BUCKET_LEVEL - level))) as snapshot:
             rebuilt_index = Index.empty(snapshot.tree.depth, snapshot.epoch)
             for rows in snapshot.digests([snapshot.token_range]):
-                rebuilt_index.fold_rows(rows)
-            is_equal = rebuilt_index.same_as(snapshot.index)
+                rebuilt_index.add_rows(rows)
+            is_equal = rebuilt_index.equals(snapshot.index)
         with self._index_lock:
-            return is_equal and self._get_index().tree.adds_up(BUCKET_LEVEL)
+            return is_equal and self._get_index().tree.is_consistent(BUCKET_LEVEL)
 
     # --- Tracking changes to the store ---
 
@@ -567,8 +567,12 @@ class Replica:
     def _apply_log(self, index: Index, log: list[Changes]) -> None:
         if not log:
             return
-        index.fold(Changes.concatenate(log))
-        if self._configured_depth is None and not self._is_growing and outgrown(index.depth, index.tree.root.count):
+        index.apply_changes(Changes.concatenate(log))
+        if (
+            self._configured_depth is None
+            and not self._is_growing
+            and is_too_shallow(index.depth, index.tree.root.count)
+        ):
             self._is_growing = True
             self._worker.submit(self._rebuild, None, None)
 
@@ -586,13 +590,13 @@ class Replica:
 
     def _build_index(self, epoch: int, depth: int | None) -> None:
         """Build a new index from all rows and install it. Writes continue, and any old index stays in use meanwhile."""
-        index = Index.empty(depth_for(self.store.row_count) if depth is None else depth, epoch)
+        index = Index.empty(choose_depth(self.store.row_count) if depth is None else depth, epoch)
         self._swap_build_log([])
         try:
             index_all_rows(self.store, index, lambda: self._swap_build_log([]), self._report_progress)
             with self._index_lock:
                 # Apply most concurrent changes now. The rest are applied when the index is next used.
-                index.fold(Changes.concatenate(self._swap_build_log([])))
+                index.apply_changes(Changes.concatenate(self._swap_build_log([])))
                 with self._log_lock:
                     self._log, self._build_log = self._build_log or [], None
                     self._pending_count = sum(map(len, self._log))

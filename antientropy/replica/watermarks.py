@@ -10,8 +10,16 @@ from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig, make_version_formatter
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKET_BITS, BUCKET_LEVEL, BUCKETS, TokenRange, bucket_of, ranges_below, subtract
-from antientropy.errors import StoreCorruptError, TooLongAwayError
+from antientropy.core.tokens import (
+    BUCKET_BITS,
+    BUCKET_LEVEL,
+    BUCKETS,
+    TokenRange,
+    bucket_of,
+    ranges_for_nodes,
+    subtract,
+)
+from antientropy.errors import StaleReplicaError, StoreCorruptError
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
 from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.stores.base import RowStore
@@ -27,16 +35,16 @@ class WatermarkStore:
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self._lock = threading.Lock()
-        self._ledger = tombstones.Ledger()
+        self._ledger = tombstones.SessionLedger()
 
-    def read(self) -> tombstones.Marks:
+    def read(self) -> tombstones.Watermarks:
         """Return the watermarks that are currently stored.
 
         Raises:
             StoreCorruptError: A stored watermark cannot be decoded.
         """
         try:
-            return tombstones.Marks.of(*map(self._store.read_mark, tombstones.MARKS))
+            return tombstones.Watermarks.decode(*map(self._store.read_metadata, tombstones.WATERMARK_KEYS))
         except ValueError as error:
             raise StoreCorruptError(
                 f"a stored watermark is corrupt: {error}; move the store's files aside and run a repair to refill it"
@@ -53,11 +61,11 @@ class WatermarkStore:
         with self._lock:
             if not version or self._store.row_count:
                 return
-            before, after = self.read(), tombstones.Marks.born(version)
+            before, after = self.read(), tombstones.Watermarks.for_new_store(version)
             if before.fence.any() and not (before.repaired > version_max).all():
                 return
-            self._write(tombstones.FENCE_MARK, before.fence, after.fence)
-            self._write(tombstones.REPAIRED_MARK, before.repaired, after.repaired)
+            self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
+            self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
 
     def lower_future_fences(self, version_max: int) -> bool:
         """Lower the write fences that were set by a clock that ran ahead.
@@ -70,12 +78,12 @@ class WatermarkStore:
         """
         with self._lock:
             before = self.read()
-            after = before.dated(version_max)
+            after = before.without_future_fence(version_max)
             if np.array_equal(before.fence, after.fence):
                 return False
             # Sessions in progress relied on the old fence, so they must not be confirmed.
-            self._ledger = tombstones.Ledger()
-            self._write(tombstones.FENCE_MARK, before.fence, after.fence)
+            self._ledger = tombstones.SessionLedger()
+            self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
             return True
 
     def raise_fence(
@@ -91,16 +99,18 @@ class WatermarkStore:
         """
         with self._lock:
             before = self.read()
-            fence = before.fenced(as_of, tombstones.buckets_touched(token_range)).fence
+            fence = before.with_fence(as_of, tombstones.overlapping_buckets(token_range)).fence
             self._write(
-                tombstones.FENCE_MARK, before.fence, fence if floors is None else tombstones.merged(fence, floors)
+                tombstones.WRITE_FENCE_KEY,
+                before.fence,
+                fence if floors is None else tombstones.merge_versions(fence, floors),
             )
-            self._ledger.took_part(session, token_range, as_of)
+            self._ledger.record_participation(session, token_range, as_of)
 
     def record_failure(self, session: int) -> None:
         """Record that this replica lost rows that it received in ``session``, so that it is never confirmed."""
         with self._lock:
-            self._ledger.failed(session)
+            self._ledger.discard(session)
 
     def confirm(self, session: int, held: Sequence[TokenRange], floors: NDArray[np.uint64] | None = None) -> None:
         """Record a completed session as repaired, provided that this replica joined it since its last restart.
@@ -111,7 +121,7 @@ class WatermarkStore:
             floors: The highest purge watermarks of all participants, or None to keep the local ones.
         """
         with self._lock:
-            fully_repaired_buckets = self._ledger.whole_buckets(session, held)
+            fully_repaired_buckets = self._ledger.covered_buckets(session, held)
             versions = self._ledger.confirm(session, held)
             if versions is None:
                 return
@@ -119,11 +129,13 @@ class WatermarkStore:
             before = self.read()
             # Adopt purge watermarks only for fully repaired buckets. Replicas of a bucket's other tokens may not have
             # been repaired, and must not be rejected as stale because of this session.
-            adopted_floors = before.floors if floors is None else np.where(fully_repaired_buckets, floors, np.uint64(0))
-            after = before.confirmed(versions, adopted_floors)
-            self._write(tombstones.REPAIRED_MARK, before.repaired, after.repaired)
-            if not np.array_equal(before.floors, after.floors):
-                self._store.purge(after.floors, 0)
+            adopted_floors = (
+                before.purge_watermarks if floors is None else np.where(fully_repaired_buckets, floors, np.uint64(0))
+            )
+            after = before.with_confirmed_repair(versions, adopted_floors)
+            self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
+            if not np.array_equal(before.purge_watermarks, after.purge_watermarks):
+                self._store.purge(after.purge_watermarks, 0)
 
     def _find_buckets_with_unowned_rows(
         self, versions: NDArray[np.uint64], held: Sequence[TokenRange]
@@ -136,7 +148,7 @@ class WatermarkStore:
         gaps = [
             part
             for gap in subtract(TokenRange.full(), sorted(held, key=lambda part: part.first))
-            for part in ranges_below(BUCKET_BITS, buckets, gap)
+            for part in ranges_for_nodes(BUCKET_BITS, buckets, gap)
         ]
         if not gaps:
             return np.empty(0, np.int64)
@@ -148,11 +160,11 @@ class WatermarkStore:
 
     def read_repaired_version(self, token_range: TokenRange) -> int:
         """Return the lowest repaired watermark of the buckets that overlap ``token_range``."""
-        return int(self.read().repaired[tombstones.buckets_touched(token_range)].min())
+        return int(self.read().repaired[tombstones.overlapping_buckets(token_range)].min())
 
     def _write(self, name: str, before: NDArray[np.uint64], after: NDArray[np.uint64]) -> None:
         if not np.array_equal(before, after):
-            self._store.write_mark(name, tombstones.encode_versions(after))
+            self._store.write_metadata(name, tombstones.encode_versions(after))
 
 
 def check_not_stale(
@@ -168,15 +180,19 @@ def check_not_stale(
         config: The repair configuration, which is used to format versions as times.
 
     Raises:
-        TooLongAwayError: This replica is stale and may hold such rows.
+        StaleReplicaError: This replica is stale and may hold such rows.
     """
     repaired = marks.read().repaired
     level = snapshot.tree.levels[min(BUCKET_LEVEL, snapshot.tree.depth)]
     is_empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
-    unclean = tombstones.unclean(repaired, is_empty, floors) & tombstones.buckets_touched(snapshot.token_range)
+    unclean = tombstones.find_stale_buckets(repaired, is_empty, floors) & tombstones.overlapping_buckets(
+        snapshot.token_range
+    )
     if unclean.any():
-        raise TooLongAwayError(
-            tombstones.refusal(local, unclean, repaired, floors, make_version_formatter(config.version_time))
+        raise StaleReplicaError(
+            tombstones.describe_stale_replica(
+                local, unclean, repaired, floors, make_version_formatter(config.version_time)
+            )
         )
 
 

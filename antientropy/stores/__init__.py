@@ -1,1 +1,1 @@
-"""Stores that can be repaired out of the box."""
+"""The ``RowStore`` protocol, and its in-memory and LMDB implementations."""

@@ -1,8 +1,7 @@
-"""The seam between repair and a store: what a store must offer to be repaired.
+"""The protocols that a store must implement to be repaired, and helpers for implementing them.
 
-Lives here: the ``RowStore`` and ``RowReader`` Protocols; ``Row``, ``RowDigests`` and ``Changes`` are defined in the
-core and are re-exported. Implementations are in ``antientropy.stores``; the index over a store (hash tree and
-sketches), which no store needs to know about, is :class:`antientropy.replica.indexed.Replica`.
+A store does not need to know about the hash tree or the sketches. :class:`antientropy.Replica` maintains them from the
+changes that the store reports.
 """
 
 from __future__ import annotations
@@ -17,211 +16,275 @@ from numpy.typing import NDArray
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import (
-    FENCE_MARK,
-    FLOORS_MARK,
+    PURGE_WATERMARK_KEY,
+    WRITE_FENCE_KEY,
     decode_versions,
     encode_versions,
+    get_watermark,
     is_below,
-    limit_at,
-    merged,
+    merge_versions,
 )
-from antientropy.errors import RowRefusedError, StoreError
+from antientropy.errors import RowRejectedError, StoreError
 from antientropy.limits import (
     KEY_BYTES_MAX,
-    MARK_BYTES_MAX,
-    MARK_NAME_BYTES_MAX,
+    METADATA_BYTES_MAX,
+    METADATA_NAME_BYTES_MAX,
     VALUE_BYTES_MAX,
     VERSION_MAX,
 )
 
 ChangeListener = Callable[[Changes], None]
+"""A callback that receives the changes of each commit. See :meth:`RowStore.subscribe` for its contract."""
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     return None
 
 
 class RowReader(Protocol):
-    """A store's rows at one point in time; close it soon, it may hold old pages of the store.
+    """A snapshot of a store's rows. Close it promptly, because it may prevent the store from reusing old pages.
 
-    Used by one thread at a time, not always the same one. An iterator may be left unfinished.
+    A reader is used by one thread at a time, but not always by the same thread. Callers may abandon its iterators.
     """
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Digests of all rows of some ranges (ascending, disjoint).
+        """Read the digests of all rows in the given ranges, without reading values if possible.
 
-        In token order, in chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` rows; rows that share a token come in any order, but
-        always the same one. No values are read where that can be avoided.
+        Args:
+            ranges: Ascending, disjoint token ranges.
+
+        Yields:
+            Chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` rows in token order. Rows that share a token may come in any order,
+            as long as it is always the same.
 
         Raises:
-            StoreClosedError: the reader or the store has been closed.
-            StoreCorruptError: the store is damaged so that a row's token, version or digest cannot be told.
+            StoreClosedError: The reader or the store has been closed.
+            StoreCorruptError: The token, version or digest of a row cannot be read.
         """
         ...
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """The rows at these tokens (ascending; several rows where keys collide, none where there is no row).
+        """Read the rows at the given tokens, and verify each against its digest.
 
-        In token order. Every row is checked against its digest.
+        Args:
+            tokens: Tokens in ascending order.
+
+        Yields:
+            The rows in token order. A token may have no row, or several if keys collide.
 
         Raises:
-            StoreClosedError: the reader or the store has been closed.
-            StoreCorruptError: a row does not match its digest; those before it were given.
+            StoreClosedError: The reader or the store has been closed.
+            StoreCorruptError: A row does not match its digest. All rows before it have been yielded.
         """
         ...
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Digests of all tombstones with a version less than ``before_version``, in any order, in such chunks too.
+        """Read the digests of old tombstones.
 
-        Must not cost a look at every row: a store keeps its tombstones ordered by version.
+        This must not scan all rows, so a store should index its tombstones by version.
+
+        Args:
+            before_version: Only tombstones with a lower version are included.
+
+        Yields:
+            Chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` tombstones, in any order.
         """
         ...
 
     def close(self) -> None:
-        """Give the reader back. Idempotent; waits for a read that is under way in another thread."""
+        """Release the reader, after waiting for any read in another thread. Closing it again has no effect."""
         ...
 
 
 class RowStore(Protocol):
-    """A set of rows, at most one for each key. Thread-safe; methods may block and are called from worker threads."""
+    """A set of rows with at most one row per key.
 
-    def read(self, on_open: Callable[[], None] = _nothing) -> RowReader:
-        """The rows as they are now.
+    Implementations must be thread-safe. Their methods may block, because the library calls them from worker threads.
+    Use :class:`antientropy.testing.StoreContract` to test an implementation.
+    """
 
-        ``on_open`` is called once, while no change can come between it and the view: every change that was reported to
-        the listener before it is in the view, every change that is reported after it is not. It is short, and calls
-        nothing of the store.
+    def read(self, on_open: Callable[[], None] = _do_nothing) -> RowReader:
+        """Open a snapshot of the current rows.
+
+        Args:
+            on_open: A callback that must be called once, atomically with taking the snapshot. Every change reported to
+                the listener before the call is in the snapshot, and no change reported after it is. The callback
+                returns quickly and does not call the store.
+
+        Returns:
+            A reader, which the caller must close.
         """
         ...
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """Put rows that win over what is stored: compare-and-set by ``(version, digest)``, see :class:`Row`.
+        """Store each row that wins over the stored row for its key, by ``(version, digest)``.
 
-        Idempotent and commutative. Durable on return, all or nothing. Returns how many rows changed the store. A row
-        that would win, but whose version lies below fence or purge floor of its bucket, is not applied, whether its
-        key is stored or not: it may be what a purged tombstone had deleted, or a deletion that comes too late to be
-        kept (see ``core/deletes.py``). It is counted in ``rows_refused``; who wrote it must not be told that it is
-        stored.
+        The operation is idempotent, commutative, atomic, and durable when it returns.
 
-        ``from_repair``: rows that a repair brings. No check of fence and floors (repair has its own rules). Background
-        priority: writes without the flag never wait for these. Rows are independent, so all or nothing may hold for
-        slices only: after an error some rows may have been applied, none of them in part. The call returns when all are
-        durable.
+        A winning row is rejected if its version is below the write fence or the purge watermark of its bucket, whether
+        or not its key is stored. It could be a row that a purged tombstone had deleted, or a tombstone that arrived too
+        late to be kept. The store skips it and counts it in :attr:`rows_rejected`, and the caller must not acknowledge
+        it to the writer.
+
+        Args:
+            rows: The rows to apply.
+            from_repair: Whether the rows come from a repair. Such rows bypass the watermarks, because repair has its
+                own rules. They have background priority, so they must not hold up other writes. They may be committed
+                in several transactions, so after an error some of them may have been applied, but none partially.
+
+        Returns:
+            The number of rows that changed the store.
 
         Raises:
-            RowRefusedError: a row is beyond a limit of :func:`check_row`; nothing was applied.
-            StoreError: nothing of ``rows`` was applied (disk full, read-only, ...); the store stays usable.
+            RowRejectedError: A row fails :func:`check_row`. Nothing was applied.
+            StoreError: The write failed, for example because the disk is full. The store remains usable.
         """
         ...
 
-    def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        """Remove tombstones whose version is less than the floor of their bucket, at most ``rows_max``.
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        """Remove tombstones below the purge watermark of their bucket, oldest first and with background priority.
 
-        ``floors`` has shape (256,), one version for each bucket (``core.tokens.bucket_of``). Before the first row is
-        removed, the greater of old and new floors is durable, as mark ``floors`` (256 big-endian unsigned 64-bit
-        integers); floors never sink, and hold in :meth:`apply` from then on. Returns how many were removed, oldest
-        first; less than ``rows_max`` means that none is left. Background priority as in :meth:`apply`.
+        Before removing anything, the store must durably write the metadata entry that
+        :meth:`EnforcedWatermarks.encode_purge` returns. A purge therefore never lowers a watermark, and :meth:`apply`
+        enforces the new watermarks from then on.
+
+        Args:
+            purge_watermarks: One version per bucket, indexed by the top 8 bits of a token. Shape (256,), dtype uint64.
+            rows_max: The maximum number of tombstones to remove.
+
+        Returns:
+            The number of tombstones removed. If it is less than `rows_max`, no expired tombstone remains.
 
         Raises:
-            StoreError: the store failed; some tombstones may have been removed, the floors hold.
+            StoreError: The store failed. Some tombstones may have been removed, and the watermarks still apply.
         """
         ...
 
-    def read_mark(self, name: str) -> bytes | None:
-        """A small named value that lives and dies with the rows; None: never written."""
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a small named value that is stored, backed up and deleted together with the rows.
+
+        Args:
+            name: The name of the entry.
+
+        Returns:
+            The value, or None if it has never been written.
+        """
         ...
 
-    def write_mark(self, name: str, value: bytes) -> None:
-        """Write one; durable on return. Names have 1 to 64 bytes, values at most ``MARK_BYTES_MAX``.
+    def write_metadata(self, name: str, value: bytes) -> None:
+        """Durably write a small named value.
 
-        :meth:`apply` keeps to the marks ``floors`` and ``fence`` (:func:`limits_of_marks`) from the return of this call
-        on: whoever writes one and then reads sees no row that was applied against it. They are set, not merged, so also
-        to lesser versions (a replica that starts anew).
+        The entries ``fence`` and ``floors`` hold the write fence and the purge watermarks, which
+        :class:`EnforcedWatermarks` decodes. Once this call returns, :meth:`apply` must enforce them, so no row that
+        violates them can appear afterward. They are overwritten rather than merged, so they can also be lowered.
+
+        Args:
+            name: The name of the entry, of 1 to 64 bytes in UTF-8.
+            value: The value, of at most 64 KiB.
 
         Raises:
-            StoreError: nothing was written.
+            StoreError: The entry is invalid or the write failed. Nothing was written.
         """
         ...
 
     def subscribe(self, listener: ChangeListener | None) -> None:
-        """Have every later change reported; None ends it. There is one listener at a time.
+        """Set the listener that receives all later changes, replacing any previous listener.
 
-        The listener is called after the commit and before the next one, in the order of the commits, also for purges
-        and for rows that a scrub takes out; it returns quickly, calls nothing of the store, and does not raise.
+        The store calls the listener after each commit and before the next one, including the commits of purges and
+        quarantines. The listener returns quickly, does not call the store, and does not raise.
+
+        Args:
+            listener: The new listener, or None to unsubscribe.
         """
         ...
 
     @property
     def row_count(self) -> int:
-        """Rows, tombstones included. An estimate is enough."""
+        """The number of rows, including tombstones. An estimate is sufficient."""
         ...
 
     @property
     def tombstone_count(self) -> int:
-        """Rows that are tombstones."""
+        """The number of tombstones."""
         ...
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes that the rows take."""
+        """The storage space that the rows use, in bytes."""
         ...
 
     @property
-    def rows_refused(self) -> int:
-        """Rows that were not applied because they lay below fence or purge floor, since the store was opened."""
+    def rows_rejected(self) -> int:
+        """The number of rows rejected by the write fence or a purge watermark since the store was opened."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ScrubResult:
-    """Some rows that were read again."""
+    """The result of verifying a batch of rows against their digests.
+
+    A reader may offer an optional method ``scrub(token_range)`` that yields these results. If the store also has a
+    method ``quarantine(row_ids)``, the periodic scrub uses it to remove corrupt rows, so that repair can replace them.
+
+    Args:
+        rows: The number of rows verified.
+        row_bytes: The total size of these rows, in bytes.
+        corrupt_ids: Store-specific identifiers of the rows that do not match their digest.
+
+    Example:
+        >>> from antientropy import ScrubResult
+        >>> ScrubResult(rows=64, row_bytes=8192, corrupt_ids=(b"user:7",)).corrupt_ids
+        (b'user:7',)
+    """
 
     rows: int
     row_bytes: int
-    damaged: tuple[bytes, ...]
-    """The store's own names of those that do not match their digest, for :meth:`QuarantiningStore.quarantine`."""
+    corrupt_ids: tuple[bytes, ...]
 
 
-class RereadingReader(RowReader, Protocol):
-    """A reader that can tell which rows are damaged, without raising."""
+class ScrubbingReader(RowReader, Protocol):
+    """A reader that can report corrupt rows instead of raising an error."""
 
-    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
-        """All rows of a range, in turns short enough to be done without a break."""
+    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
+        """Verify all rows in a range, and yield one result for each batch. Each batch must be quick to process."""
         ...
 
 
 class QuarantiningStore(Protocol):
-    """A store that can move damaged rows aside."""
+    """A store that can quarantine corrupt rows."""
 
-    def quarantine(self, names: Sequence[bytes]) -> int:
-        """Move rows that (still) do not match their digest aside; returns how many. Reported to the listener."""
+    def quarantine(self, row_ids: Sequence[bytes]) -> int:
+        """Remove the given rows if they are still corrupt, notify the listener, and return the number removed."""
         ...
 
 
-def rereading(reader: RowReader) -> RereadingReader | None:
-    """The reader, if it can tell damaged rows. Wrappers hand methods on, so a look at its class would not do."""
-    return cast("RereadingReader", reader) if callable(getattr(reader, "reread", None)) else None
+def as_scrubbing_reader(reader: RowReader) -> ScrubbingReader | None:
+    """Return the reader if it supports scrubbing. The instance is checked, because wrappers forward methods."""
+    return cast("ScrubbingReader", reader) if callable(getattr(reader, "scrub", None)) else None
 
 
-def quarantining(store: RowStore) -> QuarantiningStore | None:
-    """The store, if it can move damaged rows aside."""
+def as_quarantining_store(store: RowStore) -> QuarantiningStore | None:
+    """Return the store if it supports quarantining, or None."""
     return cast("QuarantiningStore", store) if callable(getattr(store, "quarantine", None)) else None
 
 
 def check_row(row: Row) -> None:
-    """Whether a row keeps the limits of every store.
+    """Validate a row against the limits that all stores share.
+
+    Args:
+        row: The row to validate.
 
     Raises:
-        RowRefusedError: it does not; the message names the limit.
+        RowRejectedError: The key, value or version is out of bounds, or a tombstone has a value.
     """
     if not 0 < len(row.key) <= KEY_BYTES_MAX:
-        raise RowRefusedError(f"key of {len(row.key)} bytes refused: a key has 1 to {KEY_BYTES_MAX} bytes")
+        raise RowRejectedError(f"invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {len(row.key)}")
     if len(row.value) > VALUE_BYTES_MAX:
-        raise RowRefusedError(f"value of {len(row.value)} bytes refused: a value has at most {VALUE_BYTES_MAX} bytes")
+        raise RowRejectedError(f"value too large: expected at most {VALUE_BYTES_MAX} bytes, got {len(row.value)}")
     if row.deleted and row.value:
-        raise RowRefusedError("tombstone with a value refused: a deleted row has an empty value")
+        raise RowRejectedError(f"invalid tombstone: expected an empty value, got {len(row.value)} bytes")
     if not 0 <= row.version <= VERSION_MAX:
-        raise RowRefusedError(f"version {row.version} refused: a version is 0 to {VERSION_MAX}")
+        raise RowRejectedError(f"invalid version: expected 0 to {VERSION_MAX}, got {row.version}")
 
 
 class EnforcedWatermarks:
@@ -253,15 +316,15 @@ class EnforcedWatermarks:
     """
 
     def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
-        self._metadata = {name: read_metadata(name) for name in (FENCE_MARK, FLOORS_MARK)}
+        self._metadata = {name: read_metadata(name) for name in (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY)}
         try:
-            fence = decode_versions(self._metadata[FENCE_MARK])
-            self.purge_watermarks: Final = decode_versions(self._metadata[FLOORS_MARK])
+            fence = decode_versions(self._metadata[WRITE_FENCE_KEY])
+            self.purge_watermarks: Final = decode_versions(self._metadata[PURGE_WATERMARK_KEY])
         except ValueError as error:
             raise StoreError(f"cannot decode the watermark metadata: {error}") from error
         # Lists are faster than arrays for the single lookup that each row needs.
         self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
-        self._fence_by_bucket: list[int] = merged(self.purge_watermarks, fence).tolist()
+        self._fence_by_bucket: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
 
     def with_metadata(self, name: str, value: bytes) -> EnforcedWatermarks:
         """Return the watermarks that apply once a metadata entry has been written.
@@ -289,7 +352,7 @@ class EnforcedWatermarks:
         Returns:
             The name and the value of the entry. Each bucket gets the higher of its current and requested watermarks.
         """
-        return FLOORS_MARK, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
+        return PURGE_WATERMARK_KEY, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
 
     def get_write_fence(self, token: int) -> int:
         """Return the lowest version that the store may accept at a token, except from a repair.
@@ -300,7 +363,7 @@ class EnforcedWatermarks:
         Returns:
             The higher of the write fence and the purge watermark of the token's bucket.
         """
-        return limit_at(token, self._fence_by_bucket)
+        return get_watermark(token, self._fence_by_bucket)
 
     def is_expired(self, token: int, version: int) -> bool:
         """Check whether a tombstone may be purged.
@@ -316,12 +379,18 @@ class EnforcedWatermarks:
 
 
 def check_metadata(name: str, value: bytes) -> None:
-    """Whether a mark keeps the limits of every store.
+    """Validate a metadata entry against the limits that all stores share.
+
+    Args:
+        name: The name of the entry.
+        value: Its value.
 
     Raises:
-        StoreError: it does not.
+        StoreError: The name does not have 1 to 64 bytes in UTF-8, or the value exceeds 64 KiB.
     """
-    if not 0 < len(name.encode()) <= MARK_NAME_BYTES_MAX:
-        raise StoreError(f"mark {name!r} refused: a name has 1 to {MARK_NAME_BYTES_MAX} bytes")
-    if len(value) > MARK_BYTES_MAX:
-        raise StoreError(f"mark {name} of {len(value)} bytes refused: at most {MARK_BYTES_MAX} bytes are allowed")
+    if not 0 < len(name.encode()) <= METADATA_NAME_BYTES_MAX:
+        raise StoreError(f"invalid metadata name {name!r}: expected 1 to {METADATA_NAME_BYTES_MAX} bytes")
+    if len(value) > METADATA_BYTES_MAX:
+        raise StoreError(
+            f"metadata {name!r} is too large: expected at most {METADATA_BYTES_MAX} bytes, got {len(value)}"
+        )

@@ -1,7 +1,6 @@
-"""A durable store on LMDB. Its files and their format: :mod:`antientropy.stores.lmdb_files`.
+"""A durable row store built on LMDB. :mod:`antientropy.stores.lmdb_files` describes its file format.
 
-LMDB allows one writer at a time and any number of readers. One lock orders the writers, see
-:mod:`antientropy.stores.write_lock`.
+LMDB allows one writer and any number of readers at a time. :mod:`antientropy.stores.write_lock` schedules the writers.
 """
 
 from __future__ import annotations
@@ -26,40 +25,40 @@ from antientropy.stores.base import ChangeListener, EnforcedWatermarks, check_me
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     HEADER,
-    REFILL,
+    REBUILD_ADVICE,
     TOKEN,
     TOMBSTONE,
     VERSION_KEY,
     Databases,
     LmdbReader,
-    check_length,
-    is_sound,
+    check_data_file,
+    decode_row,
+    is_intact,
     lock_directory,
     open_databases,
     reserve_lock_file,
-    row_of,
-    tombstone_place,
-    translated,
+    tombstone_index_key,
+    translate_errors,
 )
-from antientropy.stores.write_lock import ROWS_PER_TURN, WriteTurns
+from antientropy.stores.write_lock import ROWS_PER_SLICE, FairWriteLock
 
 
-class HashedRow(NamedTuple):
-    """A row, hashed, as it will be stored."""
+class EncodedRow(NamedTuple):
+    """A row with its token and digest, encoded as an LMDB key and record."""
 
     token: int
-    place: bytes
+    db_key: bytes
     version: int
     digest: bytes
     deleted: bool
-    stored: bytes
+    record: bytes
 
     @classmethod
-    def of(cls, row: Row) -> HashedRow:
-        """From a row that keeps the limits.
+    def from_row(cls, row: Row) -> EncodedRow:
+        """Return the encoded form of `row`.
 
         Raises:
-            RowRefusedError: it does not.
+            RowRejectedError: The row exceeds a limit.
         """
         check_row(row)
         token, digest = row.token, row.digest
@@ -68,7 +67,7 @@ class HashedRow(NamedTuple):
 
 
 class WriteBatch:
-    """What one write transaction does. ``transaction`` is on the database of the rows, with buffers."""
+    """The changes of one write transaction, which must be open on the ``rows`` database with ``buffers=True``."""
 
     def __init__(self, transaction: lmdb.Transaction[memoryview[int]], databases: Databases) -> None:
         self.transaction = transaction
@@ -78,96 +77,96 @@ class WriteBatch:
         self._digests: list[bytes] = []
         self._signs: list[int] = []
         self.applied = 0
-        """Rows that were put."""
-        self.refused = 0
-        """Rows that lay below fence or floor."""
+        """The number of rows written."""
+        self.rejected = 0
+        """The number of rows rejected by the write fence or a purge watermark."""
         self.tombstones = 0
-        """Tombstones that came, less those that went."""
+        """The net change in the number of tombstones."""
         self.version_max = 0
         self.rows = 0
-        """Rows that came, less those that went."""
+        """The net change in the number of rows."""
 
     def changes(self) -> Changes:
-        """What came and what went."""
-        return Changes.of(self._tokens, self._versions, self._digests, self._signs)
+        """Return the rows that this batch has added and removed."""
+        return Changes.from_lists(self._tokens, self._versions, self._digests, self._signs)
 
-    def put(self, row: HashedRow, watermarks: EnforcedWatermarks | None) -> None:
-        """Put a row if it wins; ``past``: refuse it if it lies below its bucket's version."""
-        stored = self.transaction.get(row.place)
-        header = None if stored is None or len(stored) < HEADER.size else HEADER.unpack_from(stored)
+    def put(self, row: EncodedRow, watermarks: EnforcedWatermarks | None) -> None:
+        """Write a row if it wins. If `watermarks` is given, reject a row that is below the write fence."""
+        record = self.transaction.get(row.db_key)
+        header = None if record is None or len(record) < HEADER.size else HEADER.unpack_from(record)
         if header is not None and (row.version, row.digest) <= (header[0], header[2]):
             return
         if watermarks is not None and row.version < watermarks.get_write_fence(row.token):
-            self.refused += 1
+            self.rejected += 1
             return
         if header is not None:
-            self._went(row.place, row.token, *header)
-        if stored is not None:
-            self.rows -= 1  # without a header nobody could ever have counted its digest
-        self.transaction.put(row.place, row.stored)
+            self._record_removal(row.db_key, row.token, *header)
+        if record is not None:
+            self.rows -= 1  # A record without a header was never indexed, so there is no removal to report.
+        self.transaction.put(row.db_key, row.record)
         self.rows += 1
         if row.deleted:
-            listed = tombstone_place(row.version, row.place, row.digest)
-            self.transaction.put(listed, b"", db=self._databases.tombstones)
+            index_key = tombstone_index_key(row.version, row.db_key, row.digest)
+            self.transaction.put(index_key, b"", db=self._databases.tombstones)
             self.tombstones += 1
-        self._note(row.token, row.version, row.digest, 1)
+        self._record_change(row.token, row.version, row.digest, 1)
         self.applied += 1
         self.version_max = max(self.version_max, row.version)
 
-    def remove_tombstone(self, listed: bytes) -> None:
-        """Remove a tombstone by its place in their list."""
-        place = self._place_of_tombstone(listed)
-        if place is None:
-            self.transaction.delete(listed, db=self._databases.tombstones)
+    def remove_tombstone(self, index_key: bytes) -> None:
+        """Remove a tombstone, given its key in the tombstone index."""
+        db_key = self._find_tombstone_row(index_key)
+        if db_key is None:
+            self.transaction.delete(index_key, db=self._databases.tombstones)
             self.tombstones -= 1
             return
-        self.transaction.delete(place)
+        self.transaction.delete(db_key)
         self.rows -= 1
-        version, token = TOKEN.unpack_from(listed)[0], TOKEN.unpack_from(listed, TOKEN.size)[0]
-        self._went(place, token, version, TOMBSTONE, listed[2 * TOKEN.size :])
+        version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, TOKEN.size)[0]
+        self._record_removal(db_key, token, version, TOMBSTONE, index_key[2 * TOKEN.size :])
 
-    def _place_of_tombstone(self, listed: bytes) -> bytes | None:
-        """Where the row of a listed tombstone is."""
-        header = HEADER.pack(TOKEN.unpack_from(listed)[0], TOMBSTONE, listed[2 * TOKEN.size :])
-        token = listed[TOKEN.size : 2 * TOKEN.size]
+    def _find_tombstone_row(self, index_key: bytes) -> bytes | None:
+        """Return the LMDB key of the row that a tombstone index entry refers to, or None if there is no such row."""
+        header = HEADER.pack(TOKEN.unpack_from(index_key)[0], TOMBSTONE, index_key[2 * TOKEN.size :])
+        token = index_key[TOKEN.size : 2 * TOKEN.size]
         with self.transaction.cursor() as cursor:
-            more = cursor.set_range(token)
-            while more and bytes(cursor.key()[: TOKEN.size]) == token:
+            has_entry = cursor.set_range(token)
+            while has_entry and bytes(cursor.key()[: TOKEN.size]) == token:
                 if bytes(cursor.value()[: HEADER.size]) == header:
                     return bytes(cursor.key())
-                more = cursor.next()
+                has_entry = cursor.next()
         return None
 
-    def quarantine_if_damaged(self, place: bytes) -> bool:
-        """Move a row aside as it is, if it does not match its digest: it no longer counts. Whether it was so."""
-        found = self.transaction.get(place)
-        stored = None if found is None else bytes(found)
-        if stored is None or is_sound(place, stored):
+    def quarantine_if_corrupt(self, db_key: bytes) -> bool:
+        """Move a row to the quarantine database if it does not match its digest, and return True if it was moved."""
+        found = self.transaction.get(db_key)
+        record = None if found is None else bytes(found)
+        if record is None or is_intact(db_key, record):
             return False
-        self.transaction.put(place, stored, db=self._databases.quarantine)
-        self.transaction.delete(place)
+        self.transaction.put(db_key, record, db=self._databases.quarantine)
+        self.transaction.delete(db_key)
         self.rows -= 1
-        if len(stored) >= HEADER.size:
-            version, _, digest = HEADER.unpack_from(stored)
-            self._note(TOKEN.unpack_from(place)[0], version, digest, -1)
+        if len(record) >= HEADER.size:
+            version, _, digest = HEADER.unpack_from(record)
+            self._record_change(TOKEN.unpack_from(db_key)[0], version, digest, -1)
         return True
 
-    def unlist_tombstones(self, tokens: set[bytes]) -> None:
-        """Take tombstones off their list whose rows are not there; a damaged row does not tell where it is listed."""
+    def remove_orphaned_index_entries(self, tokens: set[bytes]) -> None:
+        """Remove the tombstone index entries at `tokens` that have no row. A corrupt row cannot identify its entry."""
         with self.transaction.cursor(db=self._databases.tombstones) as cursor:
-            listed = [bytes(place) for place in cursor.iternext(values=False) if bytes(place[8:16]) in tokens]
-        for place in listed:
-            if self._place_of_tombstone(place) is None:
-                self.transaction.delete(place, db=self._databases.tombstones)
+            index_keys = [bytes(db_key) for db_key in cursor.iternext(values=False) if bytes(db_key[8:16]) in tokens]
+        for db_key in index_keys:
+            if self._find_tombstone_row(db_key) is None:
+                self.transaction.delete(db_key, db=self._databases.tombstones)
                 self.tombstones -= 1
 
-    def _went(self, place: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
+    def _record_removal(self, db_key: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
         if flags & TOMBSTONE:
-            self.transaction.delete(tombstone_place(version, place, digest), db=self._databases.tombstones)
+            self.transaction.delete(tombstone_index_key(version, db_key, digest), db=self._databases.tombstones)
             self.tombstones -= 1
-        self._note(token, version, digest, -1)
+        self._record_change(token, version, digest, -1)
 
-    def _note(self, token: int, version: int, digest: bytes, sign: int) -> None:
+    def _record_change(self, token: int, version: int, digest: bytes, sign: int) -> None:
         self._tokens.append(token)
         self._versions.append(version)
         self._digests.append(digest)
@@ -175,35 +174,48 @@ class WriteBatch:
 
 
 class LmdbRowStore:
-    """Rows in an LMDB environment in the directory ``path``, which is made if it is missing. Thread-safe.
+    """A durable, thread-safe :class:`~antientropy.RowStore` that keeps its rows in an LMDB environment.
 
-    Keeps the contract of :class:`~antientropy.stores.base.RowStore`. ``map_bytes_max``: how far the file may grow.
-    ``durable``: False gives up fsync (tests, rows that can be fetched again).
+    Only the process that opened the store may use it, so a daemon must open it after its last fork. Once the store is
+    closed, its methods raise :class:`~antientropy.StoreClosedError`.
 
-    It is of the process that opened it, and of none that this one forks: a daemon opens it after its last fork.
+    Args:
+        path: The directory of the store. It is created if it does not exist.
+        map_bytes_max: The maximum size of the data file, in bytes.
+        durable: Whether to fsync each commit. Disable this only for tests, or for rows that can be fetched again.
 
     Raises:
-        StoreReadOnlyError: the directory cannot be made or written.
-        StoreFullError: no room for the first page.
-        StoreCorruptError: the files are damaged, not ours, or of an unknown format.
-        StoreInUseError: somebody else has it open.
+        StoreReadOnlyError: The directory cannot be created or written.
+        StoreFullError: There is no space for the initial files.
+        StoreCorruptError: The files are corrupt, do not belong to a row store, or have an unknown format.
+        StoreInUseError: The store is already open, in this process or in another one.
+        StoreError: `path` is not a directory, or another I/O error occurred.
+
+    Example:
+        >>> from antientropy import LmdbRowStore, Row
+        >>> with LmdbRowStore("users") as store:
+        ...     store.apply([Row(b"user:7", 1, b"Ada")])
+        1
+        >>> with LmdbRowStore("users") as store:
+        ...     store.get(b"user:7").value
+        b'Ada'
     """
 
     def __init__(self, path: str | Path, *, map_bytes_max: int = LMDB_MAP_BYTES, durable: bool = True) -> None:
         self.path: Final = Path(path)
         self._lock = threading.RLock()
-        self._turns = WriteTurns(self._lock)
+        self._fair_lock = FairWriteLock(self._lock)
         self._readers: set[LmdbReader] = set()
         self._listener: ChangeListener | None = None
         self._closed = False
         self._idle = threading.Condition()
-        self._reads = 0
-        self._refused = 0
-        self._owner = lock_directory(self.path)
+        self._active_reads = 0
+        self._rows_rejected = 0
+        self._owner_lock = lock_directory(self.path)
         try:
-            with translated(self.path, "open"):
+            with translate_errors(self.path, "open"):
                 reserve_lock_file(self.path)
-                check_length(self.path)
+                check_data_file(self.path)
                 self._environment = lmdb.open(
                     str(self.path),
                     map_size=map_bytes_max,
@@ -214,29 +226,29 @@ class LmdbRowStore:
                     lock=True,
                 )
         except BaseException:
-            self._owner.release()
+            self._owner_lock.release()
             raise
         try:
-            with translated(self.path, "open"):
+            with translate_errors(self.path, "open"):
                 self._environment.reader_check()
                 self._databases = open_databases(self._environment, self.path)
                 self._load()
         except BaseException:
             self._environment.close()
-            self._owner.release()
+            self._owner_lock.release()
             raise
 
     def _load(self) -> None:
-        """The counters, without a scan."""
+        """Load the counters and the watermarks, without scanning the rows."""
         databases = self._databases
         with self._environment.begin() as transaction:
             self._row_count: int = transaction.stat(databases.rows)["entries"]
             self._tombstone_count: int = transaction.stat(databases.tombstones)["entries"]
             version_max = transaction.get(VERSION_KEY, db=databases.meta)
             if version_max is None:
-                raise StoreCorruptError(f"{self.path}: a part of the store is missing; {REFILL}")
+                raise StoreCorruptError(f"{self.path}: the store's version_max entry is missing; {REBUILD_ADVICE}")
             self._version_max: int = TOKEN.unpack(version_max)[0]
-            self._watermarks = EnforcedWatermarks(lambda name: transaction.get(name.encode(), db=databases.marks))
+            self._watermarks = EnforcedWatermarks(lambda name: transaction.get(name.encode(), db=databases.metadata))
 
     def __enter__(self) -> LmdbRowStore:
         return self
@@ -247,48 +259,54 @@ class LmdbRowStore:
         self.close()
 
     def close(self) -> None:
-        """Close readers and files. Idempotent; everything that was acknowledged is on disk already."""
+        """Close all readers and files. Acknowledged writes are already committed, and closing again has no effect."""
         with self._lock:
             with self._idle:
                 if self._closed:
                     return
                 self._closed = True
-                self._idle.wait_for(lambda: self._reads == 0)
+                self._idle.wait_for(lambda: self._active_reads == 0)
             for reader in list(self._readers):
                 reader.close()
             self._environment.close()
-            self._owner.release()
+            self._owner_lock.release()
 
     # --- writing ---
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """See :class:`~antientropy.stores.base.RowStore`: one transaction, durable on return.
+        """Store each row that wins over the stored row for its key, in one durable transaction.
 
-        ``from_repair``: all or nothing holds for the rows of some milliseconds.
+        Args:
+            rows: The rows to apply. Those below the write fence are skipped and counted in :attr:`rows_rejected`.
+            from_repair: Whether the rows come from a repair. Such rows bypass the write fence, and are committed in
+                transactions of a few milliseconds each, so an error may leave some of them applied.
+
+        Returns:
+            The number of rows that changed the store.
 
         Raises:
-            RowRefusedError: a row is beyond a limit.
-            StoreFullError: no room.
-            StoreError: the disk failed. In each case nothing was applied and the store stays usable.
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
+            StoreFullError: The disk or the memory map is full. The store remains usable.
+            StoreError: The write failed. The transaction was rolled back, and the store remains usable.
         """
-        arrived = [HashedRow.of(row) for row in rows]
+        encoded_rows = [EncodedRow.from_row(row) for row in rows]
         if from_repair:
-            return self._turns.write(arrived, lambda some: self._write(some, None))
-        with self._turns.take():
-            return self._write(arrived, self._watermarks)
+            return self._fair_lock.write(encoded_rows, lambda slice_rows: self._write(slice_rows, None))
+        with self._fair_lock.hold():
+            return self._write(encoded_rows, self._watermarks)
 
-    def _write(self, arrived: Iterable[HashedRow], watermarks: EnforcedWatermarks | None) -> int:
+    def _write(self, encoded_rows: Iterable[EncodedRow], watermarks: EnforcedWatermarks | None) -> int:
         self._check_open()
-        with self._writing() as batch:
-            for row in arrived:
+        with self._write_transaction() as batch:
+            for row in encoded_rows:
                 batch.put(row, watermarks)
         return batch.applied
 
     @contextmanager
-    def _writing(self) -> Iterator[WriteBatch]:
-        """A write transaction; when it is durable, counters and listener are brought up to it. Holds the write lock."""
+    def _write_transaction(self) -> Iterator[WriteBatch]:
+        """Run a write transaction, then update the counters and notify the listener. The caller holds the lock."""
         with (
-            translated(self.path, "write"),
+            translate_errors(self.path, "write"),
             self._environment.begin(db=self._databases.rows, write=True, buffers=True) as transaction,
         ):
             batch = WriteBatch(transaction, self._databases)
@@ -298,101 +316,162 @@ class LmdbRowStore:
         self._row_count += batch.rows
         self._tombstone_count += batch.tombstones
         self._version_max = max(self._version_max, batch.version_max)
-        self._refused += batch.refused
+        self._rows_rejected += batch.rejected
         if self._listener is not None:
             changes = batch.changes()
             if len(changes):
                 self._listener(changes)
 
-    def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        """See :class:`~antientropy.stores.base.RowStore`. In short transactions.
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        """Raise the purge watermarks, and remove the oldest tombstones below them in short transactions.
+
+        Args:
+            purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
+            rows_max: The maximum number of tombstones to remove.
+
+        Returns:
+            The number of tombstones removed.
 
         Raises:
-            StoreError: the disk failed; what was removed before stays so.
+            StoreError: A write failed. Tombstones that earlier transactions removed stay removed.
         """
-        with self._turns.take():
+        with self._fair_lock.hold():
             self._check_open()
-            if bool((floors > self._watermarks.purge_watermarks).any()):
-                self._write_mark(*self._watermarks.encode_purge(floors))
+            if bool((purge_watermarks > self._watermarks.purge_watermarks).any()):
+                self._write_metadata(*self._watermarks.encode_purge(purge_watermarks))
             watermarks = self._watermarks
         removed = 0
         start: bytes | None = b"\0"
         while start is not None and removed < rows_max:
-            with self._turns.take():
+            with self._fair_lock.hold():
                 self._check_open()
-                gone, start = self._purge_slice(watermarks, start, min(ROWS_PER_TURN, rows_max - removed))
-            removed += gone
+                slice_count, start = self._purge_slice(watermarks, start, min(ROWS_PER_SLICE, rows_max - removed))
+            removed += slice_count
         return removed
 
     def _purge_slice(self, watermarks: EnforcedWatermarks, start: bytes, rows_max: int) -> tuple[int, bytes | None]:
-        """Remove some expired tombstones from ``start`` on; how many, and where to go on (None: at the end)."""
+        """Remove expired tombstones from `start` on. Return their number and the key to resume at, or None if done."""
         end = TOKEN.pack(int(watermarks.purge_watermarks.max()))
         found: list[bytes] = []
-        looked = 0
+        scanned = 0
         with (
-            translated(self.path, "read"),
+            translate_errors(self.path, "read"),
             self._environment.begin(db=self._databases.tombstones) as transaction,
             transaction.cursor() as cursor,
         ):
-            more = cursor.set_range(start)
-            while more and looked < 16 * rows_max and len(found) < rows_max and (listed := bytes(cursor.key())) < end:
-                version, token = TOKEN.unpack_from(listed)[0], TOKEN.unpack_from(listed, 8)[0]
+            has_entry = cursor.set_range(start)
+            while (
+                has_entry
+                and scanned < 16 * rows_max
+                and len(found) < rows_max
+                and (index_key := bytes(cursor.key())) < end
+            ):
+                version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, 8)[0]
                 if watermarks.is_expired(token, version):
-                    found.append(listed)
-                looked += 1
-                more = cursor.next()
-            following = bytes(cursor.key()) if more and bytes(cursor.key()) < end else None
-        with self._writing() as batch:
-            for listed in found:
-                batch.remove_tombstone(listed)
-        return len(found), following
+                    found.append(index_key)
+                scanned += 1
+                has_entry = cursor.next()
+            resume_key = bytes(cursor.key()) if has_entry and bytes(cursor.key()) < end else None
+        with self._write_transaction() as batch:
+            for index_key in found:
+                batch.remove_tombstone(index_key)
+        return len(found), resume_key
 
-    def quarantine(self, names: Sequence[bytes]) -> int:
-        """Move rows that do not match their digest aside; see :class:`~antientropy.stores.base.QuarantiningStore`."""
+    def quarantine(self, row_ids: Sequence[bytes]) -> int:
+        """Move rows that do not match their digest to the quarantine database, so that repair can replace them.
+
+        Args:
+            row_ids: The identifiers that a scrub reported. Rows that are intact by now are kept.
+
+        Returns:
+            The number of rows moved.
+
+        Raises:
+            StoreError: A write failed.
+        """
         moved = 0
-        for first in range(0, len(names), ROWS_PER_TURN):
-            with self._turns.take():
+        for first in range(0, len(row_ids), ROWS_PER_SLICE):
+            with self._fair_lock.hold():
                 self._check_open()
-                with self._writing() as batch:
-                    places = names[first : first + ROWS_PER_TURN]
-                    gone = [place for place in places if batch.quarantine_if_damaged(place)]
-                    if gone:
-                        batch.unlist_tombstones({place[: TOKEN.size] for place in gone})
-                moved += len(gone)
+                with self._write_transaction() as batch:
+                    db_keys = row_ids[first : first + ROWS_PER_SLICE]
+                    quarantined_keys = [db_key for db_key in db_keys if batch.quarantine_if_corrupt(db_key)]
+                    if quarantined_keys:
+                        batch.remove_orphaned_index_entries({db_key[: TOKEN.size] for db_key in quarantined_keys})
+                moved += len(quarantined_keys)
         return moved
 
-    def quarantined(self) -> dict[bytes, bytes]:
-        """Rows that were moved aside: by key, header and value as they were found."""
-        with self._reading() as transaction, transaction.cursor(db=self._databases.quarantine) as cursor:
-            return {place[TOKEN.size :]: stored for place, stored in cursor}
+    def read_quarantined(self) -> dict[bytes, bytes]:
+        """Read the quarantined rows.
 
-    def read_mark(self, name: str) -> bytes | None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
-        with self._reading() as transaction:
-            return transaction.get(name.encode(), db=self._databases.marks)
+        Returns:
+            The raw record of each row, consisting of its header and value, by row key.
 
-    def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
+        Raises:
+            StoreError: The read failed.
+        """
+        with self._read_transaction() as transaction, transaction.cursor(db=self._databases.quarantine) as cursor:
+            return {db_key[TOKEN.size :]: record for db_key, record in cursor}
+
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a metadata entry.
+
+        Args:
+            name: The name of the entry.
+
+        Returns:
+            The value, or None if it has never been written.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        with self._read_transaction() as transaction:
+            return transaction.get(name.encode(), db=self._databases.metadata)
+
+    def write_metadata(self, name: str, value: bytes) -> None:
+        """Durably write a metadata entry. If it is a watermark, it is enforced immediately.
+
+        Args:
+            name: The name of the entry, of 1 to 64 bytes in UTF-8.
+            value: The value, of at most 64 KiB.
+
+        Raises:
+            StoreError: The entry exceeds a limit or is an invalid watermark, or the write failed.
+        """
         check_metadata(name, value)
-        with self._turns.take():
+        with self._fair_lock.hold():
             self._check_open()
-            self._write_mark(name, value)
+            self._write_metadata(name, value)
 
-    def _write_mark(self, name: str, value: bytes) -> None:
+    def _write_metadata(self, name: str, value: bytes) -> None:
         watermarks = self._watermarks.with_metadata(name, value)
-        with self._writing() as batch:
-            batch.transaction.put(name.encode(), value, db=self._databases.marks)
+        with self._write_transaction() as batch:
+            batch.transaction.put(name.encode(), value, db=self._databases.metadata)
         self._watermarks = watermarks
 
     def subscribe(self, listener: ChangeListener | None) -> None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
+        """Set the listener that receives all later changes, replacing any previous listener.
+
+        Args:
+            listener: The new listener, or None to unsubscribe.
+        """
         with self._lock:
             self._listener = listener
 
     # --- reading ---
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> LmdbReader:
-        """See :class:`~antientropy.stores.base.RowStore`; holds the write lock only while the read transaction opens."""
+        """Open a snapshot of the current rows. Writes are blocked only while the read transaction starts.
+
+        Args:
+            on_open: A callback that is called atomically with taking the snapshot.
+
+        Returns:
+            A reader, which the caller must close.
+
+        Raises:
+            StoreError: Too many readers are open, or the read failed.
+        """
         with self._lock:
             self._check_open()
             reader = LmdbReader(self.path, self._environment, self._databases, self._readers.discard)
@@ -405,107 +484,149 @@ class LmdbRowStore:
             return reader
 
     def get(self, key: bytes) -> Row | None:
-        """The row of a key, a tombstone included; None if there never was one."""
+        """Look up the row for a key.
+
+        Args:
+            key: The row key.
+
+        Returns:
+            The row, which may be a tombstone, or None if the key is not stored.
+
+        Raises:
+            StoreError: The read failed.
+        """
         return self.get_many([key])[0]
 
     def get_many(self, keys: Sequence[bytes]) -> list[Row | None]:
-        """The rows of some keys (at most ``ROWS_PER_READ_MAX``) at one point in time, in their order."""
+        """Look up several keys at the same point in time.
+
+        Args:
+            keys: At most ``ROWS_PER_READ_MAX`` row keys.
+
+        Returns:
+            The row or tombstone for each key in the given order, with None for a key that is not stored.
+
+        Raises:
+            StoreError: There are too many keys, or the read failed.
+        """
         if len(keys) > ROWS_PER_READ_MAX:
-            raise StoreError(f"{len(keys)} keys refused: one read takes at most {ROWS_PER_READ_MAX}")
-        with self._reading() as transaction:
-            stored = [
+            raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
+        with self._read_transaction() as transaction:
+            record = [
                 transaction.get(TOKEN.pack(hashing.token_of(key)) + key) if 0 < len(key) <= KEY_BYTES_MAX else None
                 for key in keys
             ]
-        return [None if one is None else row_of(key, one) for key, one in zip(keys, stored, strict=True)]
+        return [None if data is None else decode_row(key, data) for key, data in zip(keys, record, strict=True)]
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """For each key the version that a new row must exceed: that of the stored row, or of what repair has closed."""
+        """Find the versions that new rows must exceed to be certain of being stored.
+
+        Args:
+            keys: The row keys.
+
+        Returns:
+            For each key, the higher of its stored version and the write fence of its bucket.
+
+        Raises:
+            StoreError: The read failed.
+        """
         watermarks, versions = self._watermarks, []
         with (
-            self._in_use(),
-            translated(self.path, "read"),
+            self._keep_open(),
+            translate_errors(self.path, "read"),
             self._environment.begin(db=self._databases.rows, buffers=True) as transaction,
         ):
             for key in keys:
                 token = hashing.token_of(key)
-                stored = transaction.get(TOKEN.pack(token) + key)
-                version = 0 if stored is None or len(stored) < HEADER.size else HEADER.unpack_from(stored)[0]
+                record = transaction.get(TOKEN.pack(token) + key)
+                version = 0 if record is None or len(record) < HEADER.size else HEADER.unpack_from(record)[0]
                 versions.append(max(version, watermarks.get_write_fence(token)))
         return versions
 
     def scan(
         self, token_range: TokenRange | None = None, *, after_key: bytes | None = None, limit: int = ROWS_PER_READ_MAX
     ) -> list[Row]:
-        """Up to ``limit`` rows of a range in token order, tombstones included; ``after_key``: those behind that key."""
+        """Read one page of rows.
+
+        Args:
+            token_range: The range to read. The default is all tokens.
+            after_key: The last key of the previous page, if any.
+            limit: The maximum number of rows to return. It is capped at ``ROWS_PER_READ_MAX``.
+
+        Returns:
+            The rows in token order, including tombstones.
+
+        Raises:
+            StoreError: The read failed.
+        """
         within = TokenRange.full() if token_range is None else token_range
         start = TOKEN.pack(within.first)
         if after_key is not None:
-            # The smallest place behind a key is that key with a zero byte.
+            # Appending a zero byte gives the smallest LMDB key that sorts after it.
             start = max(start, TOKEN.pack(hashing.token_of(after_key)) + after_key + b"\0")
         found: list[Row] = []
-        with self._reading() as transaction, transaction.cursor() as cursor:
-            more = cursor.set_range(start)
-            while more and len(found) < min(limit, ROWS_PER_READ_MAX):
-                place = cursor.key()
-                if TOKEN.unpack_from(place)[0] > within.last:
+        with self._read_transaction() as transaction, transaction.cursor() as cursor:
+            has_entry = cursor.set_range(start)
+            while has_entry and len(found) < min(limit, ROWS_PER_READ_MAX):
+                db_key = cursor.key()
+                if TOKEN.unpack_from(db_key)[0] > within.last:
                     break
-                found.append(row_of(bytes(place[TOKEN.size :]), cursor.value()))
-                more = cursor.next()
+                found.append(decode_row(bytes(db_key[TOKEN.size :]), cursor.value()))
+                has_entry = cursor.next()
         return found
 
     @property
     def row_count(self) -> int:
-        """Rows, tombstones included."""
+        """The number of rows, including tombstones."""
         return self._row_count
 
     @property
     def tombstone_count(self) -> int:
-        """Rows that are tombstones."""
+        """The number of tombstones."""
         return self._tombstone_count
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes of the file in use, free pages inside it included."""
-        with self._in_use():
+        """The used size of the data file in bytes, including the free pages within it."""
+        with self._keep_open():
             pages: int = self._environment.info()["last_pgno"] + 1
             page_bytes: int = self._environment.stat()["psize"]
         return pages * page_bytes
 
     @property
-    def rows_refused(self) -> int:
-        """Rows that were not applied because they lay below a purge floor, since the store was opened."""
-        return self._refused
+    def rows_rejected(self) -> int:
+        """The number of rows rejected by the write fence or a purge watermark since the store was opened."""
+        return self._rows_rejected
 
     @property
     def version_max(self) -> int:
-        """The greatest version ever stored, 0 when empty: a hybrid logical clock restarts above it."""
+        """The highest version ever stored, or 0 for a new store. A hybrid logical clock should restart above it."""
         return self._version_max
 
     def _check_open(self) -> None:
         if self._closed:
             raise StoreClosedError(f"{self.path}: the store has been closed")
-        if not self._owner.is_locked:
-            raise StoreError(f"{self.path}: opened before this process was forked; open it after the last fork")
+        if not self._owner_lock.is_locked:
+            raise StoreError(f"{self.path}: the store was opened before this process forked; open it after the fork")
 
     @contextmanager
-    def _in_use(self) -> Iterator[None]:
-        """Keeps the files open for a short read without the write lock, which a writer holds during its fsync."""
+    def _keep_open(self) -> Iterator[None]:
+        """Keep the files open during a short read, without waiting for the write lock that is held during an fsync."""
         with self._idle:
             self._check_open()
-            self._reads += 1
+            self._active_reads += 1
         try:
             yield
         finally:
             with self._idle:
-                self._reads -= 1
+                self._active_reads -= 1
                 self._idle.notify_all()
 
     @contextmanager
-    def _reading(self) -> Iterator[lmdb.Transaction[bytes]]:
+    def _read_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
         with (
-            self._in_use(),
-            translated(self.path, "read"),
+            self._keep_open(),
+            translate_errors(self.path, "read"),
             self._environment.begin(db=self._databases.rows) as transaction,
         ):
             yield transaction

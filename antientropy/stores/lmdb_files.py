@@ -1,14 +1,17 @@
-"""The files of an LMDB store: its databases, locks and errors, and reading its rows.
+"""The files of an LMDB store: their format, locking, integrity check, error translation and snapshot reader.
 
-Format 2, all numbers big-endian:
+Format 2 has these databases, with all numbers in big-endian order:
 
-- ``rows``: token (8 bytes) and key, to a header (version 8 bytes, flags 1 byte, digest 16 bytes) and the value, so that
-  rows lie in token order and a scan reads digests and hashes nothing.
-- ``tombstones``: version (8 bytes), token (8) and digest (16) of every row that is one, to nothing: ordered by version.
-- ``marks``: small named values. ``quarantine``: rows that were found damaged, as they were.
-- ``meta``: the format, and the greatest version ever stored.
+- ``rows`` maps token (8 bytes) + key to a header and the value. The header has the version (8 bytes), flags (1 byte)
+  and digest (16 bytes). Rows are therefore in token order, and a scan reads digests without hashing anything.
+- ``tombstones`` indexes the tombstones by version (8 bytes) + token (8 bytes) + digest (16 bytes), with empty values.
+- ``marks`` holds the metadata entries.
+- ``quarantine`` holds the unmodified records of corrupt rows.
+- ``meta`` holds the format name and the highest version ever stored.
 
-Format 1 had ``rows`` and ``meta`` only; it is brought to format 2 when it is opened, in one transaction.
+Format 1 had only ``rows`` and ``meta``. It is upgraded to format 2 in one transaction when the store is opened.
+
+Running this module with ``python -m`` reads every page of a store, which :func:`check_data_file` relies on.
 """
 
 from __future__ import annotations
@@ -55,44 +58,45 @@ DATABASES_MAX: Final = len(_DATABASES)
 HEADER: Final = struct.Struct(">QB16s")
 TOKEN: Final = struct.Struct(">Q")
 TOMBSTONE: Final = 1
-#: The head of LMDB's lock file and a slot for every reader, as lmdb 0.9 lays it out on 64 bits: it takes a file that is
-#: larger as it is, and as many readers as that holds.
+#: The size of LMDB's lock file: a header and one slot per reader, as laid out by LMDB 0.9 on 64-bit systems. LMDB
+#: accepts a larger file, and then allows as many readers as fit.
 _LOCK_FILE_BYTES: Final = 256 + 64 * LMDB_READERS_MAX
-#: Less free disk than this explains a failed write: a commit of many rows copies as many pages.
-_DISK_BYTES_LEFT_MIN: Final = 16 * 1024 * 1024
+#: A failed write is attributed to a full disk if less space than this is free. A large commit copies many pages.
+_DISK_FREE_BYTES_MIN: Final = 16 * 1024 * 1024
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
-#: The way out where rows may still be good.
-REFILL: Final = "move this directory aside and start again: the other replicas fill a new one"
-#: Two of them begin the file, one for each of the last two commits: a page header, then magic number, version, address,
-#: size of the map, page size, the rest of the two main trees, number of the last page, number of the commit.
+#: The remedy for a corrupt store. The directory is moved rather than deleted, because some rows may still be intact.
+REBUILD_ADVICE: Final = "move this directory aside and restart, so that the other replicas fill a new store"
+#: An LMDB meta page. The file starts with two, for the last two commits. The fields are the page header (skipped),
+#: magic number, version, address, map size, page size, the rest of the two main trees (skipped), last page and
+#: transaction id.
 _META: Final = struct.Struct("=16xIIQQI92xQQ")
 _MAGIC: Final = 0xBEEFC0DE
 
 
 @dataclass(frozen=True, slots=True)
 class Databases:
-    """The handles of all databases."""
+    """The handles of the databases in a store."""
 
     meta: lmdb._Database
     rows: lmdb._Database
     tombstones: lmdb._Database
-    marks: lmdb._Database
+    metadata: lmdb._Database
     quarantine: lmdb._Database
 
 
 def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
-    """Make the databases of a new store, or check those of an old one; bring format 1 to format 2.
+    """Return the databases of a store, after creating them or upgrading them from format 1 if necessary.
 
     Raises:
-        StoreCorruptError: somebody else's files, or an unknown format.
+        StoreCorruptError: The files do not belong to a row store, or have an unknown format.
     """
     with environment.begin() as transaction:
-        empty = transaction.stat()["entries"] == 0
-    found = FORMAT_1 if empty else _format(environment, path)
-    if found not in (FORMAT, FORMAT_1):
-        raise StoreCorruptError(f"{path}: format {found!r} is unknown to this version ({FORMAT!r})")
-    if found == FORMAT:
+        is_empty = transaction.stat()["entries"] == 0
+    stored_format = FORMAT_1 if is_empty else _read_format(environment, path)
+    if stored_format not in (FORMAT, FORMAT_1):
+        raise StoreCorruptError(f"{path}: unknown store format {stored_format!r}; this version supports {FORMAT!r}")
+    if stored_format == FORMAT:
         return Databases(*(environment.open_db(name, create=False) for name in _DATABASES))
     with environment.begin(write=True) as transaction:
         databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASES))
@@ -100,64 +104,73 @@ def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
     return databases
 
 
-def _format(environment: lmdb.Environment, path: Path) -> bytes | None:
+def _read_format(environment: lmdb.Environment, path: Path) -> bytes | None:
     try:
         meta = environment.open_db(b"meta", create=False)
         environment.open_db(b"rows", create=False)
     except (lmdb.NotFoundError, lmdb.IncompatibleError) as error:
-        raise StoreCorruptError(f"{path}: an LMDB environment, but no row store; name another") from error
+        raise StoreCorruptError(f"{path}: this LMDB environment is not a row store; use another directory") from error
     with environment.begin(db=meta) as transaction:
-        found: bytes | None = transaction.get(FORMAT_KEY)
-    return found
+        stored_format: bytes | None = transaction.get(FORMAT_KEY)
+    return stored_format
 
 
 def _upgrade(transaction: lmdb.Transaction[bytes], databases: Databases, path: Path) -> None:
-    """From format 1, or from nothing: list the tombstones, and note the greatest version."""
+    """Upgrade a new or format 1 store by indexing its tombstones and recording its highest version."""
     version_max = 0
     tombstones = []
     with transaction.cursor(db=databases.rows) as cursor:
-        for place, stored in cursor:
-            if len(stored) < HEADER.size:
-                raise StoreCorruptError(f"{path}: a row is shorter than its header; {REFILL}")
-            version, flags, digest = HEADER.unpack_from(stored)
+        for db_key, record in cursor:
+            if len(record) < HEADER.size:
+                raise StoreCorruptError(f"{path}: a row is shorter than its header; {REBUILD_ADVICE}")
+            version, flags, digest = HEADER.unpack_from(record)
             version_max = max(version_max, version)
             if flags & TOMBSTONE:
-                tombstones.append(tombstone_place(version, place, digest))
-    for place in sorted(tombstones):
-        transaction.put(place, b"", db=databases.tombstones, append=True)
+                tombstones.append(tombstone_index_key(version, db_key, digest))
+    for db_key in sorted(tombstones):
+        transaction.put(db_key, b"", db=databases.tombstones, append=True)
     transaction.put(VERSION_KEY, TOKEN.pack(version_max), db=databases.meta)
     transaction.put(FORMAT_KEY, FORMAT, db=databases.meta)
 
 
-def tombstone_place(version: int, place: bytes, digest: bytes) -> bytes:
-    """Where a tombstone is listed; ``place``: where its row is."""
-    return TOKEN.pack(version) + place[: TOKEN.size] + digest
+def tombstone_index_key(version: int, db_key: bytes, digest: bytes) -> bytes:
+    """Return the key of a tombstone in the tombstone index, given the LMDB key of its row."""
+    return TOKEN.pack(version) + db_key[: TOKEN.size] + digest
 
 
 def lock_directory(path: Path) -> FileLock:
-    """Make the directory and take its owner lock.
+    """Create the directory and acquire its owner lock.
 
-    LMDB itself lets several processes write, but a replica follows the writes of one only.
-    """
+    LMDB itself allows several writing processes, but a replica's index sees only the writes of its own process.
+
+    Returns:
+        The lock, which the caller must release.
+
+    Raises:
+        StoreInUseError: Another store holds the lock.
+        StoreError: The path is not a directory, or cannot be written.
+    """  # noqa: DOC501 - _make_store_error() returns a StoreError
     try:
         path.mkdir(parents=True, exist_ok=True)
         return lock_file(path / "owner.lock")
     except BlockingIOError as error:
-        raise StoreInUseError(f"{path}: in use by another store or process; stop that one, or name another") from error
+        raise StoreInUseError(
+            f"{path}: in use by another store or process; stop it, or use another directory"
+        ) from error
     except (FileExistsError, NotADirectoryError) as error:
-        raise StoreError(f"{path}: not a directory; name another one") from error
+        raise StoreError(f"{path}: not a directory; use another path") from error
     except OSError as error:
-        raise _os_error(path, "open", error.errno or 0, error.strerror or str(error)) from error
+        raise _make_store_error(path, "open", error.errno or 0, error.strerror or str(error)) from error
 
 
 def reserve_lock_file(path: Path) -> None:
-    """Give LMDB's lock file its room on disk; what it holds stays.
+    """Allocate disk space for LMDB's lock file, preserving its contents.
 
-    LMDB makes it as a hole and writes to it through a memory map: on a full disk that is no error but SIGBUS, which
-    ends the process without a word.
+    LMDB creates the file sparse and writes to it through a memory map. On a full disk, such a write raises SIGBUS
+    instead of returning an error, which kills the process without a message.
 
     Raises:
-        OSError: there is no room, or no right to write.
+        OSError: The disk is full, or the file is not writable.
     """
     descriptor = os.open(path / "lock.mdb", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
@@ -169,72 +182,74 @@ def reserve_lock_file(path: Path) -> None:
         os.close(descriptor)
 
 
-def _os_error(path: Path, action: str, code: int, reason: str) -> StoreError:
-    if code in _FULL_ERRNOS or (code == errno.EIO and _disk_is_full(path)):
-        return StoreFullError(f"{path}: cannot {action}: no space left; free some, nothing was changed")
+def _make_store_error(path: Path, action: str, code: int, reason: str) -> StoreError:
+    if code in _FULL_ERRNOS or (code == errno.EIO and _is_disk_full(path)):
+        return StoreFullError(f"{path}: cannot {action}: no space left. Nothing was changed; free some disk space")
     if code in _READ_ONLY_ERRNOS:
-        return StoreReadOnlyError(f"{path}: cannot {action}: {reason}; check owner, mode and mount of the directory")
+        return StoreReadOnlyError(
+            f"{path}: cannot {action}: {reason}; check the directory's owner, permissions and mount options"
+        )
     return StoreError(f"{path}: cannot {action}: {reason}")
 
 
-def _disk_is_full(path: Path) -> bool:
-    """LMDB reports a write cut short by a full disk as an input/output error."""
+def _is_disk_full(path: Path) -> bool:
+    """Return True if the disk or file size limit is nearly exhausted. LMDB reports such a short write as EIO."""
     try:
         status = os.statvfs(path)
     except OSError:
         return False
-    limited = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    file_size_limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
     file_bytes = max((file.stat().st_size for file in path.glob("data.mdb")), default=0)
-    over_limit = limited != resource.RLIM_INFINITY and file_bytes + _DISK_BYTES_LEFT_MIN > limited
-    return over_limit or status.f_bavail * status.f_frsize < _DISK_BYTES_LEFT_MIN
+    over_limit = file_size_limit != resource.RLIM_INFINITY and file_bytes + _DISK_FREE_BYTES_MIN > file_size_limit
+    return over_limit or status.f_bavail * status.f_frsize < _DISK_FREE_BYTES_MIN
 
 
 @contextmanager
-def translated(path: Path, action: str) -> Iterator[None]:
-    """Errors of LMDB and of the system as the library's own."""
+def translate_errors(path: Path, action: str) -> Iterator[None]:
+    """Translate LMDB and operating system errors to the matching subclass of ``StoreError``."""
     try:
         yield
     except lmdb.MapFullError as error:
         raise StoreFullError(
-            f"{path}: cannot {action}: map_bytes_max reached; raise it, nothing was changed"
+            f"{path}: cannot {action}: map_bytes_max reached. Nothing was changed; increase the limit"
         ) from error
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.VersionMismatchError) as error:
-        raise StoreCorruptError(f"{path}: no usable row store ({error}); {REFILL}") from error
+        raise StoreCorruptError(f"{path}: not a usable row store ({error}); {REBUILD_ADVICE}") from error
     except lmdb.ReadersFullError as error:
-        raise StoreError(f"{path}: more than {LMDB_READERS_MAX} readers at once; close snapshots") from error
+        raise StoreError(f"{path}: more than {LMDB_READERS_MAX} concurrent readers; close unused snapshots") from error
     except lmdb.DiskError as error:
-        raise _os_error(path, action, errno.ENOSPC, str(error)) from error
+        raise _make_store_error(path, action, errno.ENOSPC, str(error)) from error
     except lmdb.ReadonlyError as error:
-        raise _os_error(path, action, errno.EACCES, str(error)) from error
+        raise _make_store_error(path, action, errno.EACCES, str(error)) from error
     except lmdb.Error as error:
-        # Older releases of py-lmdb raise without a code, and all where LMDB itself had no part in it.
+        # The code is missing in older releases of py-lmdb, and in errors that did not come from LMDB itself.
         code = getattr(error, "code", 0)
         reason = getattr(error, "reason", "") if code else ""
-        raise _os_error(path, action, code, reason or str(error)) from error
+        raise _make_store_error(path, action, code, reason or str(error)) from error
     except OSError as error:
-        raise _os_error(path, action, error.errno or 0, error.strerror or str(error)) from error
+        raise _make_store_error(path, action, error.errno or 0, error.strerror or str(error)) from error
 
 
-#: Token and header as a numpy record: what a scan takes of a row.
-_HEAD_TYPE: Final = np.dtype([("token", ">u8"), ("version", ">u8"), ("flags", "u1"), ("digest", ">u8", (2,))])
-#: A place in the list of tombstones.
+#: The numpy record type of a token followed by a row header, which is all that a digest scan reads.
+_HEADER_TYPE: Final = np.dtype([("token", ">u8"), ("version", ">u8"), ("flags", "u1"), ("digest", ">u8", (2,))])
+#: The numpy record type of a key in the tombstone index.
 _TOMBSTONE_TYPE: Final = np.dtype([("version", ">u8"), ("token", ">u8"), ("digest", ">u8", (2,))])
-#: Rows that are looked at under the reader's lock at once: few at first, since most ranges are small.
-_TURN_ROWS_MIN: Final = 32
-_TURN_ROWS_MAX: Final = 4_096
-#: Tokens that are looked up under it at once.
-_LOOKUPS_PER_TURN: Final = 128
-#: Rows that are read with their values under the lock at once; the values are in memory together.
-_ROWS_PER_TURN: Final = 64
-#: LMDB copies short values faster than it makes views of them; beyond this (on average) a scan takes views.
+#: The number of rows that a scan reads per lock acquisition. Batches start small, because most ranges are small.
+_SCAN_BATCH_ROWS_MIN: Final = 32
+_SCAN_BATCH_ROWS_MAX: Final = 4_096
+#: The number of tokens that are looked up per lock acquisition.
+_LOOKUPS_PER_BATCH: Final = 128
+#: The number of complete rows that are read per lock acquisition. Their values are all in memory at the same time.
+_ROWS_PER_BATCH: Final = 64
+#: The average record size above which a reader uses memory views. For smaller records, copying is faster.
 _COPIED_BYTES_MAX: Final = 3_072
 
 
 class LmdbReader:
-    """See :class:`~antientropy.stores.base.RowReader`: a read transaction.
+    """A :class:`~antientropy.RowReader` that wraps an LMDB read transaction.
 
-    LMDB's read transactions are not tied to a thread (py-lmdb opens with MDB_NOTLS), but must not be used by two at
-    once: a lock is held for each turn, and no cursor is kept between turns.
+    Read transactions are not tied to a thread, because py-lmdb uses MDB_NOTLS, but two threads must not use one
+    concurrently. Each batch is therefore read under a lock, and no cursor is kept between batches.
     """
 
     def __init__(
@@ -242,88 +257,88 @@ class LmdbReader:
         path: Path,
         environment: lmdb.Environment,
         databases: Databases,
-        forget: Callable[[LmdbReader], None] = lambda _: None,
+        on_close: Callable[[LmdbReader], None] = lambda _: None,
     ) -> None:
         self._path = path
         self._databases = databases
-        self._forget = forget
+        self._on_close = on_close
         self._lock = threading.Lock()
-        with translated(path, "read"):
+        with translate_errors(path, "read"):
             transaction = environment.begin(db=databases.rows)
-            used = transaction.stat(databases.rows)
-            pages = used["branch_pages"] + used["leaf_pages"] + used["overflow_pages"]
-            self._views = pages * used["psize"] > _COPIED_BYTES_MAX * used["entries"]
-            if self._views:
-                # Its views are taken for bytes below.
+            stats = transaction.stat(databases.rows)
+            pages = stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
+            self._uses_views = pages * stats["psize"] > _COPIED_BYTES_MAX * stats["entries"]
+            if self._uses_views:
+                # The cast is safe, because the code below converts the memory views to bytes.
                 transaction.abort()
                 transaction = cast("lmdb.Transaction[bytes]", environment.begin(db=databases.rows, buffers=True))
         self._transaction: lmdb.Transaction[bytes] | None = transaction
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Digests of all rows of some ranges, in token order; only headers are read."""
-        heads: list[bytes] = []
-        for single, some in groupby(ranges, lambda token_range: token_range.first == token_range.last):
-            for _ in self._read_single(some, heads) if single else self._read_ranges(some, heads):
-                while len(heads) >= DIGESTS_PER_CHUNK_MAX:
-                    # Looking up one token more may have brought several rows.
-                    yield self._columns(heads[:DIGESTS_PER_CHUNK_MAX])
-                    del heads[:DIGESTS_PER_CHUNK_MAX]
-        if heads:
-            yield self._columns(heads)
+        """Yield the digests of all rows in `ranges` in token order, reading only their headers."""
+        headers: list[bytes] = []
+        for is_single_token, batch in groupby(ranges, lambda token_range: token_range.first == token_range.last):
+            for _ in self._read_single_tokens(batch, headers) if is_single_token else self._read_ranges(batch, headers):
+                while len(headers) >= DIGESTS_PER_CHUNK_MAX:
+                    # The last lookup may have found several rows, so the list can exceed the chunk size.
+                    yield self._to_digests(headers[:DIGESTS_PER_CHUNK_MAX])
+                    del headers[:DIGESTS_PER_CHUNK_MAX]
+        if headers:
+            yield self._to_digests(headers)
 
-    def _read_ranges(self, ranges: Iterable[TokenRange], heads: list[bytes]) -> Iterator[None]:
-        """Append tokens and headers, turn by turn; whoever is told of one may empty the list."""
+    def _read_ranges(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
+        """Append the token and header of each row to `headers`. Yield after each batch, so the caller can drain it."""
         for token_range in ranges:
             start: bytes | None = TOKEN.pack(token_range.first)
-            turn = _TURN_ROWS_MIN
+            batch_rows = _SCAN_BATCH_ROWS_MIN
             while start is not None:
-                with self._reading() as cursor:
-                    start = self._read_heads(
-                        cursor, start, token_range.last, min(turn, DIGESTS_PER_CHUNK_MAX - len(heads)), heads
+                with self._open_cursor() as cursor:
+                    start = self._read_headers(
+                        cursor, start, token_range.last, min(batch_rows, DIGESTS_PER_CHUNK_MAX - len(headers)), headers
                     )
-                turn = min(4 * turn, _TURN_ROWS_MAX)
+                batch_rows = min(4 * batch_rows, _SCAN_BATCH_ROWS_MAX)
                 yield
 
-    def _read_single(self, ranges: Iterable[TokenRange], heads: list[bytes]) -> Iterator[None]:
-        """The same for ranges of one token: a lookup each, many in one turn."""
+    def _read_single_tokens(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
+        """Append headers like :meth:`_read_ranges`, but look up many single-token ranges in each batch."""
         tokens = (TOKEN.pack(token_range.first) for token_range in ranges)
-        while some := [*islice(tokens, min(_LOOKUPS_PER_TURN, DIGESTS_PER_CHUNK_MAX - len(heads)))]:
-            with self._reading() as cursor:
-                for token in some:
-                    more = cursor.set_range(token)
-                    while more:
-                        place, stored = cursor.item()
-                        if bytes(place[:8]) != token:
+        while batch := [*islice(tokens, min(_LOOKUPS_PER_BATCH, DIGESTS_PER_CHUNK_MAX - len(headers)))]:
+            with self._open_cursor() as cursor:
+                for token in batch:
+                    has_entry = cursor.set_range(token)
+                    while has_entry:
+                        db_key, record = cursor.item()
+                        if bytes(db_key[:8]) != token:
                             break
-                        heads.append(token + bytes(stored[:25]))
-                        more = cursor.next()
+                        headers.append(token + bytes(record[:25]))
+                        has_entry = cursor.next()
             yield
 
-    def _read_heads(
-        self, cursor: lmdb.Cursor[bytes], start: bytes, last: int, rows_max: int, heads: list[bytes]
+    def _read_headers(
+        self, cursor: lmdb.Cursor[bytes], start: bytes, last: int, rows_max: int, headers: list[bytes]
     ) -> bytes | None:
-        """Append tokens and headers from ``start`` on; return where to go on, or None at the end of the range."""
+        """Append tokens and headers from `start` on. Return the key to resume at, or None at the end of the range."""
         if not cursor.set_range(start):
             return None
         rows = islice(cursor.iternext(), rows_max)
-        if self._views:
-            found = [bytes(place[:8]) + bytes(stored[:25]) for place, stored in rows]
+        if self._uses_views:
+            found = [bytes(db_key[:8]) + bytes(record[:25]) for db_key, record in rows]
         else:
-            found = [place[:8] + stored[:25] for place, stored in rows]
-        following = bytes(cursor.key()) + b"\0" if len(found) == rows_max else None
+            found = [db_key[:8] + record[:25] for db_key, record in rows]
+        resume_key = bytes(cursor.key()) + b"\0" if len(found) == rows_max else None
         if last != TOKEN_MAX:
-            inside = bisect_left(found, TOKEN.pack(last + 1))
-            if inside < len(found):
-                following = None
-                del found[inside:]
-        heads += found
-        return following
+            match_count = bisect_left(found, TOKEN.pack(last + 1))
+            if match_count < len(found):
+                resume_key = None
+                del found[match_count:]
+        headers += found
+        return resume_key
 
-    def _columns(self, heads: list[bytes]) -> RowDigests:
-        joined = b"".join(heads)
-        if len(joined) != len(heads) * _HEAD_TYPE.itemsize:
-            raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REFILL}")
-        records = np.frombuffer(joined, _HEAD_TYPE)
+    def _to_digests(self, headers: list[bytes]) -> RowDigests:
+        joined = b"".join(headers)
+        if len(joined) != len(headers) * _HEADER_TYPE.itemsize:
+            raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REBUILD_ADVICE}")
+        records = np.frombuffer(joined, _HEADER_TYPE)
         return RowDigests(
             records["token"].astype(np.uint64),
             records["version"].astype(np.uint64),
@@ -331,59 +346,59 @@ class LmdbReader:
         )
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """The rows at these tokens, each checked against its digest."""
+        """Yield the rows at `tokens`, verifying each against its digest."""
         number, start = 0, b""
         while number < len(tokens):
             found: list[tuple[bytes, bytes]] = []
-            with self._reading() as cursor:
-                while number < len(tokens) and len(found) < _ROWS_PER_TURN:
+            with self._open_cursor() as cursor:
+                while number < len(tokens) and len(found) < _ROWS_PER_BATCH:
                     token = TOKEN.pack(tokens[number])
-                    more = cursor.set_range(start or token)
-                    while more and (place := bytes(cursor.key()))[:8] == token:
-                        if len(found) >= _ROWS_PER_TURN:
-                            start = place
+                    has_entry = cursor.set_range(start or token)
+                    while has_entry and (db_key := bytes(cursor.key()))[:8] == token:
+                        if len(found) >= _ROWS_PER_BATCH:
+                            start = db_key
                             break
-                        found.append((place, bytes(cursor.value())))
-                        more = cursor.next()
+                        found.append((db_key, bytes(cursor.value())))
+                        has_entry = cursor.next()
                     else:
                         number, start = number + 1, b""
-            for place, stored in found:
-                yield checked_row(self._path, place, stored)
+            for db_key, record in found:
+                yield decode_verified_row(self._path, db_key, record)
 
-    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
-        """Read all rows of a range again; tells the places of those that are damaged."""
+    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
+        """Verify all rows in a range, and yield one result per batch. Corrupt rows are identified by their LMDB key."""
         start: bytes | None = TOKEN.pack(token_range.first)
         while start is not None:
             found: list[tuple[bytes, bytes]] = []
-            with self._reading() as cursor:
-                more = cursor.set_range(start)
+            with self._open_cursor() as cursor:
+                has_entry = cursor.set_range(start)
                 start = None
-                while more:
-                    place = bytes(cursor.key())
-                    if TOKEN.unpack_from(place)[0] > token_range.last:
+                while has_entry:
+                    db_key = bytes(cursor.key())
+                    if TOKEN.unpack_from(db_key)[0] > token_range.last:
                         break
-                    if len(found) >= _ROWS_PER_TURN:
-                        start = place
+                    if len(found) >= _ROWS_PER_BATCH:
+                        start = db_key
                         break
-                    found.append((place, bytes(cursor.value())))
-                    more = cursor.next()
-            row_bytes = sum(len(place) + len(stored) for place, stored in found)
-            damaged = tuple(place for place, stored in found if not is_sound(place, stored))
-            yield ScrubResult(len(found), row_bytes, damaged)
+                    found.append((db_key, bytes(cursor.value())))
+                    has_entry = cursor.next()
+            row_bytes = sum(len(db_key) + len(record) for db_key, record in found)
+            corrupt_keys = tuple(db_key for db_key, record in found if not is_intact(db_key, record))
+            yield ScrubResult(len(found), row_bytes, corrupt_keys)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Tombstones with a lesser version, oldest first."""
+        """Yield the digests of the tombstones below `before_version`, oldest first."""
         start: bytes | None = b"\0"
         end = TOKEN.pack(before_version)
         while start is not None:
-            with self._reading(self._databases.tombstones) as cursor:
+            with self._open_cursor(self._databases.tombstones) as cursor:
                 if not cursor.set_range(start):
                     return
-                places = [bytes(place) for place in islice(cursor.iternext(values=False), _TURN_ROWS_MAX)]
-            inside = bisect_left(places, end)
-            start = places[-1] + b"\0" if inside == _TURN_ROWS_MAX else None
-            if inside:
-                records = np.frombuffer(b"".join(places[:inside]), _TOMBSTONE_TYPE)
+                db_keys = [bytes(db_key) for db_key in islice(cursor.iternext(values=False), _SCAN_BATCH_ROWS_MAX)]
+            match_count = bisect_left(db_keys, end)
+            start = db_keys[-1] + b"\0" if match_count == _SCAN_BATCH_ROWS_MAX else None
+            if match_count:
+                records = np.frombuffer(b"".join(db_keys[:match_count]), _TOMBSTONE_TYPE)
                 yield RowDigests(
                     records["token"].astype(np.uint64),
                     records["version"].astype(np.uint64),
@@ -391,74 +406,78 @@ class LmdbReader:
                 )
 
     def close(self) -> None:
-        """End the read transaction. Idempotent; waits for a read that is under way in another thread."""
+        """End the transaction, after waiting for any read in another thread. Closing it again has no effect."""
         with self._lock:
             if self._transaction is not None:
                 self._transaction.abort()
                 self._transaction = None
-        self._forget(self)
+        self._on_close(self)
 
     @contextmanager
-    def _reading(self, database: lmdb._Database | None = None) -> Iterator[lmdb.Cursor[bytes]]:
-        """A cursor for one turn: no two threads are ever inside the transaction, and none keeps it between turns."""
+    def _open_cursor(self, database: lmdb._Database | None = None) -> Iterator[lmdb.Cursor[bytes]]:
+        """Lock the transaction for one batch, and yield a cursor that is valid only until the lock is released."""
         with self._lock:
             if self._transaction is None:
                 raise StoreClosedError("the reader has been closed")
-            with translated(self._path, "read"), self._transaction.cursor(db=database) as cursor:
+            with translate_errors(self._path, "read"), self._transaction.cursor(db=database) as cursor:
                 yield cursor
 
 
-def row_of(key: bytes, stored: bytes | memoryview) -> Row:
-    """A row as it is stored, unchecked."""
-    version, flags, _ = HEADER.unpack_from(stored)
-    return Row(key, version, bytes(stored[HEADER.size :]), bool(flags & TOMBSTONE))
+def decode_row(key: bytes, record: bytes | memoryview) -> Row:
+    """Decode a stored record without verifying its digest."""
+    version, flags, _ = HEADER.unpack_from(record)
+    return Row(key, version, bytes(record[HEADER.size :]), bool(flags & TOMBSTONE))
 
 
-def is_sound(place: bytes, stored: bytes) -> bool:
-    """Whether a stored row matches its digest and lies where its key belongs."""
-    if len(stored) < HEADER.size or len(place) <= TOKEN.size:
+def is_intact(db_key: bytes, record: bytes) -> bool:
+    """Return True if a record matches its digest and is stored under the token of its key."""
+    if len(record) < HEADER.size or len(db_key) <= TOKEN.size:
         return False
-    row = row_of(place[TOKEN.size :], stored)
-    return bool(row.digest == HEADER.unpack_from(stored)[2] and row.token == TOKEN.unpack_from(place)[0])
+    row = decode_row(db_key[TOKEN.size :], record)
+    return bool(row.digest == HEADER.unpack_from(record)[2] and row.token == TOKEN.unpack_from(db_key)[0])
 
 
-def checked_row(path: Path, place: bytes, stored: bytes) -> Row:
-    """A stored row; damage must not be spread to other replicas."""
-    if is_sound(place, stored):
-        return row_of(place[TOKEN.size :], stored)
-    token = TOKEN.unpack_from(place)[0]
+def decode_verified_row(path: Path, db_key: bytes, record: bytes) -> Row:
+    """Decode a stored record, raising ``StoreCorruptError`` if it is corrupt so that it cannot spread to replicas."""
+    if is_intact(db_key, record):
+        return decode_row(db_key[TOKEN.size :], record)
+    token = TOKEN.unpack_from(db_key)[0]
     raise StoreCorruptError(
-        f"{path}: the row at token {token} does not match its digest; scrub this replica, or {REFILL}"
+        f"{path}: the row at token {token} does not match its digest; scrub this replica, or {REBUILD_ADVICE}"
     )
 
 
-def check_length(path: Path) -> None:
-    """Check the data file in a directory before LMDB opens it.
+def check_data_file(path: Path) -> None:
+    """Check that the data file in a directory has not been truncated, before LMDB opens it.
+
+    LMDB reads through a memory map, so accessing a missing page raises SIGBUS and kills the process without a message.
+    A short file is not necessarily corrupt, because a commit may leave its last pages unused. If the file is short, a
+    subprocess therefore reads all of it first.
 
     Raises:
-        StoreCorruptError: it is empty, or its end is missing.
-        OSError: it cannot be read.
+        StoreCorruptError: The file is empty, or pages that are in use are missing.
+        OSError: The file cannot be read.
     """
     file = path / "data.mdb"
     if not file.exists():
         return
-    if not file.stat().st_size:  # LMDB would begin a new store
+    if not file.stat().st_size:  # LMDB would silently create a new store.
         raise StoreCorruptError(
-            f"{file} is empty, so all rows of this replica are gone. Copy it back, or remove it: then this replica "
-            "begins without rows, and the others fill it"
+            f"{file} is empty, so this replica has lost all of its rows. Restore the file from a copy, or remove it to "
+            "start with an empty store that the other replicas will fill"
         )
-    if file.stat().st_size >= _told_bytes(file):
+    if file.stat().st_size >= _read_expected_size(file):
         return
-    reading = subprocess.run([sys.executable, "-m", __name__, str(path)], capture_output=True, check=False)  # noqa: S603 - this Python
-    if reading.returncode:
+    process = subprocess.run([sys.executable, "-m", __name__, str(path)], capture_output=True, check=False)  # noqa: S603 - runs this interpreter
+    if process.returncode:
         raise StoreCorruptError(
-            f"{path}: the end of data.mdb is missing ({file.stat().st_size} of {_told_bytes(file)} bytes are left): "
-            f"was a copy cut off? Copy it again, or {REFILL}"
+            f"{path}: data.mdb is truncated (expected {_read_expected_size(file)} bytes, got {file.stat().st_size}). "
+            f"If a copy was interrupted, copy it again. Otherwise, {REBUILD_ADVICE}"
         )
 
 
-def _told_bytes(file: Path) -> int:
-    """The length of the file after its last commit, as it says itself; 0: it does not say."""
+def _read_expected_size(file: Path) -> int:
+    """Return the file size that the latest meta page implies, or 0 if there is no valid meta page."""
     with file.open("rb") as data:
         head = data.read(_META.size)
         if len(head) < _META.size:
@@ -467,13 +486,13 @@ def _told_bytes(file: Path) -> int:
         data.seek(page_bytes)
         second = data.read(_META.size)
     if magic != _MAGIC:
-        return 0  # LMDB says so
+        return 0  # LMDB reports this error when it opens the file.
     if len(second) == _META.size and _META.unpack(second)[-1] > commit:
         last_page = _META.unpack(second)[-2]
     return int((last_page + 1) * page_bytes)
 
 
-def _read_everything(path: str) -> None:
+def _read_all_pages(path: str) -> None:
     environment = lmdb.open(path, max_dbs=64, readonly=True, lock=False)
     with environment.begin(buffers=True) as transaction:
         names = [bytes(name) for name in transaction.cursor().iternext(values=False)]
@@ -485,4 +504,4 @@ def _read_everything(path: str) -> None:
 
 
 if __name__ == "__main__":
-    _read_everything(sys.argv[1])
+    _read_all_pages(sys.argv[1])

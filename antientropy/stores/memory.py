@@ -1,4 +1,4 @@
-"""A store in memory: for tests, and for rows that live elsewhere anyway. Keeps nothing over a restart."""
+"""An in-memory row store, for tests and for rows that are persisted elsewhere."""
 
 from __future__ import annotations
 
@@ -19,169 +19,227 @@ from antientropy.stores.base import ChangeListener, EnforcedWatermarks, ScrubRes
 
 
 @dataclass(frozen=True, slots=True)
-class _Stored:
-    """A row with what is hashed once."""
+class _StoredRow:
+    """A row with its precomputed token and digest."""
 
     row: Row
     token: int
     digest: bytes
 
     @property
-    def place(self) -> tuple[int, bytes]:
+    def sort_key(self) -> tuple[int, bytes]:
         return self.token, self.row.key
 
     @property
-    def is_sound(self) -> bool:
+    def is_intact(self) -> bool:
         return self.row.digest == self.digest
 
 
 class _View:
-    """The rows at one point in time; all readers of that point share it. Made when somebody reads, not before."""
+    """The rows at one point in time, shared by all readers of that state. They are sorted on first use."""
 
-    def __init__(self, rows: dict[bytes, _Stored]) -> None:
+    def __init__(self, rows: dict[bytes, _StoredRow]) -> None:
         self._rows = rows
-        self._ordered: list[_Stored] | None = None
+        self._sorted_rows: list[_StoredRow] | None = None
         self._lock = threading.Lock()
 
-    def ordered(self) -> list[_Stored]:
-        """All rows in the order of tokens and keys."""
+    def sorted_rows(self) -> list[_StoredRow]:
+        """Return all rows, sorted by token and key."""
         with self._lock:
-            if self._ordered is None:
-                self._ordered = sorted(self._rows.values(), key=lambda stored: stored.place)
-            return self._ordered
+            if self._sorted_rows is None:
+                self._sorted_rows = sorted(self._rows.values(), key=lambda stored: stored.sort_key)
+            return self._sorted_rows
 
-    def between(self, token_range: TokenRange) -> list[_Stored]:
-        """The rows of a range."""
-        rows = self.ordered()
-        first = bisect_left(rows, (token_range.first, b""), key=lambda stored: stored.place)
-        last = bisect_left(rows, (token_range.last + 1, b""), key=lambda stored: stored.place)
+    def rows_in_range(self, token_range: TokenRange) -> list[_StoredRow]:
+        """Return the rows in a token range."""
+        rows = self.sorted_rows()
+        first = bisect_left(rows, (token_range.first, b""), key=lambda stored: stored.sort_key)
+        last = bisect_left(rows, (token_range.last + 1, b""), key=lambda stored: stored.sort_key)
         return rows[first:last]
 
-    def tombstones(self, before_version: int) -> list[_Stored]:
-        """Tombstones with a lesser version, oldest first."""
-        found = [one for one in self._rows.values() if one.row.deleted and one.row.version < before_version]
-        return sorted(found, key=lambda stored: (stored.row.version, stored.place))
+    def tombstones(self, before_version: int) -> list[_StoredRow]:
+        """Return the tombstones below `before_version`, oldest first."""
+        found = [stored for stored in self._rows.values() if stored.row.deleted and stored.row.version < before_version]
+        return sorted(found, key=lambda stored: (stored.row.version, stored.sort_key))
 
 
 class MemoryRowStore:
-    """Rows in a dictionary. Thread-safe; keeps the contract of :class:`~antientropy.stores.base.RowStore`.
+    """A thread-safe :class:`~antientropy.RowStore` that keeps its rows in a dictionary and persists nothing.
 
-    The first write after a read copies the dictionary (not the rows), so it costs time by the number of rows. Nothing
-    is ever slow here, so rows of a repair are applied like any others.
+    The first write after a snapshot copies the dictionary, which takes time proportional to the number of rows. Writes
+    never wait for a disk, so repair rows have the same priority as any others.
+
+    Example:
+        >>> from antientropy import MemoryRowStore, Row
+        >>> store = MemoryRowStore()
+        >>> store.apply([Row(b"user:7", 2, b"Grace"), Row(b"user:7", 1, b"Ada")])
+        1
+        >>> store.get(b"user:7").value
+        b'Grace'
     """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._rows: dict[bytes, _Stored] = {}
+        self._rows: dict[bytes, _StoredRow] = {}
         self._view: _View | None = None
-        self._marks: dict[str, bytes] = {}
+        self._metadata: dict[str, bytes] = {}
         self._watermarks = EnforcedWatermarks()
         self._listener: ChangeListener | None = None
-        self._tombstones = 0
-        self._bytes = 0
+        self._tombstone_count = 0
+        self._stored_bytes = 0
         self._version_max = 0
-        self._refused = 0
+        self._rows_rejected = 0
 
     # --- writing ---
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """See :class:`~antientropy.stores.base.RowStore`.
+        """Atomically store each row that wins over the stored row for its key.
+
+        Args:
+            rows: The rows to apply. Those below the write fence are skipped and counted in :attr:`rows_rejected`.
+            from_repair: Whether the rows come from a repair, in which case they bypass the write fence.
+
+        Returns:
+            The number of rows that changed the store.
 
         Raises:
-            RowRefusedError: a row is beyond a limit; nothing was applied.
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
         """
-        arrived = []
+        incoming = []
         for row in rows:
             check_row(row)
-            arrived.append(_Stored(row, row.token, row.digest))
+            incoming.append(_StoredRow(row, row.token, row.digest))
         with self._lock:
-            log: list[tuple[_Stored, int]] = []
-            applied = sum([self._put(stored, log, checked=not from_repair) for stored in arrived])
-            self._report(log)
+            changes: list[tuple[_StoredRow, int]] = []
+            applied = sum(self._put(stored, changes, enforce_fence=not from_repair) for stored in incoming)
+            self._notify_listener(changes)
         return applied
 
-    def _put(self, stored: _Stored, log: list[tuple[_Stored, int]], *, checked: bool) -> bool:
+    def _put(self, stored: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
         old = self._rows.get(stored.row.key)
         if old is not None and (stored.row.version, stored.digest) <= (old.row.version, old.digest):
             return False
-        if checked and stored.row.version < self._watermarks.get_write_fence(stored.token):
-            self._refused += 1
+        if enforce_fence and stored.row.version < self._watermarks.get_write_fence(stored.token):
+            self._rows_rejected += 1
             return False
         if old is not None:
-            self._remove(old, log)
-        self._own_rows()[stored.row.key] = stored
-        self._count(stored, 1)
+            self._remove(old, changes)
+        self._writable_rows()[stored.row.key] = stored
+        self._update_counters(stored, 1)
         self._version_max = max(self._version_max, stored.row.version)
-        log.append((stored, 1))
+        changes.append((stored, 1))
         return True
 
-    def _remove(self, stored: _Stored, log: list[tuple[_Stored, int]]) -> None:
-        del self._own_rows()[stored.row.key]
-        self._count(stored, -1)
-        log.append((stored, -1))
+    def _remove(self, stored: _StoredRow, changes: list[tuple[_StoredRow, int]]) -> None:
+        del self._writable_rows()[stored.row.key]
+        self._update_counters(stored, -1)
+        changes.append((stored, -1))
 
-    def _own_rows(self) -> dict[bytes, _Stored]:
-        """The dictionary, after it has been left to its readers."""
+    def _writable_rows(self) -> dict[bytes, _StoredRow]:
+        """Return the dictionary for modification, copying it first if a snapshot shares it."""
         if self._view is not None:
             self._rows, self._view = dict(self._rows), None
         return self._rows
 
-    def _count(self, stored: _Stored, sign: int) -> None:
-        self._tombstones += sign * stored.row.deleted
-        self._bytes += sign * (len(stored.row.key) + len(stored.row.value))
+    def _update_counters(self, stored: _StoredRow, sign: int) -> None:
+        self._tombstone_count += sign * stored.row.deleted
+        self._stored_bytes += sign * (len(stored.row.key) + len(stored.row.value))
 
-    def _report(self, log: list[tuple[_Stored, int]]) -> None:
-        if log and self._listener is not None:
-            rows = _columns([stored for stored, _ in log])
-            signs = np.array([sign for _, sign in log], np.int8)
+    def _notify_listener(self, changes: list[tuple[_StoredRow, int]]) -> None:
+        if changes and self._listener is not None:
+            rows = _to_digests([stored for stored, _ in changes])
+            signs = np.array([sign for _, sign in changes], np.int8)
             self._listener(Changes(rows.tokens, rows.versions, rows.digests, signs))
 
-    def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        """See :class:`~antientropy.stores.base.RowStore`."""
-        with self._lock:
-            self._set_mark(*self._watermarks.encode_purge(floors))
-            old = _View(self._rows).tombstones(int(self._watermarks.purge_watermarks.max()))
-            gone = [one for one in old if self._watermarks.is_expired(one.token, one.row.version)][: max(0, rows_max)]
-            log: list[tuple[_Stored, int]] = []
-            for stored in gone:
-                self._remove(stored, log)
-            self._report(log)
-        return len(gone)
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        """Raise the purge watermarks, and remove the oldest tombstones below them.
 
-    def quarantine(self, names: Sequence[bytes]) -> int:
-        """Drop rows that do not match their digest; see :class:`~antientropy.stores.base.QuarantiningStore`."""
+        Args:
+            purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
+            rows_max: The maximum number of tombstones to remove.
+
+        Returns:
+            The number of tombstones removed.
+        """
         with self._lock:
-            found = [stored for key in names if (stored := self._rows.get(key)) is not None and not stored.is_sound]
-            log: list[tuple[_Stored, int]] = []
+            self._set_metadata(*self._watermarks.encode_purge(purge_watermarks))
+            candidates = _View(self._rows).tombstones(int(self._watermarks.purge_watermarks.max()))
+            expired = [
+                stored for stored in candidates if self._watermarks.is_expired(stored.token, stored.row.version)
+            ][: max(0, rows_max)]
+            changes: list[tuple[_StoredRow, int]] = []
+            for stored in expired:
+                self._remove(stored, changes)
+            self._notify_listener(changes)
+        return len(expired)
+
+    def quarantine(self, row_ids: Sequence[bytes]) -> int:
+        """Discard rows that do not match their digest, so that repair can replace them.
+
+        Args:
+            row_ids: The keys of the rows that a scrub reported. Rows that are intact by now are kept.
+
+        Returns:
+            The number of rows discarded.
+        """
+        with self._lock:
+            found = [stored for key in row_ids if (stored := self._rows.get(key)) is not None and not stored.is_intact]
+            changes: list[tuple[_StoredRow, int]] = []
             for stored in found:
-                self._remove(stored, log)
-            self._report(log)
+                self._remove(stored, changes)
+            self._notify_listener(changes)
         return len(found)
 
-    def read_mark(self, name: str) -> bytes | None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
-        with self._lock:
-            return self._marks.get(name)
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a metadata entry.
 
-    def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
+        Args:
+            name: The name of the entry.
+
+        Returns:
+            The value, or None if it has never been written.
+        """
+        with self._lock:
+            return self._metadata.get(name)
+
+    def write_metadata(self, name: str, value: bytes) -> None:
+        """Write a metadata entry. If it is a watermark, it is enforced immediately.
+
+        Args:
+            name: The name of the entry, of 1 to 64 bytes in UTF-8.
+            value: The value, of at most 64 KiB.
+
+        Raises:
+            StoreError: The entry exceeds a limit, or is an invalid watermark.
+        """
         check_metadata(name, value)
         with self._lock:
-            self._set_mark(name, bytes(value))
+            self._set_metadata(name, bytes(value))
 
-    def _set_mark(self, name: str, value: bytes) -> None:
+    def _set_metadata(self, name: str, value: bytes) -> None:
         self._watermarks = self._watermarks.with_metadata(name, value)
-        self._marks[name] = value
+        self._metadata[name] = value
 
     def subscribe(self, listener: ChangeListener | None) -> None:
-        """See :class:`~antientropy.stores.base.RowStore`."""
+        """Set the listener that receives all later changes, replacing any previous listener.
+
+        Args:
+            listener: The new listener, or None to unsubscribe.
+        """
         with self._lock:
             self._listener = listener
 
     # --- reading ---
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
-        """See :class:`~antientropy.stores.base.RowStore`."""
+        """Open a snapshot of the current rows.
+
+        Args:
+            on_open: A callback that is called atomically with taking the snapshot.
+
+        Returns:
+            A reader, which the caller must close.
+        """
         with self._lock:
             if self._view is None:
                 self._view = _View(self._rows)
@@ -189,113 +247,143 @@ class MemoryRowStore:
             return MemoryReader(self._view)
 
     def get(self, key: bytes) -> Row | None:
-        """The row of a key, a tombstone included; None if there never was one."""
+        """Look up the row for a key.
+
+        Args:
+            key: The row key.
+
+        Returns:
+            The row, which may be a tombstone, or None if the key is not stored.
+        """
         with self._lock:
             stored = self._rows.get(key)
         return None if stored is None else stored.row
 
     def get_many(self, keys: Sequence[bytes]) -> list[Row | None]:
-        """The rows of some keys at one point in time, in their order."""
+        """Look up several keys at the same point in time.
+
+        Args:
+            keys: The row keys.
+
+        Returns:
+            The row or tombstone for each key in the given order, with None for a key that is not stored.
+        """
         with self._lock:
             found = [self._rows.get(key) for key in keys]
         return [None if stored is None else stored.row for stored in found]
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """For each key the version that a new row must exceed: that of the stored row, or of what repair has closed."""
+        """Find the versions that new rows must exceed to be certain of being stored.
+
+        Args:
+            keys: The row keys.
+
+        Returns:
+            For each key, the higher of its stored version and the write fence of its bucket.
+        """
         with self._lock:
             rows = [self._rows.get(key) for key in keys]
-            closed = [self._watermarks.get_write_fence(hashing.token_of(key)) for key in keys]
-        return [max(limit, 0 if row is None else row.row.version) for row, limit in zip(rows, closed, strict=True)]
+            fences = [self._watermarks.get_write_fence(hashing.token_of(key)) for key in keys]
+        return [max(fence, 0 if row is None else row.row.version) for row, fence in zip(rows, fences, strict=True)]
 
     def scan(
         self, token_range: TokenRange | None = None, *, after_key: bytes | None = None, limit: int = ROWS_PER_READ_MAX
     ) -> list[Row]:
-        """Up to ``limit`` rows of a range in token order, tombstones included; ``after_key``: those behind that key."""
+        """Read one page of rows.
+
+        Args:
+            token_range: The range to read. The default is all tokens.
+            after_key: The last key of the previous page, if any.
+            limit: The maximum number of rows to return.
+
+        Returns:
+            The rows in token order, including tombstones.
+        """
         after = None if after_key is None else (hashing.token_of(after_key), after_key)
         found: list[Row] = []
         with self._lock:
             view = self._view = self._view or _View(self._rows)
-        for stored in view.between(TokenRange.full() if token_range is None else token_range):
+        for stored in view.rows_in_range(TokenRange.full() if token_range is None else token_range):
             if len(found) >= limit:
                 break
-            if after is None or stored.place > after:
+            if after is None or stored.sort_key > after:
                 found.append(stored.row)
         return found
 
     @property
     def row_count(self) -> int:
-        """Rows, tombstones included."""
+        """The number of rows, including tombstones."""
         return len(self._rows)
 
     @property
     def tombstone_count(self) -> int:
-        """Rows that are tombstones."""
-        return self._tombstones
+        """The number of tombstones."""
+        return self._tombstone_count
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes of keys and values."""
-        return self._bytes
+        """The total size of all keys and values, in bytes."""
+        return self._stored_bytes
 
     @property
-    def rows_refused(self) -> int:
-        """Rows that were not applied because they lay below a purge floor."""
-        return self._refused
+    def rows_rejected(self) -> int:
+        """The number of rows rejected by the write fence or a purge watermark."""
+        return self._rows_rejected
 
     @property
     def version_max(self) -> int:
-        """The greatest version ever stored; 0 when empty."""
+        """The highest version ever stored, or 0 for a new store."""
         return self._version_max
 
     def close(self) -> None:
-        """Nothing to give back."""
+        """Do nothing. The method exists so that this store can be used in place of a durable one."""
 
 
 class MemoryReader:
-    """See :class:`~antientropy.stores.base.RowReader`."""
+    """A :class:`~antientropy.RowReader` for a snapshot of a :class:`MemoryRowStore`."""
 
     def __init__(self, view: _View) -> None:
         self._view: _View | None = view
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Digests of all rows of some ranges, in token order."""
+        """Yield the digests of all rows in `ranges`, in token order."""
         for token_range in ranges:
-            yield from _chunks(self._open().between(token_range))
+            yield from _split_into_chunks(self._get_view().rows_in_range(token_range))
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """The rows at these tokens."""
+        """Yield the rows at `tokens`, verifying each against its digest."""
         for token in tokens:
-            for stored in self._open().between(TokenRange(token, token)):
-                if not stored.is_sound:
+            for stored in self._get_view().rows_in_range(TokenRange(token, token)):
+                if not stored.is_intact:
                     raise StoreCorruptError(f"the row at token {token} does not match its digest; scrub this replica")
                 yield stored.row
 
-    def reread(self, token_range: TokenRange) -> Iterator[ScrubResult]:
-        """Hash all rows of a range again."""
-        for stored in self._open().between(token_range):
+    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
+        """Verify all rows in a range against their digests, and yield one result per row."""
+        for stored in self._get_view().rows_in_range(token_range):
             row = stored.row
-            yield ScrubResult(1, len(row.key) + len(row.value), () if stored.is_sound else (row.key,))
+            yield ScrubResult(1, len(row.key) + len(row.value), () if stored.is_intact else (row.key,))
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Tombstones with a lesser version, oldest first."""
-        yield from _chunks(self._open().tombstones(before_version))
+        """Yield the digests of the tombstones below `before_version`, oldest first."""
+        yield from _split_into_chunks(self._get_view().tombstones(before_version))
 
     def close(self) -> None:
-        """Forget the rows."""
+        """Release the snapshot."""
         self._view = None
 
-    def _open(self) -> _View:
+    def _get_view(self) -> _View:
         if self._view is None:
             raise StoreClosedError("the reader has been closed")
         return self._view
 
 
-def _chunks(rows: list[_Stored]) -> Iterator[RowDigests]:
+def _split_into_chunks(rows: list[_StoredRow]) -> Iterator[RowDigests]:
     for start in range(0, len(rows), DIGESTS_PER_CHUNK_MAX):
-        yield _columns(rows[start : start + DIGESTS_PER_CHUNK_MAX])
+        yield _to_digests(rows[start : start + DIGESTS_PER_CHUNK_MAX])
 
 
-def _columns(rows: list[_Stored]) -> RowDigests:
-    return RowDigests.of(
+def _to_digests(rows: list[_StoredRow]) -> RowDigests:
+    return RowDigests.from_lists(
         [stored.token for stored in rows], [stored.row.version for stored in rows], [stored.digest for stored in rows]
     )

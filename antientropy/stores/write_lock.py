@@ -1,7 +1,7 @@
-"""Who may write next, in a store that takes one write transaction at a time.
+"""Fair scheduling of writers for a store that allows only one write transaction at a time.
 
-Rows of a repair are written in short transactions. A write of the application waits for the one that is under way at
-most, then it is its turn; so does the repair.
+Repair writes its rows in short transactions. An application write waits for at most the transaction in progress and
+then goes next, and the same holds for the repair.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from typing import Final, TypeVar
 
 Row = TypeVar("Row")
 
-#: How long a transaction takes rows of a repair: about as long as a disk takes to commit them.
-TURN_SECONDS: Final = 0.01
-#: Deletions and damaged rows in one transaction: less than ``TURN_SECONDS``.
-ROWS_PER_TURN: Final = 256
+#: The time for which a transaction accepts repair rows. It is about as long as a disk takes to commit them.
+SLICE_SECONDS: Final = 0.01
+#: The maximum number of rows purged or quarantined in one transaction, which takes less than ``SLICE_SECONDS``.
+ROWS_PER_SLICE: Final = 256
 
 
-class WriteTurns:
-    """Takes the write lock of a store in turns.
+class FairWriteLock:
+    """A wrapper that makes writers acquire a store's write lock fairly.
 
-    A thread that has just released a lock would mostly get it again before those that wait for it. Here it has to pass
-    a gate first, which whoever waits for the lock keeps closed.
+    A thread that has just released a plain lock usually reacquires it ahead of the waiting threads. Here it must first
+    pass a gate, which a waiting thread holds until it has acquired the lock.
     """
 
     def __init__(self, write_lock: threading.RLock) -> None:
@@ -32,8 +32,8 @@ class WriteTurns:
         self._gate = threading.Lock()
 
     @contextmanager
-    def take(self) -> Iterator[None]:
-        """Hold the write lock for one transaction. Not for a thread that holds it already."""
+    def hold(self) -> Iterator[None]:
+        """Hold the write lock for one transaction. The calling thread must not already hold it."""
         with self._gate:
             self._write_lock.acquire()
         try:
@@ -42,20 +42,26 @@ class WriteTurns:
             self._write_lock.release()
 
     def write(self, rows: Sequence[Row], commit: Callable[[Iterator[Row]], int]) -> int:
-        """Write rows of a repair in as many turns as it takes; returns the sum of what ``commit`` returns.
+        """Write repair rows in time-limited transactions, releasing the lock between them.
 
-        ``commit`` writes the rows that it is given in one transaction. It may leave all of them for the next turn.
+        Args:
+            rows: The rows to write.
+            commit: A function that writes rows from an iterator in one transaction. Any rows that it does not consume
+                are offered again in the next call.
+
+        Returns:
+            The sum of the values that `commit` returned.
         """
-        taken = applied = 0
+        consumed = applied = 0
 
-        def some() -> Iterator[Row]:
-            nonlocal taken
-            ends_at = time.monotonic() + TURN_SECONDS
-            while taken < len(rows) and time.monotonic() < ends_at:
-                taken += 1
-                yield rows[taken - 1]
+        def next_slice() -> Iterator[Row]:
+            nonlocal consumed
+            deadline = time.monotonic() + SLICE_SECONDS
+            while consumed < len(rows) and time.monotonic() < deadline:
+                consumed += 1
+                yield rows[consumed - 1]
 
-        while taken < len(rows):
-            with self.take():
-                applied += commit(some())
+        while consumed < len(rows):
+            with self.hold():
+                applied += commit(next_slice())
         return applied

@@ -1,4 +1,4 @@
-"""For whoever brings a store of their own: the tests that it must pass. Needs pytest and hypothesis."""
+"""A test suite for custom row stores. It requires pytest and hypothesis."""
 
 from __future__ import annotations
 

@@ -1,10 +1,6 @@
-"""What every row store must do, as tests: subclass :class:`StoreContract`, say how to open your store, run pytest.
+"""A reusable pytest suite that checks whether a store meets the ``RowStore`` contract.
 
-    class TestMyStore(StoreContract):
-        def open_store(self, path):
-            return MyStore(path / "rows")
-
-Each test has directories of its own. ``docs/repair.md`` explains how to write a store.
+``docs/repair.md`` explains how to write a store.
 """
 
 from __future__ import annotations
@@ -27,12 +23,12 @@ from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
-from antientropy.errors import RowRefusedError, StoreClosedError, StoreCorruptError, StoreError
+from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
     DIGESTS_PER_CHUNK_MAX,
     KEY_BYTES_MAX,
-    MARK_BYTES_MAX,
-    MARK_NAME_BYTES_MAX,
+    METADATA_BYTES_MAX,
+    METADATA_NAME_BYTES_MAX,
     VALUE_BYTES_MAX,
     VERSION_MAX,
 )
@@ -40,10 +36,10 @@ from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowReader, RowStore
 
 FULL: Final = TokenRange.full()
-#: A deadline of threads that work on a store at once.
-_THREADS_SECONDS: Final = 30.0
+#: The timeout for the threads in concurrency tests.
+_THREAD_TIMEOUT_SECONDS: Final = 30.0
 
-_rows = st.lists(
+_row_lists = st.lists(
     st.builds(
         lambda key, version, value: Row(key, version, value or b"", deleted=value is None),
         st.binary(min_size=1, max_size=2),
@@ -52,43 +48,83 @@ _rows = st.lists(
     ),
     max_size=20,
 )
-_property = settings(
+_property_settings = settings(
     deadline=None,
     max_examples=8,
     suppress_health_check=[HealthCheck.differing_executors, HealthCheck.too_slow],
 )
 
 Fingerprint = tuple[int, int, bytes]
-"""Token, version and digest of a row."""
+"""The token, version and digest of a row."""
 
 
 class StoreContract:
-    """The tests. Override :meth:`open_store`, and what else is different about your store."""
+    """The tests that every :class:`~antientropy.RowStore` must pass.
+
+    Subclass it in a pytest module and override :meth:`open_store`. Each test gets its own directories.
+
+    Attributes:
+        is_durable: Whether the store keeps its rows and metadata when it is closed and reopened.
+        version_max: The highest version that the store supports, if that is less than 2**64 - 1.
+
+    Example:
+        >>> from antientropy import LmdbRowStore
+        >>> from antientropy.testing import StoreContract
+        >>> class TestLmdbRowStore(StoreContract):
+        ...     def open_store(self, path):
+        ...         return LmdbRowStore(path / "rows")
+    """
 
     is_durable: bool = True
-    """Whether a store that is closed and opened again still has its rows."""
     version_max: int = VERSION_MAX
-    """The greatest version that the store can hold, if it is less than that of the contract."""
 
     def open_store(self, path: Path) -> RowStore:
-        """Open the store in this directory; it is empty the first time."""
-        raise NotImplementedError(f"say how to open a store in {path}")
+        """Open the store under test. Subclasses must override this method.
+
+        Args:
+            path: The directory for the store's files. It is empty when it is first used.
+
+        Returns:
+            The open store.
+
+        Raises:
+            NotImplementedError: The subclass does not override this method.
+        """
+        raise NotImplementedError(f"override open_store() to open the store under test in {path}")
 
     def close_store(self, store: RowStore) -> None:
-        """Close it; by default by a method ``close``, if there is one."""
+        """Close a store. The default implementation calls its ``close`` method, if it has one.
+
+        Args:
+            store: A store that :meth:`open_store` returned.
+        """
         close = getattr(store, "close", None)
         if close is not None:
             close()
 
-    def damage(self, store: RowStore, key: bytes) -> None:
-        """Change the value of a stored row past the store, as a failing disk would; by default not tested."""
-        pytest.skip(f"nobody says how to damage {key!r} in {store!r}")
+    def corrupt_row(self, store: RowStore, key: bytes) -> None:
+        """Corrupt the value of a stored row, bypassing the store as a failing disk would.
+
+        The corruption test is skipped unless a subclass overrides this method.
+
+        Args:
+            store: The open store.
+            key: The key of the row to corrupt.
+        """
+        pytest.skip(f"override corrupt_row() to test the corruption of {key!r} in {store!r}")
 
     @contextmanager
-    def opened(self, path: Path | None = None) -> Iterator[Any]:
-        """A store for one test."""
-        with tempfile.TemporaryDirectory() as made:
-            store = self.open_store(Path(made) if path is None else path)
+    def temporary_store(self, path: Path | None = None) -> Iterator[Any]:
+        """Open a store for the duration of a ``with`` block.
+
+        Args:
+            path: The directory of the store. The default is a new temporary directory.
+
+        Yields:
+            The open store.
+        """
+        with tempfile.TemporaryDirectory() as directory:
+            store = self.open_store(Path(directory) if path is None else path)
             try:
                 yield store
             finally:
@@ -96,34 +132,43 @@ class StoreContract:
 
     @pytest.fixture
     def store(self, tmp_path: Path) -> Iterator[RowStore]:
-        """An empty store."""
-        with self.opened(tmp_path) as store:
+        """Provide an empty store as a pytest fixture.
+
+        Args:
+            tmp_path: The temporary directory of the test.
+
+        Yields:
+            The open store.
+        """
+        with self.temporary_store(tmp_path) as store:
             yield store
 
     # --- apply ---
 
-    @_property
-    @given(batches=st.lists(_rows, max_size=4), data=st.data())
-    def test_the_winner_of_each_key_stays_in_any_order(self, batches: list[list[Row]], data: st.DataObject) -> None:
-        """Compare-and-set by (version, digest): idempotent, commutative, counted."""
+    @_property_settings
+    @given(batches=st.lists(_row_lists, max_size=4), data=st.data())
+    def test_the_winning_row_is_kept_in_any_order(self, batches: list[list[Row]], data: st.DataObject) -> None:
+        """Check that apply is idempotent and commutative, and returns the number of changed rows."""
         winners: dict[bytes, Row] = {}
         flat = [row for batch in batches for row in batch]
-        with self.opened() as one, self.opened() as other:
+        with self.temporary_store() as first_store, self.temporary_store() as second_store:
             for batch in batches:
                 changed = 0
                 for row in batch:
                     if row.key not in winners or row.wins_over(winners[row.key]):
                         winners[row.key] = row
                         changed += 1
-                assert one.apply(batch) == changed, "apply returns how many rows changed the store"
-            assert one.apply(flat) == 0, "what is stored already changes nothing"
-            other.apply(data.draw(st.permutations(flat)))
-            for store in (one, other):
-                assert rows_of(store) == in_order(winners.values())
+                assert first_store.apply(batch) == changed, (
+                    "apply must return the number of rows that changed the store"
+                )
+            assert first_store.apply(flat) == 0, "applying the same rows again must not change the store"
+            second_store.apply(data.draw(st.permutations(flat)))
+            for store in (first_store, second_store):
+                assert read_all_rows(store) == sort_rows(winners.values())
                 check_counters(store, winners.values())
 
-    def test_nothing_of_a_refused_batch_is_applied(self, store: RowStore) -> None:
-        """All or nothing, whether a row or whoever gives the rows fails."""
+    def test_a_rejected_batch_is_not_applied(self, store: RowStore) -> None:
+        """Check that apply is atomic, both when a row is invalid and when the iterable raises."""
         good = Row(b"good", 1, b"v")
         for bad in (
             Row(b"", 1, b""),
@@ -134,36 +179,36 @@ class StoreContract:
             Row(b"k", 1, b"v", deleted=True),
         ):
             for from_repair in (False, True):
-                with pytest.raises(RowRefusedError):
+                with pytest.raises(RowRejectedError):
                     store.apply([good, bad], from_repair=from_repair)
         with pytest.raises(ZeroDivisionError):
             store.apply(Row(b"%d" % number, 1, b"%d" % (1 // (3 - number))) for number in range(5))
-        assert rows_of(store) == []
+        assert read_all_rows(store) == []
         assert store.row_count == 0
 
     def test_the_largest_row_fits(self, store: RowStore) -> None:
-        """All limits at once."""
+        """Check that the store accepts a row with the maximum key, value and version, and a minimal row."""
         row = Row(b"k" * KEY_BYTES_MAX, self.version_max, b"v" * VALUE_BYTES_MAX)
         smallest = Row(b"\0", 0, b"")
         assert store.apply([row, smallest]) == 2
-        assert rows_of(store) == in_order([row, smallest])
+        assert read_all_rows(store) == sort_rows([row, smallest])
 
-    def test_rows_of_a_repair_are_applied_like_others(self, store: RowStore) -> None:
-        """More of them than go into one slice; the same rules decide."""
-        rows = some_rows(700)
+    def test_repair_rows_follow_the_same_conflict_rules(self, store: RowStore) -> None:
+        """Check last-write-wins for a batch of repair rows that is too large for one slice."""
+        rows = make_rows(700)
         newer = [Row(row.key, 50, b"newer") for row in rows[:100]]
         store.apply(newer)
         assert store.apply(rows, from_repair=True) == 600
         assert store.apply(rows, from_repair=True) == 0
-        assert rows_of(store) == in_order([*newer, *rows[100:]])
+        assert read_all_rows(store) == sort_rows([*newer, *rows[100:]])
 
     # --- reading ---
 
-    def test_digests_come_in_the_order_of_tokens(self, store: RowStore) -> None:
-        """Any ascending, disjoint ranges, in chunks that are neither empty nor too large."""
-        rows = in_order(some_rows(300))
+    def test_digests_are_in_token_order(self, store: RowStore) -> None:
+        """Check that any ascending, disjoint ranges are read in chunks that are neither empty nor too large."""
+        rows = sort_rows(make_rows(300))
         store.apply(rows)
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             for ranges in (
                 [FULL],
                 [],
@@ -174,185 +219,189 @@ class StoreContract:
             ):
                 chunks = list(reader.digests(ranges))
                 assert all(0 < len(chunk) <= DIGESTS_PER_CHUNK_MAX for chunk in chunks)
-                wanted = [row for row in rows if any(one.contains(row.token) for one in ranges)]
-                assert fingerprints(chunks) == [fingerprint(row) for row in wanted]
+                expected = [row for row in rows if any(token_range.contains(row.token) for token_range in ranges)]
+                assert fingerprints(chunks) == [fingerprint(row) for row in expected]
 
-    def test_many_digests_come_in_chunks(self, store: RowStore) -> None:
-        """Nothing is lost or repeated between two chunks, nor when an iterator is left."""
-        rows = some_rows(DIGESTS_PER_CHUNK_MAX + 500)
+    def test_large_scans_are_split_into_chunks(self, store: RowStore) -> None:
+        """Check that no row is lost or repeated at a chunk boundary, even after an iterator was abandoned."""
+        rows = make_rows(DIGESTS_PER_CHUNK_MAX + 500)
         for start in range(0, len(rows), 4_096):
             store.apply(rows[start : start + 4_096])
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             next(iter(reader.digests([FULL])))
             chunks = list(reader.digests([FULL]))
         assert len(chunks) > 1
-        assert fingerprints(chunks) == [fingerprint(row) for row in in_order(rows)]
+        assert fingerprints(chunks) == [fingerprint(row) for row in sort_rows(rows)]
 
     def test_rows_are_read_by_token(self, store: RowStore) -> None:
-        """Tokens without a row are passed over."""
-        rows = in_order(some_rows(60))
+        """Check that rows_at returns the requested rows and skips tokens that have none."""
+        rows = sort_rows(make_rows(60))
         store.apply(rows)
         tokens = sorted({row.token for row in rows[::3]} | {0, rows[5].token + 1, TOKEN_MAX})
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             assert list(reader.rows_at(tokens)) == rows[::3]
             assert list(reader.rows_at([])) == []
 
     def test_tombstones_are_listed_by_version(self, store: RowStore) -> None:
-        """Only tombstones, only older ones."""
+        """Check that the reader lists exactly the current tombstones below the given version."""
         store.apply([Row(b"%d" % number, number, b"", deleted=number % 2 == 0) for number in range(40)])
         store.apply([Row(b"4", 41, b"alive again"), Row(b"6", 42, b"", deleted=True)])
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             for before in (0, 1, 20, 42, 43, VERSION_MAX):
                 found = sorted(fingerprints(reader.tombstones(before)))
-                wanted = [row for row in rows_of(store) if row.deleted and row.version < before]
-                assert found == sorted(fingerprint(row) for row in wanted)
+                expected = [row for row in read_all_rows(store) if row.deleted and row.version < before]
+                assert found == sorted(fingerprint(row) for row in expected)
 
     def test_keys_may_share_a_token(self, store: RowStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Tokens are hashes: they collide now and then, and a store must not mix their rows up."""
+        """Check that the store keeps rows apart when the tokens of their keys collide."""
         monkeypatch.setattr(hashing, "token_of", lambda key: (key[0] % 2) << 56)
         rows = [Row(b"%d" % number, 5, b"v%d" % number) for number in range(10)]
         store.apply(rows)
         store.apply([Row(b"4", 6, b"", deleted=True), Row(b"5", 4, b"older")])
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             assert {row.key for row in reader.rows_at([0])} == {b"0", b"2", b"4", b"6", b"8"}
             assert sum(len(chunk) for chunk in reader.digests([TokenRange(0, 0)])) == 5
-        assert store.purge(uniform(9), 10) == 1
-        assert {row.key for row in rows_of(store)} == {row.key for row in rows} - {b"4"}
+        assert store.purge(uniform_watermarks(9), 10) == 1
+        assert {row.key for row in read_all_rows(store)} == {row.key for row in rows} - {b"4"}
 
-    def test_a_reader_stays_at_its_point_in_time(self, store: RowStore) -> None:
-        """Writes and purges after it was opened are not seen, however late it reads."""
-        rows = in_order([*some_rows(50), Row(b"gone", 3, b"", deleted=True)])
+    def test_a_reader_is_a_snapshot(self, store: RowStore) -> None:
+        """Check that a reader does not see the writes and purges that follow its opening."""
+        rows = sort_rows([*make_rows(50), Row(b"gone", 3, b"", deleted=True)])
         store.apply(rows)
-        with reading(store) as reader:
+        with open_reader(store) as reader:
             store.apply([Row(row.key, 9, b"newer") for row in rows[:10]])
             store.apply([Row(b"another", 9, b"v")])
-            store.purge(uniform(9), 10)
+            store.purge(uniform_watermarks(9), 10)
             assert fingerprints(reader.digests([FULL])) == [fingerprint(row) for row in rows]
             assert list(reader.rows_at([row.token for row in rows])) == rows
             assert sum(len(chunk) for chunk in reader.tombstones(9)) == 1
-        assert len(rows_of(store)) == 51
+        assert len(read_all_rows(store)) == 51
 
-    def test_a_closed_reader_says_so(self, store: RowStore) -> None:
-        """Also in the middle of an iteration; closing again does nothing."""
-        store.apply(some_rows(10))
+    def test_a_closed_reader_raises(self, store: RowStore) -> None:
+        """Check that a reader can be closed twice and during an iteration, and that later reads fail."""
+        store.apply(make_rows(10))
         reader = store.read()
-        rows = reader.rows_at(sorted(row.token for row in some_rows(10)))
+        rows = reader.rows_at(sorted(row.token for row in make_rows(10)))
         next(iter(rows))
         reader.close()
         reader.close()
         with pytest.raises(StoreClosedError):
             list(reader.digests([FULL]))
         with pytest.raises(StoreClosedError):
-            list(reader.rows_at([some_rows(1)[0].token]))
+            list(reader.rows_at([make_rows(1)[0].token]))
         with suppress(StoreClosedError):
-            assert len(list(rows)) == 9, "what had been read already may still come"
+            assert len(list(rows)) == 9, "an open iterator must either raise or yield all remaining rows"
 
-    def test_damage_is_noticed(self, store: RowStore) -> None:
-        """A row that does not match its digest must not be spread."""
+    def test_corruption_is_detected(self, store: RowStore) -> None:
+        """Check that reading a corrupt row fails, so that repair cannot spread it."""
         store.apply([Row(b"bad", 1, b"value"), Row(b"good", 1, b"value")])
-        self.damage(store, b"bad")
-        with reading(store) as reader:
+        self.corrupt_row(store, b"bad")
+        with open_reader(store) as reader:
             assert [row.key for row in reader.rows_at([hashing.token_of(b"good")])] == [b"good"]
             with pytest.raises(StoreCorruptError):
                 list(reader.rows_at([hashing.token_of(b"bad")]))
 
-    # --- marks, floors, fence ---
+    # --- metadata and watermarks ---
 
-    def test_marks_are_kept(self, store: RowStore) -> None:
-        """By name, small, replaced as a whole."""
-        assert store.read_mark("mine") is None
-        store.write_mark("mine", b"1")
-        store.write_mark("other", b"")
-        store.write_mark("mine", b"\0" * MARK_BYTES_MAX)
-        assert store.read_mark("mine") == b"\0" * MARK_BYTES_MAX
-        assert store.read_mark("other") == b""
-        for name, value in (("", b""), ("n" * (MARK_NAME_BYTES_MAX + 1), b""), ("mine", b"\0" * (MARK_BYTES_MAX + 1))):
+    def test_metadata_is_stored_and_validated(self, store: RowStore) -> None:
+        """Check that metadata entries are replaced by name, and that invalid entries are rejected."""
+        assert store.read_metadata("mine") is None
+        store.write_metadata("mine", b"1")
+        store.write_metadata("other", b"")
+        store.write_metadata("mine", b"\0" * METADATA_BYTES_MAX)
+        assert store.read_metadata("mine") == b"\0" * METADATA_BYTES_MAX
+        assert store.read_metadata("other") == b""
+        for name, value in (
+            ("", b""),
+            ("n" * (METADATA_NAME_BYTES_MAX + 1), b""),
+            ("mine", b"\0" * (METADATA_BYTES_MAX + 1)),
+        ):
             with pytest.raises(StoreError):
-                store.write_mark(name, value)
-        for name in (tombstones.FENCE_MARK, tombstones.FLOORS_MARK):
+                store.write_metadata(name, value)
+        for name in (tombstones.WRITE_FENCE_KEY, tombstones.PURGE_WATERMARK_KEY):
             with pytest.raises(StoreError):
-                store.write_mark(name, b"\x80")
-            assert store.read_mark(name) is None
+                store.write_metadata(name, b"\x80")
+            assert store.read_metadata(name) is None
         assert store.row_count == 0
 
-    def test_purge_removes_the_oldest_tombstones_below_the_floors(self, store: RowStore) -> None:
-        """At most as many as asked for; live rows and newer tombstones stay."""
+    def test_purge_removes_the_oldest_expired_tombstones(self, store: RowStore) -> None:
+        """Check that purge respects rows_max, and keeps live rows and newer tombstones."""
         live = [Row(b"live%d" % number, number, b"v") for number in range(20)]
         dead = [Row(b"dead%d" % number, number, b"", deleted=True) for number in range(400)]
         store.apply([*live, *dead])
-        assert store.purge(uniform(0), 10) == 0
-        assert store.purge(uniform(5), 0) == 0
-        assert store.purge(uniform(390), 3) == 3
-        assert rows_of(store) == in_order([*live, *dead[3:]])
-        assert store.purge(uniform(390), 300) == 300
-        assert store.purge(uniform(390), 300) == 87
-        assert rows_of(store) == in_order([*live, *dead[390:]])
+        assert store.purge(uniform_watermarks(0), 10) == 0
+        assert store.purge(uniform_watermarks(5), 0) == 0
+        assert store.purge(uniform_watermarks(390), 3) == 3
+        assert read_all_rows(store) == sort_rows([*live, *dead[3:]])
+        assert store.purge(uniform_watermarks(390), 300) == 300
+        assert store.purge(uniform_watermarks(390), 300) == 87
+        assert read_all_rows(store) == sort_rows([*live, *dead[390:]])
         check_counters(store, [*live, *dead[390:]])
 
-    def test_purge_keeps_to_the_floor_of_each_bucket(self, store: RowStore) -> None:
-        """A tombstone has the floor of the bucket of its token."""
+    def test_purge_uses_the_watermark_of_each_bucket(self, store: RowStore) -> None:
+        """Check that a tombstone is purged only by the watermark of its own bucket."""
         rows = [Row(b"%d" % number, 5, b"", deleted=True) for number in range(300)]
         store.apply(rows)
-        floors = uniform(0)
-        floors[rows[0].token >> 56] = 6
-        wanted = [row for row in rows if row.token >> 56 != rows[0].token >> 56]
-        assert store.purge(floors, 1_000) == 300 - len(wanted)
-        assert rows_of(store) == in_order(wanted)
+        purge_watermarks = uniform_watermarks(0)
+        purge_watermarks[rows[0].token >> 56] = 6
+        expected = [row for row in rows if row.token >> 56 != rows[0].token >> 56]
+        assert store.purge(purge_watermarks, 1_000) == 300 - len(expected)
+        assert read_all_rows(store) == sort_rows(expected)
 
-    def test_floors_are_recorded_and_never_sink(self, store: RowStore) -> None:
-        """As the mark ``floors``, also when nothing is removed."""
-        store.purge(uniform(7), 0)
-        floors = uniform(3)
-        floors[9] = 11
-        store.purge(floors, 10)
-        mark = store.read_mark(tombstones.FLOORS_MARK)
-        assert mark is not None
-        assert np.frombuffer(mark, ">u8").tolist() == [11 if bucket == 9 else 7 for bucket in range(BUCKETS)]
+    def test_purge_records_watermarks_and_never_lowers_them(self, store: RowStore) -> None:
+        """Check that purge stores its watermarks as metadata, even if it removes nothing."""
+        store.purge(uniform_watermarks(7), 0)
+        purge_watermarks = uniform_watermarks(3)
+        purge_watermarks[9] = 11
+        store.purge(purge_watermarks, 10)
+        stored_value = store.read_metadata(tombstones.PURGE_WATERMARK_KEY)
+        assert stored_value is not None
+        assert np.frombuffer(stored_value, ">u8").tolist() == [11 if bucket == 9 else 7 for bucket in range(BUCKETS)]
         assert store.apply([Row(b"k", 6, b"v")]) == 0
-        assert store.rows_refused == 1
-        store.write_mark(tombstones.FLOORS_MARK, bytes(BUCKETS * 8))
-        assert store.apply([Row(b"k", 6, b"v")]) == 1, "a written mark holds, also with lesser floors"
+        assert store.rows_rejected == 1
+        store.write_metadata(tombstones.PURGE_WATERMARK_KEY, bytes(BUCKETS * 8))
+        assert store.apply([Row(b"k", 6, b"v")]) == 1, "write_metadata must be able to lower the purge watermarks"
 
-    def test_the_past_is_closed_below_the_fence(self, store: RowStore) -> None:
-        """What would win is refused and counted, whether its key is known or not; repair may bring it."""
+    def test_rows_below_the_write_fence_are_rejected(self, store: RowStore) -> None:
+        """Check that late rows are rejected and counted whether or not their key exists, except from a repair."""
         store.apply([Row(b"known", 3, b"x")])
-        store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(tombstones.uniform(10)))
+        store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(tombstones.uniform_versions(10)))
         late = [Row(b"known", 5, b"", deleted=True), Row(b"known", 7, b"y"), Row(b"new", 9, b"z")]
         assert store.apply([*late, Row(b"known", 2, b"older"), Row(b"known", 3, b"x")]) == 0
-        assert store.rows_refused == 3, "what loses anyway is not refused"
-        assert rows_of(store) == [Row(b"known", 3, b"x")]
+        assert store.rows_rejected == 3, "a row that loses to the stored row must not count as rejected"
+        assert read_all_rows(store) == [Row(b"known", 3, b"x")]
         assert store.apply([Row(b"new", 10, b"z")]) == 1
         assert store.apply(late, from_repair=True) == 2
-        assert rows_of(store) == in_order([late[1], Row(b"new", 10, b"z")])
-        assert store.rows_refused == 3
-        fence = tombstones.no_versions()
+        assert read_all_rows(store) == sort_rows([late[1], Row(b"new", 10, b"z")])
+        assert store.rows_rejected == 3
+        fence = tombstones.zero_versions()
         fence[hashing.token_of(b"known") >> 56] = 20
-        store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(fence))
+        store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(fence))
         assert store.apply([Row(b"known", 19, b"late"), Row(b"new", 11, b"z")]) == 1
 
     # --- changes ---
 
-    @_property
-    @given(batches=st.lists(st.tuples(_rows, st.booleans(), st.integers(0, 5)), max_size=5))
-    def test_reported_changes_make_the_rows(self, batches: list[tuple[list[Row], bool, int]]) -> None:
-        """Everything that came less everything that went is what is stored, after writes and purges."""
-        with self.opened() as store:
-            follower = Follower()
-            store.subscribe(follower)
-            for rows, from_repair, floor in batches:
+    @_property_settings
+    @given(batches=st.lists(st.tuples(_row_lists, st.booleans(), st.integers(0, 5)), max_size=5))
+    def test_reported_changes_match_the_stored_rows(self, batches: list[tuple[list[Row], bool, int]]) -> None:
+        """Check that the reported additions minus removals equal the stored rows, after writes and purges."""
+        with self.temporary_store() as store:
+            recorder = ChangeRecorder()
+            store.subscribe(recorder)
+            for rows, from_repair, purge_watermark in batches:
                 store.apply(rows, from_repair=from_repair)
-                assert follower.rows() == sorted(fingerprint(row) for row in rows_of(store))
-                store.purge(uniform(floor), 5)
-                assert follower.rows() == sorted(fingerprint(row) for row in rows_of(store))
+                assert recorder.rows() == sorted(fingerprint(row) for row in read_all_rows(store))
+                store.purge(uniform_watermarks(purge_watermark), 5)
+                assert recorder.rows() == sorted(fingerprint(row) for row in read_all_rows(store))
             store.subscribe(None)
-            before = follower.reports
+            before = recorder.reports
             store.apply([Row(b"unseen", self.version_max, b"")])
-            assert follower.reports == before
+            assert recorder.reports == before
 
-    def test_on_open_divides_the_changes(self, store: RowStore) -> None:
-        """What was reported before ``on_open`` is in the view, and nothing else, while others write."""
-        follower = Follower()
-        store.subscribe(follower)
+    def test_on_open_is_atomic_with_the_snapshot(self, store: RowStore) -> None:
+        """Check that a snapshot has exactly the changes reported before on_open, despite concurrent writes."""
+        recorder = ChangeRecorder()
+        store.subscribe(recorder)
         stop = threading.Event()
 
         def write(worker: int) -> None:
@@ -366,20 +415,20 @@ class StoreContract:
             try:
                 for _ in range(15):
                     seen: list[list[Fingerprint]] = []
-                    reader = store.read(lambda seen=seen: seen.append(follower.rows()))  # type: ignore[misc]
+                    reader = store.read(lambda seen=seen: seen.append(recorder.rows()))  # type: ignore[misc]
                     try:
-                        assert len(seen) == 1, "on_open is called once"
+                        assert len(seen) == 1, "on_open must be called exactly once"
                         assert sorted(fingerprints(reader.digests([FULL]))) == seen[0]
                     finally:
                         reader.close()
             finally:
                 stop.set()
             for writer in writers:
-                writer.result(_THREADS_SECONDS)
-        assert follower.rows() == sorted(fingerprint(row) for row in rows_of(store))
+                writer.result(_THREAD_TIMEOUT_SECONDS)
+        assert recorder.rows() == sorted(fingerprint(row) for row in read_all_rows(store))
 
-    def test_threads_write_and_read_at_once(self, store: RowStore) -> None:
-        """Nothing is lost, and each reader sees whole batches only, but of a repair."""
+    def test_concurrent_reads_and_writes(self, store: RowStore) -> None:
+        """Check that no write is lost, and that readers never see a partial batch except from a repair."""
 
         def work(worker: int) -> None:
             for number in range(8):
@@ -387,98 +436,98 @@ class StoreContract:
                 store.apply(
                     [Row(b"%d/%d" % (worker, key), version, b"v") for key in range(20)], from_repair=worker == 0
                 )
-                with reading(store) as reader:
+                with open_reader(store) as reader:
                     versions = [version for _, version, _ in fingerprints(reader.digests([FULL]))]
                 for other in range(1, 4):
-                    mine = [version for version in versions if version // 100 == other]
-                    assert len(mine) in (0, 20)
-                    assert len(set(mine)) <= 1
+                    worker_versions = [version for version in versions if version // 100 == other]
+                    assert len(worker_versions) in (0, 20)
+                    assert len(set(worker_versions)) <= 1
 
         with ThreadPoolExecutor(4) as pool:
-            for done in [pool.submit(work, worker) for worker in range(4)]:
-                done.result(_THREADS_SECONDS)
-        assert len(rows_of(store)) == 80
-        check_counters(store, rows_of(store))
+            for future in [pool.submit(work, worker) for worker in range(4)]:
+                future.result(_THREAD_TIMEOUT_SECONDS)
+        assert len(read_all_rows(store)) == 80
+        check_counters(store, read_all_rows(store))
 
-    def test_a_replica_over_it_follows(self, store: RowStore) -> None:
-        """Tree and rows agree after writes, as repair needs it."""
-        store.apply(some_rows(200))
+    def test_a_replica_index_tracks_the_store(self, store: RowStore) -> None:
+        """Check that the hash tree of a replica matches the rows after writes."""
+        store.apply(make_rows(200))
         replica = Replica(store)
         replica.open()
         try:
-            store.apply([Row(b"new", 9, b"v"), Row(some_rows(1)[0].key, 9, b"", deleted=True)])
-            rows = rows_of(store)
-            columns = RowDigests.of(
+            store.apply([Row(b"new", 9, b"v"), Row(make_rows(1)[0].key, 9, b"", deleted=True)])
+            rows = read_all_rows(store)
+            columns = RowDigests.from_lists(
                 [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
             )
             assert replica.root(FULL) == HashTree.build(columns, epoch=replica.epoch).root
         finally:
             replica.close()
 
-    def test_rows_and_marks_come_back(self, tmp_path: Path) -> None:
-        """Closed and opened again, it is the same: rows, counters, marks, and limits."""
+    def test_rows_and_metadata_survive_reopening(self, tmp_path: Path) -> None:
+        """Check that a reopened store has the same rows, counters, metadata and watermarks."""
         if not self.is_durable:
             pytest.skip("the store is not durable")
-        rows = [*some_rows(30), Row(b"gone", 8, b"", deleted=True)]
-        with self.opened(tmp_path) as store:
+        rows = [*make_rows(30), Row(b"gone", 8, b"", deleted=True)]
+        with self.temporary_store(tmp_path) as store:
             store.apply(rows)
-            store.write_mark("mine", b"1")
-            store.write_mark(tombstones.FENCE_MARK, tombstones.encode_versions(tombstones.uniform(9)))
-            store.purge(uniform(4), 10)
-        with self.opened(tmp_path) as store:
-            assert rows_of(store) == in_order(rows)
+            store.write_metadata("mine", b"1")
+            store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(tombstones.uniform_versions(9)))
+            store.purge(uniform_watermarks(4), 10)
+        with self.temporary_store(tmp_path) as store:
+            assert read_all_rows(store) == sort_rows(rows)
             check_counters(store, rows)
-            assert store.read_mark("mine") == b"1"
+            assert store.read_metadata("mine") == b"1"
             assert store.apply([Row(b"late", 8, b"v")]) == 0
-            assert store.rows_refused == 1
+            assert store.rows_rejected == 1
             assert store.stored_bytes > 0
 
 
-class Follower:
-    """A listener that keeps what came and went."""
+class ChangeRecorder:
+    """A listener that records all reported changes."""
 
     def __init__(self) -> None:
         self.reports = 0
         self._changes: list[Changes] = []
 
     def __call__(self, changes: Changes) -> None:
-        """A report."""
+        """Record the changes of one commit."""
         self.reports += 1
         self._changes.append(changes)
 
     def rows(self) -> list[Fingerprint]:
-        """The rows that there should be, sorted; every one came once more than it went."""
+        """Return the sorted fingerprints of the rows that the store should have, according to the changes."""
         counts: dict[Fingerprint, int] = {}
         for changes in list(self._changes):
             rows = RowDigests(changes.tokens, changes.versions, changes.digests)
             for row, sign in zip(fingerprints([rows]), changes.signs.tolist(), strict=True):
                 counts[row] = counts.get(row, 0) + sign
-        assert set(counts.values()) <= {0, 1}, "a row came twice, or went without having come"
+        assert set(counts.values()) <= {0, 1}, "a row was added twice, or removed without having been added"
         return sorted(row for row, count in counts.items() if count)
 
 
-def uniform(version: int) -> NDArray[np.uint64]:
-    """The same floor for every bucket."""
+def uniform_watermarks(version: int) -> NDArray[np.uint64]:
+    """Return the same purge watermark for every bucket."""
     return np.full(BUCKETS, version, np.uint64)
 
 
-def some_rows(count: int) -> list[Row]:
-    """Rows with different keys."""
+def make_rows(count: int) -> list[Row]:
+    """Return `count` rows with distinct keys."""
     return [Row(b"key %d" % number, number % 7, b"value %d" % number) for number in range(count)]
 
 
-def in_order(rows: Iterable[Row]) -> list[Row]:
-    """By token and key."""
+def sort_rows(rows: Iterable[Row]) -> list[Row]:
+    """Return the rows sorted by token and key."""
     return sorted(rows, key=lambda row: (row.token, row.key))
 
 
 def fingerprint(row: Row) -> Fingerprint:
-    """A row as its digests tell it."""
+    """Return the token, version and digest of a row."""
     return row.token, row.version, row.digest
 
 
 def fingerprints(chunks: Iterable[RowDigests]) -> list[Fingerprint]:
-    """All rows of some chunks."""
+    """Return the fingerprints of all rows in `chunks`."""
     found: list[Fingerprint] = []
     for chunk in chunks:
         digests = hashing.digest_bytes(chunk.digests)
@@ -490,8 +539,8 @@ def fingerprints(chunks: Iterable[RowDigests]) -> list[Fingerprint]:
 
 
 @contextmanager
-def reading(store: RowStore) -> Iterator[RowReader]:
-    """A reader for some lines."""
+def open_reader(store: RowStore) -> Iterator[RowReader]:
+    """Open a reader for the duration of a ``with`` block."""
     reader = store.read()
     try:
         yield reader
@@ -499,17 +548,17 @@ def reading(store: RowStore) -> Iterator[RowReader]:
         reader.close()
 
 
-def rows_of(store: RowStore) -> list[Row]:
-    """All rows, by token and key; their digests and their contents must tell the same."""
-    with reading(store) as reader:
+def read_all_rows(store: RowStore) -> list[Row]:
+    """Return all rows sorted by token and key, after checking that they match the digests that the store lists."""
+    with open_reader(store) as reader:
         found = fingerprints(reader.digests([FULL]))
         rows = list(reader.rows_at(sorted({token for token, _, _ in found})))
     assert sorted(found) == sorted(fingerprint(row) for row in rows)
-    return in_order(rows)
+    return sort_rows(rows)
 
 
 def check_counters(store: RowStore, rows: Iterable[Row] | Sequence[Row]) -> None:
-    """They tell of exactly these rows."""
+    """Assert that the store's counters match `rows`."""
     rows = list(rows)
     assert store.row_count == len(rows)
     assert store.tombstone_count == sum(row.deleted for row in rows)

@@ -236,8 +236,8 @@ async def test_beside_writes_rows_replace_tombstones_that_wait_for_their_purge()
     stores[0].apply([Row(key, 5, b"", deleted=True) for key in keys])
     stores[1].apply([Row(key, 100, b"written anew") for key in keys])
     for store in stores:
-        store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(10)))
-        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(10)))
+        store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(deletes.uniform_versions(10)))
+        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform_versions(10)))
     async with cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0, in_flight_seconds=0.0)) as made:
         await repaired(made[0])
         assert [row and row.value for row in stores[0].get_many(keys)] == [b"written anew"] * len(keys)
@@ -248,7 +248,7 @@ async def test_a_forced_repair_brings_rows_also_to_peers_that_are_equal() -> Non
     stores = [MemoryRowStore() for _ in range(3)]
     for store in stores:
         store.apply([*rows_named(20), Row(b"gone", 0, b"", deleted=True)])
-        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform(50)))
+        store.write_metadata(deletes.PURGE_WATERMARK_KEY, deletes.encode_versions(deletes.uniform_versions(50)))
     stores[2].apply([Row(b"new", 100, b"")])
     async with cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0)) as made:
         last = (await repaired(made[0], RepairOptions(force=True)))[-1]
@@ -269,6 +269,6 @@ def test_floors_of_others_are_adopted_only_for_the_range_that_was_repaired() -> 
         marks = WatermarkStore(store)
         for session, as_of in ((1, 60), (2, 70)):
             marks.raise_fence(session, TokenRange.full() if session == 1 else repaired_range, as_of)
-            floors = None if session == 1 else deletes.uniform(50)
+            floors = None if session == 1 else deletes.uniform_versions(50)
             marks.confirm(session, [lower, upper, rest], floors)
-        assert int(marks.read().floors[0]) == adopted
+        assert int(marks.read().purge_watermarks[0]) == adopted

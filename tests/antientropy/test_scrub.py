@@ -69,7 +69,7 @@ def test_damaged_rows_are_moved_aside_and_brought_back(tmp_path: Path, change: C
         with pytest.raises(StoreCorruptError, match="scrub this replica"):
             list(store.read().rows_at(sorted(row.token for row in ROWS)))
         assert sum(report.rows_damaged for report in scrub_all(replica)) == 3
-        assert set(store.quarantined()) == set(rotten)
+        assert set(store.read_quarantined()) == set(rotten)
         assert store.get(b"key1") is None
         assert store.row_count == replica.root(FULL).count == 897
         assert scrub_all(replica) == []
@@ -90,12 +90,12 @@ def test_a_row_that_was_overwritten_meanwhile_stays(tmp_path: Path) -> None:
 
 
 def drift_of_a_leaf(replica: Replica) -> None:
-    replica._record_changes(Changes.of([ROWS[5].token], [1], [b"\1" * 16], [1]))
+    replica._record_changes(Changes.from_lists([ROWS[5].token], [1], [b"\1" * 16], [1]))
 
 
 def drift_of_a_sketch(replica: Replica) -> None:
     index = replica._get_index()
-    index.bank.fold(np.array([ROWS[5].token], np.uint64), np.array([1], np.uint64), np.array([1], np.int8))
+    index.bank.apply_changes(np.array([ROWS[5].token], np.uint64), np.array([1], np.uint64), np.array([1], np.int8))
 
 
 def drift_of_the_root(replica: Replica) -> None:
@@ -189,7 +189,7 @@ async def test_damaged_rows_that_a_repair_meets_do_not_keep_others_from_being_re
             assert last.state is RepairState.COMPLETED
             assert made[1].rows() == made[2].rows() == {row.key: row for row in ROWS}
             assert damaged.row_count == len(ROWS), "those that were moved aside came back"
-            assert 0 < len(set(damaged.quarantined()) & set(rotten)) == len(damaged.quarantined())
+            assert 0 < len(set(damaged.read_quarantined()) & set(rotten)) == len(damaged.read_quarantined())
 
 
 async def test_after_a_round_one_replica_begins_a_new_epoch_and_the_others_follow() -> None:

@@ -41,11 +41,11 @@ def test_a_store_of_ones_own_is_tested(tmp_path: Path) -> None:
     assert isinstance(contract, type)
     assert issubclass(contract, StoreContract)
     made = contract()
-    with made.opened(tmp_path) as store:
-        made.test_the_past_is_closed_below_the_fence(store)
-    made.test_the_winner_of_each_key_stays_in_any_order()
+    with made.temporary_store(tmp_path) as store:
+        made.test_rows_below_the_write_fence_are_rejected(store)
+    made.test_the_winning_row_is_kept_in_any_order()
     with pytest.raises(pytest.skip.Exception):
-        made.test_rows_and_marks_come_back(tmp_path)
+        made.test_rows_and_metadata_survive_reopening(tmp_path)
     tests = [name for name in dir(StoreContract) if name.startswith("test_")]
     assert f"The contract has {len(tests)} tests" in TEXT
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from played_nodes import PlayedNodes, play
+from played_nodes import SimulatedNodes, run_scenario
 
 from antientropy.core import tombstones as deletes
 from antientropy.core.rows import Row
@@ -245,8 +245,8 @@ PURGED_EARLY = Removal(
     Maintenance,
     "_purge_batch",
     (
-        "self._peer_service.watermarks[keyspace].read().purged(purge_limits, self._config.purge).floors",
-        "deletes.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
+        "self._peer_service.watermarks[keyspace].read().with_purge(purge_limits, self._config.purge).purge_watermarks",
+        "tombstones.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
     ),
 )
 STORE = (
@@ -301,7 +301,7 @@ STORE = (
         4,
         "older_row",
         PURGED_EARLY,
-        Removal(deletes, "unclean", ("(repaired < floors) & ~empty", "(repaired < floors) & False")),
+        Removal(deletes, "find_stale_buckets", ("& ~empty", "& False")),
     ),
 )
 
@@ -354,22 +354,22 @@ def test_a_store_that_has_lost_its_rows_answers_no_reads(monkeypatch: pytest.Mon
     """It gets them back so soon that seeds seldom find this one."""
     answers: list[object] = []
 
-    async def history(nodes: PlayedNodes) -> None:
+    async def history(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         await nodes.stop(3)
         await nodes.put(1, b"city", b"Paris")
         await nodes.machines[2].crash()
         nodes.machines[2].lose_rows()
         await nodes.start(3)
-        await nodes.see(1, 3)  # so that it is told that 1 stops
+        await nodes.wait_until_alive(1, 3)  # so that it is told that 1 stops
         await nodes.stop(1)
         await nodes.start(2)
-        await nodes.see(2, 3)
+        await nodes.wait_until_alive(2, 3)
         answers.append(await nodes.get(3, b"city"))
 
-    play(history)
+    run_scenario(history)
     Removal(Bootstrap, "check_readable", ("if self.reason:", "if False:")).plant(monkeypatch)
-    play(history)
+    run_scenario(history)
     assert isinstance(answers[0], str), "an error"
     assert answers[1] is None, "the acknowledged write is lost"
 
@@ -378,14 +378,14 @@ def test_what_was_read_once_is_read_from_then_on(monkeypatch: pytest.MonkeyPatch
     """A write that failed has reached one replica."""
     answers: list[list[object]] = []
 
-    async def history(nodes: PlayedNodes) -> None:
+    async def history(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         nodes[1].store.apply([Row(b"city", version_at(nodes.machines[1].wall_clock()), b"Paris")])
         answers.append([await nodes.get(number, b"city") for number in (1, 2)])
 
-    play(history)
+    run_scenario(history)
     Removal(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")).plant(monkeypatch)
-    play(history)
+    run_scenario(history)
     assert answers == [[b"Paris", b"Paris"], [b"Paris", None]]
 
 
@@ -396,13 +396,13 @@ def test_two_sides_of_a_broken_network_never_both_have_a_majority(monkeypatch: p
     )  # then it does without the others' rows
     writing_sides: list[list[int]] = []
 
-    async def history(nodes: PlayedNodes) -> None:
+    async def history(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         lives_elsewhere = nodes[2].gossiper.host_id
         nodes.cut_off([1, 4], [2, 3])
         while len(nodes[1].membership.placement().alive) > 1:
             await asyncio.sleep(1.0)
-        await nodes.refusal(4, replace=lives_elsewhere)
+        await nodes.get_start_error(4, replace=lives_elsewhere)
         await asyncio.sleep(60.0)
         writing_sides.append([])
         for number in (1, 3):
@@ -410,7 +410,7 @@ def test_two_sides_of_a_broken_network_never_both_have_a_majority(monkeypatch: p
                 await nodes.put(number, b"city", b"Paris")
                 writing_sides[-1].append(number)
 
-    play(history)
+    run_scenario(history)
     Removal(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")).plant(monkeypatch)
-    play(history)
+    run_scenario(history)
     assert writing_sides == [[3], [1, 3]]

@@ -15,7 +15,7 @@ import numpy as np
 
 from antientropy.core import tombstones as deletes
 from antientropy.core.tokens import BUCKETS, TokenRange
-from antientropy.core.tombstones import Ledger, Marks, PurgeMode, Versions
+from antientropy.core.tombstones import PurgeMode, SessionLedger, Versions, Watermarks
 
 Held = tuple[int, bool]
 """Version of a row and whether it is a tombstone."""
@@ -45,13 +45,13 @@ class LiveRowLostError(AssertionError):
 class Replica:
     name: str
     rows: Rows = field(default_factory=dict)
-    marks: Marks = field(default_factory=Marks)
+    marks: Watermarks = field(default_factory=Watermarks)
     alive: bool = True
-    ledger: Ledger = field(default_factory=Ledger)
+    ledger: SessionLedger = field(default_factory=SessionLedger)
     session: int = 0
     """The open one, 0: none."""
     snapshot: Rows = field(default_factory=dict)
-    to_purge: Versions = field(default_factory=deletes.no_versions)
+    to_purge: Versions = field(default_factory=deletes.zero_versions)
     """Decided but not yet done; in memory."""
     seen: dict[str, int] = field(default_factory=dict)
     """The greatest version of each key that this disk has ever held: for the oracle."""
@@ -74,7 +74,7 @@ class Rules:
     def accepts(self, replica: Replica, key: str, row: Held) -> bool:
         """A write that does not come from repair."""
         tokens, versions = np.array([TOKENS[key]], np.uint64), np.array([row[0]], np.uint64)
-        return not deletes.below(tokens, versions, replica.marks.fence)[0]
+        return not deletes.find_rows_below(tokens, versions, replica.marks.fence)[0]
 
     fence_before_snapshot = True
     confirms_all_at_once = True
@@ -87,7 +87,7 @@ class Rules:
 
     def permission(self, repaired: dict[str, Versions], members: Iterable[str]) -> Versions:
         if not set(members) <= set(repaired):
-            return deletes.no_versions()
+            return deletes.zero_versions()
         least: Versions = np.minimum.reduce([repaired[name] for name in members])
         return least
 
@@ -103,7 +103,7 @@ class Session:
     """What is left to do, in order: (step, replica)."""
     pushes: list[tuple[str, str, Held]] = field(default_factory=list)
     unconfirmed: set[str] = field(default_factory=set)
-    floors: Versions = field(default_factory=deletes.no_versions)
+    floors: Versions = field(default_factory=deletes.zero_versions)
     forced: bool = False
 
 
@@ -116,13 +116,13 @@ class Model:
         self.rules, self.mode, self.delay = rules, mode, delay
         self.now = 1
         self.keys = keys
-        self.replicas = {name: Replica(name, marks=Marks.born(0)) for name in names}
+        self.replicas = {name: Replica(name, marks=Watermarks.for_new_store(0)) for name in names}
         self.members = set(self.replicas)
         self.deleted: dict[int, bool] = {}
         """By version: whether that write was a delete."""
         self.late: list[tuple[str, str, Held]] = []
         self.late_pushes: list[tuple[int, str, str, Held]] = []
-        self.backups: list[tuple[str, Rows, Marks, dict[str, int]]] = []
+        self.backups: list[tuple[str, Rows, Watermarks, dict[str, int]]] = []
         self.session: Session | None = None
         self.sessions = 0
         self.finished: list[Session] = []
@@ -152,7 +152,7 @@ class Model:
             (6, [(self.join, name) for name in sorted(set(self.replicas) - self.members)]),
         ]
         if self.mode is PurgeMode.TIME:
-            groups.append((2, [(self.purge_by_time, name) for name in alive]))
+            groups.append((2, [(self.compute_time_based_watermarks, name) for name in alive]))
         if self.session is not None:
             groups += [(40, [(self.advance,)]), (1, [(self.abandon,)])]
         else:
@@ -227,8 +227,8 @@ class Model:
     def crash(self, name: str) -> None:
         replica = self.replicas[name]
         replica.alive = False
-        replica.ledger, replica.session, replica.snapshot = Ledger(), 0, {}
-        replica.to_purge = deletes.no_versions()
+        replica.ledger, replica.session, replica.snapshot = SessionLedger(), 0, {}
+        replica.to_purge = deletes.zero_versions()
         self.finished = [one for one in self.finished if one.coordinator != name]
         if self.session is not None and self.session.coordinator == name:
             self.session = None
@@ -250,14 +250,14 @@ class Model:
         replica.rows, replica.marks, replica.seen = dict(rows), marks, dict(seen)
         if not with_marks:
             # Rows of before, adopted by a new store.
-            replica.marks, replica.seen = Marks(), {key: version for key, (version, _) in rows.items()}
+            replica.marks, replica.seen = Watermarks(), {key: version for key, (version, _) in rows.items()}
         self.counts["restored"] += 1
 
     def is_last_to_know(self, name: str) -> bool:
         """Whether what was purged would be forgotten with this disk: then nobody could tell who is unclean."""
-        known = deletes.merged(*[replica.marks.floors for replica in self.replicas.values()])
-        others = [other.marks.floors for other in self.replicas.values() if other.name != name]
-        return bool((deletes.merged(*others) < known).any())
+        known = deletes.merge_versions(*[replica.marks.purge_watermarks for replica in self.replicas.values()])
+        others = [other.marks.purge_watermarks for other in self.replicas.values() if other.name != name]
+        return bool((deletes.merge_versions(*others) < known).any())
 
     def wipe(self, name: str) -> None:
         if not self.is_last_to_know(name):
@@ -266,7 +266,7 @@ class Model:
     def empty(self, name: str) -> None:
         self.crash(name)
         replica = self.replicas[name]
-        replica.rows, replica.seen, replica.marks = {}, {}, Marks.born(self.as_of())
+        replica.rows, replica.seen, replica.marks = {}, {}, Watermarks.for_new_store(self.as_of())
         self.backups = [one for one in self.backups if one[0] != name]
 
     def leave(self, name: str) -> None:
@@ -334,22 +334,28 @@ class Model:
 
     def fence(self, session: Session, replica: Replica) -> None:
         if session.as_of:
-            replica.marks = replica.marks.fenced(session.as_of, EVERY_BUCKET)
-        floors = self.replicas[session.coordinator].marks.floors
-        replica.marks = Marks(deletes.merged(replica.marks.fence, floors), replica.marks.repaired, replica.marks.floors)
+            replica.marks = replica.marks.with_fence(session.as_of, EVERY_BUCKET)
+        floors = self.replicas[session.coordinator].marks.purge_watermarks
+        replica.marks = Watermarks(
+            deletes.merge_versions(replica.marks.fence, floors), replica.marks.repaired, replica.marks.purge_watermarks
+        )
 
     def snapshot(self, session: Session, replica: Replica) -> None:
         replica.session, replica.snapshot = session.number, dict(replica.rows)
         if session.as_of:
-            replica.ledger.took_part(session.number, FULL, session.as_of)
+            replica.ledger.record_participation(session.number, FULL, session.as_of)
         session.floors = (
-            deletes.no_versions() if session.forced else deletes.merged(session.floors, replica.marks.floors)
+            deletes.zero_versions()
+            if session.forced
+            else deletes.merge_versions(session.floors, replica.marks.purge_watermarks)
         )
 
     def is_unclean(self, name: str, others: Iterable[str]) -> bool:
         replica = self.replicas[name]
-        floors = deletes.merged(*[self.replicas[other].marks.floors for other in others if other != name])
-        return bool(deletes.unclean(replica.marks.repaired, replica.empty_buckets(), floors).any())
+        floors = deletes.merge_versions(
+            *[self.replicas[other].marks.purge_watermarks for other in others if other != name]
+        )
+        return bool(deletes.find_stale_buckets(replica.marks.repaired, replica.empty_buckets(), floors).any())
 
     def plan(self, session: Session, coordinator: Replica) -> None:
         if self.rules.refuses_unclean and not session.forced:
@@ -407,7 +413,7 @@ class Model:
         replica = self.replicas[name]
         versions = replica.ledger.confirm(session, [FULL])
         if versions is not None:
-            replica.marks = replica.marks.confirmed(versions, floors)
+            replica.marks = replica.marks.with_confirmed_repair(versions, floors)
         return versions is not None
 
     def follow_up(self, number: int) -> None:
@@ -434,8 +440,8 @@ class Model:
                 self.permit(self.replicas[name], permitted, PurgeMode.REPAIR)
 
     def permit(self, replica: Replica, permitted: Versions, mode: PurgeMode) -> None:
-        marks = replica.marks.purged(permitted, mode)
-        replica.to_purge = marks.floors
+        marks = replica.marks.with_purge(permitted, mode)
+        replica.to_purge = marks.purge_watermarks
         if self.rules.records_before_purge:
             replica.marks = marks
 
@@ -448,11 +454,11 @@ class Model:
                 self.counts["purged"] += 1
                 return
         if not self.rules.records_before_purge:
-            replica.marks = replica.marks.purged(replica.to_purge, self.mode)
-        replica.to_purge = deletes.no_versions()
+            replica.marks = replica.marks.with_purge(replica.to_purge, self.mode)
+        replica.to_purge = deletes.zero_versions()
 
-    def purge_by_time(self, name: str) -> None:
-        self.permit(self.replicas[name], deletes.uniform(max(0, self.now - 12)), PurgeMode.TIME)
+    def compute_time_based_watermarks(self, name: str) -> None:
+        self.permit(self.replicas[name], deletes.uniform_versions(max(0, self.now - 12)), PurgeMode.TIME)
 
     # --- the oracle ---
 

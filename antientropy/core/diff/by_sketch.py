@@ -1,8 +1,8 @@
-"""The search by sketches: decodes them, and decides how many symbols of which nodes to ask for until all are decoded.
+"""Finds differences by decoding sketches, and decides how many symbols of which nodes to request.
 
-The first symbols tell about how many items there are, and so into how many nodes the range is best cut: some tens of
-items a node, which the kept symbols decode without reading a row. Nodes that need more than is kept are cut further. A
-bucket that needs more gets symbols made from its rows.
+The first symbols give an estimate of the number of differing items. The range is then split into nodes with a few dozen
+items each, so that the precomputed symbols can decode them without reading any rows. A node that needs more symbols
+than are precomputed is split further. A bucket is not split, so its additional symbols are computed from its rows.
 """
 
 from __future__ import annotations
@@ -14,53 +14,53 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.diff.messages import SymbolsRequest
-from antientropy.core.index import Searched, node_symbols
+from antientropy.core.index import SearchSnapshot, node_symbols
 from antientropy.core.sketch import (
-    MARK_MASK,
-    SYMBOLS_KEPT,
+    CHECKSUM_MASK,
+    PRECOMPUTED_SYMBOLS,
     U64,
     Indices,
     Symbols,
+    compute_symbols,
+    expand_spans,
     hashes,
-    spans_of,
     symbol_bytes,
-    symbols_of,
     token_mask,
-    walk_at_once,
+    walk_all,
 )
 from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, last_token, node_cover
 from antientropy.limits import SYMBOLS_PER_REQUEST_MAX, SYMBOLS_PER_SKETCH_MAX
 
-#: Rounds of peeling after one addition; decodable sketches of any size need some dozens.
+#: The maximum number of peeling rounds after new symbols arrive. A decodable sketch of any size needs a few dozen.
 _ROUNDS_MAX: Final = 512
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Items:
-    """Decoded items as columns of length n: rows that only one of both sides has."""
+    """Decoded items, as columns of length n. An item is a (token, version) pair that only one replica has."""
 
     sketches: Indices
-    """The number of the sketch."""
+    """The index of the sketch that each item was decoded from."""
     tokens: U64
     versions: U64
     signs: Indices
-    """+1: an item of the side that subtracted the other (the own one); -1: of the other side."""
+    """+1 for an item of the local replica, and -1 for an item of the peer."""
 
     def __len__(self) -> int:
-        """The number of items."""
+        """Return the number of items."""
         return len(self.tokens)
 
     @classmethod
     def empty(cls) -> Items:
-        """No items."""
+        """Return an empty set of items."""
         return cls(np.empty(0, np.int64), np.empty(0, np.uint64), np.empty(0, np.uint64), np.empty(0, np.int64))
 
     def take(self, where: NDArray[np.bool_] | Indices) -> Items:
-        """Some of the items."""
+        """Return the items selected by a mask or an index array."""
         return Items(self.sketches[where], self.tokens[where], self.versions[where], self.signs[where])
 
     def plus(self, other: Items) -> Items:
-        """The items of both."""
+        """Return these items followed by those of `other`."""
         return Items(
             np.concatenate((self.sketches, other.sketches)),
             np.concatenate((self.tokens, other.tokens)),
@@ -70,359 +70,376 @@ class Items:
 
 
 class SketchDecoder:
-    """k sketches of nodes of ``bits`` bits that receive symbols and are peeled in rounds over all of them.
+    """A peeling decoder for the sketches of k nodes, which processes all of them together in rounds.
 
-    Peer input ends here, so nothing is believed: an item must lie in its sketch's part of the token line, a sketch has
-    at most as many items as symbols, rounds are bounded, and a sketch is done only when everything in it cancels out to
-    zero. A mark that fits by chance (once in 2**32) therefore leaves a sketch undone; it is never taken for a result.
+    The symbols come from a peer and are not trusted. An item must lie in the token range of its node, a sketch cannot
+    yield more items than it has symbols, and the number of rounds is bounded. A sketch counts as decoded only when all
+    of its symbols cancel out to zero. A checksum that matches by chance (probability 2**-32) therefore leaves the
+    sketch undecoded instead of producing a wrong result.
 
     Attributes:
-        lengths: Symbols received of each sketch. Shape (k,).
-        done: Sketches that are decoded wholly. Shape (k,).
-        failed: Sketches whose symbols contradict each other; they receive nothing more. Shape (k,).
-        items: What was decoded so far; only those of sketches that are done are to be believed.
+        lengths: The number of symbols received for each sketch. Shape (k,).
+        is_decoded: Whether each sketch is fully decoded. Shape (k,).
+        has_failed: Whether the symbols of each sketch are inconsistent, so that it is abandoned. Shape (k,).
+        items: The items decoded so far. Only those of fully decoded sketches are reliable.
     """
 
     def __init__(self, bits: int, nodes: Indices, epoch: int, imbalance: int | None = None) -> None:
-        """``imbalance``: own rows less those of the peer, when it is known otherwise and there is one sketch."""
+        """Create a decoder. With a single sketch, `imbalance` may give the local minus the remote row count."""
         count = len(nodes)
         self.bits: Final = bits
         self.nodes: Final = nodes
         self.epoch: Final = epoch
         self.lengths = np.zeros(count, np.int64)
-        self.done = np.zeros(count, np.bool_)
-        self.failed = np.zeros(count, np.bool_)
+        self.is_decoded = np.zeros(count, np.bool_)
+        self.has_failed = np.zeros(count, np.bool_)
         self.items = Items.empty()
         self._symbols = Symbols.zero(0)
-        self._decoded = np.zeros(count, np.int64)
+        self._decoded_counts = np.zeros(count, np.int64)
         self._imbalance = imbalance
         self._mask = np.uint64(token_mask(bits))
         self._prefixes = nodes.astype(np.uint64) << np.uint64(TOKEN_BITS - bits) if bits else np.zeros(count, np.uint64)
 
-    def add(self, which: Indices, lengths: Indices, differences: Symbols) -> None:
-        """Take the next symbols in, own minus peer's: ``lengths[j]`` more for sketch ``which[j]``, in this order.
+    def add(self, sketch_indices: Indices, lengths: Indices, differences: Symbols) -> None:
+        """Append symbols and decode as many items as possible.
+
+        Args:
+            sketch_indices: The sketches that receive symbols.
+            lengths: The number of new symbols for each of these sketches.
+            differences: The local symbols minus the peer's symbols, sketch by sketch.
 
         Raises:
-            ValueError: the numbers do not fit.
+            ValueError: The number of symbols is not the sum of `lengths`.
         """
         if len(differences) != int(lengths.sum()):
-            raise ValueError(f"{len(differences)} symbols where {int(lengths.sum())} were asked for")
-        more = np.zeros(len(self.nodes), np.int64)
-        more[which] = lengths
-        differences = self._without_items(more, differences, which)
-        old, new = self.lengths, self.lengths + more
+            raise ValueError(f"expected {int(lengths.sum())} symbols, got {len(differences)}")
+        added_lengths = np.zeros(len(self.nodes), np.int64)
+        added_lengths[sketch_indices] = lengths
+        differences = self._subtract_known_items(added_lengths, differences, sketch_indices)
+        old, new = self.lengths, self.lengths + added_lengths
         offsets = np.cumsum(new) - new
         symbols = Symbols.zero(int(new.sum()))
-        of, at = spans_of(np.zeros_like(old), old)
-        symbols.put(offsets[of] + at, self._symbols)
-        of, at = spans_of(old[which], new[which])
-        fresh = offsets[which][of] + at
-        symbols.put(fresh, differences)
+        sketch_of_symbol, symbol_index = expand_spans(np.zeros_like(old), old)
+        symbols.put(offsets[sketch_of_symbol] + symbol_index, self._symbols)
+        sketch_of_symbol, symbol_index = expand_spans(old[sketch_indices], new[sketch_indices])
+        new_cells = offsets[sketch_indices][sketch_of_symbol] + symbol_index
+        symbols.put(new_cells, differences)
         self.lengths, self._symbols = new, symbols
-        self._peel(fresh, offsets)
-        self._settle(offsets)
+        self._peel(new_cells, offsets)
+        self._update_status(offsets)
 
     def estimates(self) -> NDArray[np.float64]:
-        """About how many items each sketch has, those decoded included. Shape (k,).
+        """Return the estimated number of items in each sketch, including the decoded ones. Shape (k,).
 
-        A symbol's count, less its share of the known imbalance, is a sum of d independent terms of variance p (1 - p):
-        the tug-of-war sketch of Alon, Matias and Szegedy (1996), which works for any d.
+        The count of a symbol, minus its share of the known imbalance, is a sum of d independent terms with variance
+        p (1 - p). This is the tug-of-war sketch of Alon, Matias and Szegedy (1996), which works for any d.
         """
-        left = self.imbalances()
-        of, at = spans_of(np.zeros_like(self.lengths), self.lengths)
-        shares = 2.0 / (at + 2.0)
-        # Counts are known modulo 2**16; deviations are the square root of a number of rows.
-        deviations: NDArray[np.float64] = (self._symbols.counts - shares * left[of] + 2**15) % 2**16 - 2**15
-        # The first symbol holds every item: it says nothing but the imbalance.
-        variances = np.where(at > 0, shares * (1.0 - shares), 1.0)
-        squares = np.where(at > 0, deviations**2 / variances, 0.0)
-        means: NDArray[np.float64] = np.bincount(of, squares, len(left)) / np.maximum(self.lengths - 1, 1)
-        least = np.abs(left).astype(np.float64)
-        return np.maximum(means, least) + self._decoded
+        imbalances = self.imbalances()
+        sketch_of_symbol, symbol_index = expand_spans(np.zeros_like(self.lengths), self.lengths)
+        shares = 2.0 / (symbol_index + 2.0)
+        # Counts are known only modulo 2**16. That suffices, because deviations grow with the square root of d.
+        deviations: NDArray[np.float64] = (
+            self._symbols.counts - shares * imbalances[sketch_of_symbol] + 2**15
+        ) % 2**16 - 2**15
+        # The first symbol contains every item, so it carries no information beyond the imbalance.
+        variances = np.where(symbol_index > 0, shares * (1.0 - shares), 1.0)
+        squares = np.where(symbol_index > 0, deviations**2 / variances, 0.0)
+        means: NDArray[np.float64] = np.bincount(sketch_of_symbol, squares, len(imbalances)) / np.maximum(
+            self.lengths - 1, 1
+        )
+        lower_bound = np.abs(imbalances).astype(np.float64)
+        return np.maximum(means, lower_bound) + self._decoded_counts
 
     def imbalances(self) -> Indices:
-        """Own items less those of the peer that are not yet decoded, of each sketch. Shape (k,)."""
+        """Return the number of undecoded local items minus undecoded remote items in each sketch. Shape (k,)."""
         if self._imbalance is not None:
             return np.array([self._imbalance - int(self.items.signs.sum())])
         firsts = np.cumsum(self.lengths) - self.lengths
         imbalances = np.zeros(len(self.nodes), np.int64)
-        some = self.lengths > 0
-        imbalances[some] = self._symbols.counts[firsts[some]]
+        has_symbols = self.lengths > 0
+        imbalances[has_symbols] = self._symbols.counts[firsts[has_symbols]]
         return imbalances
 
-    def _without_items(self, more: Indices, differences: Symbols, which: Indices) -> Symbols:
-        """New symbols less the items that are known already."""
+    def _subtract_known_items(self, added_lengths: Indices, differences: Symbols, sketch_indices: Indices) -> Symbols:
+        """Subtract the items that are already decoded from newly received symbols."""
         if not len(self.items):
             return differences
         ranks = np.full(len(self.nodes), -1, np.int64)
-        ranks[which] = np.arange(len(which))
+        ranks[sketch_indices] = np.arange(len(sketch_indices))
         known = self.items.take(ranks[self.items.sketches] >= 0)
-        firsts = self.lengths[which]
-        mine = symbols_of(
+        firsts = self.lengths[sketch_indices]
+        known_symbols = compute_symbols(
             known.tokens,
             known.versions,
             groups=ranks[known.sketches],
             firsts=firsts,
-            lasts=firsts + more[which],
+            lasts=firsts + added_lengths[sketch_indices],
             epoch=self.epoch,
             signs=known.signs,
         )
-        return differences.minus(mine)
+        return differences.minus(known_symbols)
 
-    def _peel(self, touched: Indices, offsets: Indices) -> None:
-        """Find items that stand alone, take them out everywhere, look at the symbols that changed, and so on."""
+    def _peel(self, changed_cells: Indices, offsets: Indices) -> None:
+        """Repeatedly decode the pure symbols and subtract their items, until no symbol is pure."""
         owners = np.repeat(np.arange(len(self.lengths)), self.lengths)
         for _ in range(_ROUNDS_MAX):
-            items, seeds, marks = self._alone(touched, owners)
+            items, seeds, checksums = self._find_pure_items(changed_cells, owners)
             if not len(items):
                 return
-            self._decoded += np.bincount(items.sketches, minlength=len(self._decoded))
-            self.failed |= self._decoded > self.lengths
-            if bool(self.failed.any()):
-                sound = ~self.failed[items.sketches]
-                items, seeds, marks = items.take(sound), seeds[sound], marks[sound]
+            self._decoded_counts += np.bincount(items.sketches, minlength=len(self._decoded_counts))
+            self.has_failed |= self._decoded_counts > self.lengths
+            if bool(self.has_failed.any()):
+                is_valid = ~self.has_failed[items.sketches]
+                items, seeds, checksums = items.take(is_valid), seeds[is_valid], checksums[is_valid]
             self.items = self.items.plus(items)
-            touched = self._take_out(items, seeds, marks, offsets)
-        self.failed[owners[touched]] = True
+            changed_cells = self._subtract_items(items, seeds, checksums, offsets)
+        self.has_failed[owners[changed_cells]] = True
 
-    def _alone(self, touched: Indices, owners: Indices) -> tuple[Items, U64, U64]:
-        """The items of symbols that hold just one, and their hashes."""
-        counts = self._symbols.counts[touched]
-        single = np.abs(counts) == 1
-        cells, signs = touched[single], counts[single]
+    def _find_pure_items(self, changed_cells: Indices, owners: Indices) -> tuple[Items, U64, U64]:
+        """Return the items of the pure symbols, which contain exactly one item, with their seeds and checksums."""
+        counts = self._symbols.counts[changed_cells]
+        has_one_item = np.abs(counts) == 1
+        cells, signs = changed_cells[has_one_item], counts[has_one_item]
         sketches = owners[cells]
-        usable = ~(self.done | self.failed)[sketches]
+        usable = ~(self.is_decoded | self.has_failed)[sketches]
         cells, signs, sketches = cells[usable], signs[usable], sketches[usable]
         factors = signs.view(np.uint64)
         tokens = (self._symbols.tokens[cells] * factors) & self._mask
         tokens |= self._prefixes[sketches] & ~self._mask
         versions = self._symbols.versions[cells] * factors
-        seeds, marks = hashes(tokens, versions, self.epoch)
-        fits = ((self._symbols.marks[cells] * factors) ^ marks) & MARK_MASK == 0
+        seeds, checksums = hashes(tokens, versions, self.epoch)
+        is_pure = ((self._symbols.checksums[cells] * factors) ^ checksums) & CHECKSUM_MASK == 0
         if self.bits:
-            fits &= (tokens ^ self._prefixes[sketches]) >> np.uint64(TOKEN_BITS - self.bits) == 0
-        chosen = np.flatnonzero(fits)
-        # Several symbols may hold the same one item.
-        _, once = np.unique(seeds[chosen] + sketches[chosen].astype(np.uint64), return_index=True)
-        chosen = chosen[once]
+            is_pure &= (tokens ^ self._prefixes[sketches]) >> np.uint64(TOKEN_BITS - self.bits) == 0
+        chosen = np.flatnonzero(is_pure)
+        # The same item may be decoded from several symbols.
+        _, first_occurrences = np.unique(seeds[chosen] + sketches[chosen].astype(np.uint64), return_index=True)
+        chosen = chosen[first_occurrences]
         items = Items(sketches[chosen], tokens[chosen], versions[chosen], signs[chosen])
-        return items, seeds[chosen], marks[chosen]
+        return items, seeds[chosen], checksums[chosen]
 
-    def _take_out(self, items: Items, seeds: U64, marks: U64, offsets: Indices) -> Indices:
-        """Subtract items from all symbols that hold them; which symbols these were, each once."""
+    def _subtract_items(self, items: Items, seeds: U64, checksums: U64, offsets: Indices) -> Indices:
+        """Subtract items from all symbols that contain them, and return the indices of the changed symbols."""
         factors = (-items.signs).view(np.uint64)
-        columns = (items.tokens * factors, items.versions * factors, marks * factors)
+        columns = (items.tokens * factors, items.versions * factors, checksums * factors)
         limits, starts = self.lengths[items.sketches], offsets[items.sketches]
         changed = np.zeros(len(self._symbols), np.bool_)
-        positions, indices = walk_at_once(seeds, int(limits.max(initial=0)))
+        positions, indices = walk_all(seeds, int(limits.max(initial=0)))
         inside = np.flatnonzero(indices < limits[positions])
         chosen = positions[inside]
         cells = starts[chosen] + indices[inside]
         np.add.at(self._symbols.tokens, cells, columns[0][chosen])
         np.add.at(self._symbols.versions, cells, columns[1][chosen])
-        np.add.at(self._symbols.marks, cells, columns[2][chosen])
+        np.add.at(self._symbols.checksums, cells, columns[2][chosen])
         changed[cells] = True
-        touched: Indices = np.flatnonzero(changed)
-        return touched
+        changed_cells: Indices = np.flatnonzero(changed)
+        return changed_cells
 
-    def _settle(self, offsets: Indices) -> None:
-        """Sketches in which nothing is left are done, unless an item was found twice."""
-        mine = self._symbols
-        left = (mine.tokens & self._mask) | mine.versions | (mine.marks & MARK_MASK)
-        some = np.flatnonzero(self.lengths)
-        if not len(some):
+    def _update_status(self, offsets: Indices) -> None:
+        """Mark the sketches whose symbols are all zero as decoded, or as failed if an item was decoded twice."""
+        symbols = self._symbols
+        residue = (symbols.tokens & self._mask) | symbols.versions | (symbols.checksums & CHECKSUM_MASK)
+        nonempty = np.flatnonzero(self.lengths)
+        if not len(nonempty):
             return
         empty = np.zeros(len(self.lengths), np.bool_)
-        empty[some] = np.bitwise_or.reduceat(left, offsets[some]) == 0
-        fresh = empty & ~self.done & ~self.failed
+        empty[nonempty] = np.bitwise_or.reduceat(residue, offsets[nonempty]) == 0
+        newly_decoded = empty & ~self.is_decoded & ~self.has_failed
         seeds, _ = hashes(self.items.tokens, self.items.versions, self.epoch)
         order = np.lexsort((seeds, self.items.sketches))
         sketches, seeds = self.items.sketches[order], seeds[order]
-        twice = (seeds[1:] == seeds[:-1]) & (sketches[1:] == sketches[:-1])
-        self.failed[sketches[1:][twice]] = True
-        self.done |= fresh & ~self.failed
+        is_duplicate = (seeds[1:] == seeds[:-1]) & (sketches[1:] == sketches[:-1])
+        self.has_failed[sketches[1:][is_duplicate]] = True
+        self.is_decoded |= newly_decoded & ~self.has_failed
 
 
-#: Symbols asked for first where nothing is known of the difference.
-_FIRST_SYMBOLS: Final = 3
-#: Bytes of a listed row (token and version, packed), for the choice between a sketch and a list.
-ROW_LISTED_BYTES: Final = 14
-#: Items of a node that the kept symbols decode with room for an estimate that was too low.
+#: The number of symbols in the first request. Three decode one missing row always, and one updated row in 72% of cases.
+_INITIAL_SYMBOLS: Final = 3
+#: The encoded size of a listed row (token and version), which is used to choose between a sketch and a listing.
+LISTED_ROW_BYTES: Final = 14
+#: The target number of items per node. The precomputed symbols decode this many even if the estimate was too low.
 _ITEMS_PER_NODE: Final = 90
-#: The first batch of many nodes is small: it tells which are empty, and how many items the others have.
+#: The size of the first batch after a split, per node and in total. It is small, and serves to estimate each node.
 _PROBE_SYMBOLS: Final = 8
 _PROBE_SYMBOLS_TOTAL: Final = 256
-#: Symbols that tell the number of items within a third.
-_SAMPLES: Final = 24
-#: From so many items on, it pays to ask for those first: a bad estimate would cost more.
-_ITEMS_MANY: Final = 400
-#: Nodes from whose common mean each one's estimate gains.
-_NODES_MANY: Final = 8
-#: An estimate from three symbols may be too great by far: the least share of it that the next batch aims at.
-_SHARE_LEAST: Final = 0.4
-#: Standard deviations above the estimate at which later batches aim.
+#: The number of symbols that estimate the item count to within a third.
+_ESTIMATE_SYMBOLS: Final = 24
+#: Above this many items, a bad estimate costs more than requesting ``_ESTIMATE_SYMBOLS`` symbols first.
+_MANY_ITEMS: Final = 400
+#: The number of nodes from which their mean improves the estimate for each of them.
+_MANY_NODES: Final = 8
+#: The smallest fraction of an estimate that a batch targets. An estimate from a few symbols can be far too high.
+_ESTIMATE_FRACTION_MIN: Final = 0.4
+#: The number of standard deviations above the estimate that later batches target.
 _CONFIDENCE: Final = 0.4
-#: By which share sketches grow that should have been decoded.
+#: The fraction by which a sketch grows if it was expected to decode but did not.
 _GROWTH: Final = 0.25
-#: A range that needs more than this share of the kept symbols is cut: early, while few symbols would be lost by that,
-#: or late, when the kept ones come to their end.
-_KEPT_SHARE_EARLY: Final = 0.6
-_KEPT_SHARE_LATE: Final = 0.95
+#: A node is split if it needs more than this fraction of the precomputed symbols. The early threshold applies while a
+#: split wastes only a few symbols, and the late one applies after that.
+_SPLIT_FRACTION_EARLY: Final = 0.6
+_SPLIT_FRACTION_LATE: Final = 0.95
 
 
 def symbols_needed(items: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Symbols that decode so many items on average, a fit of own runs from 1 to 1,000 items."""
+    """Return the mean number of symbols needed to decode `items` items, fitted to runs with 1 to 1,000 items."""
     needed: NDArray[np.float64] = np.where(items <= 1.0, 1.0, 1.35 * items + 1.15 * np.sqrt(items) - 1.0)
     return needed
 
 
-def _deviation(samples: Indices) -> NDArray[np.float64]:
-    """The standard deviation of an estimate from so many symbols, as a share of it."""
+def _relative_deviation(samples: Indices) -> NDArray[np.float64]:
+    """Return the relative standard deviation of an estimate that is based on `samples` symbols."""
     deviation: NDArray[np.float64] = np.sqrt(2.0 / np.maximum(samples - 1, 2))
     return deviation
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Nodes:
-    """Some nodes of ``bits`` bits, ascending."""
+    """A set of nodes in ascending order, each identified by a token prefix of ``bits`` bits."""
 
     bits: int
     nodes: Indices
 
 
 class SketchSearch:
-    """The search by sketches in the range of a snapshot: :meth:`request`, :meth:`feed` with its answer, and so on.
+    """A sketch-based search of a snapshot's range, driven by alternating :meth:`next_request` and :meth:`feed`.
 
     Attributes:
-        found: What was decoded, with the nodes that are known by it wholly.
-        listed: Nodes whose rows are to be listed instead: that is fewer bytes.
-        failed: Nodes whose sketches contradict themselves or find no end.
-        complete_to: The last token up to which nodes were searched; less than all when there was too much for one pass.
+        results: The fully decoded nodes, with their items.
+        nodes_to_list: The nodes for which listing the rows takes fewer bytes than the sketch.
+        failed_nodes: The nodes whose sketches are inconsistent or do not decode.
+        complete_to: The last token that the search covers. It is below ``TOKEN_MAX`` if too many rows differ.
     """
 
-    def __init__(self, snapshot: Searched, remote_count: int, *, by_cost: bool, items_max: int) -> None:
+    def __init__(self, snapshot: SearchSnapshot, remote_count: int, *, may_list_rows: bool, items_max: int) -> None:
         self._snapshot = snapshot
         self._remote_count = remote_count
-        self._by_cost = by_cost
+        self._may_list_rows = may_list_rows
         self._items_max = items_max
-        self._asked: SymbolsRequest | None = None
-        self.found: list[tuple[Nodes, Items]] = []
-        self.listed: list[Nodes] = []
-        self.failed: list[Nodes] = []
+        self._pending_request: SymbolsRequest | None = None
+        self.results: list[tuple[Nodes, Items]] = []
+        self.nodes_to_list: list[Nodes] = []
+        self.failed_nodes: list[Nodes] = []
         self.complete_to = TOKEN_MAX
         imbalance = snapshot.tree.root.count - remote_count
-        self._begin(SketchDecoder(0, np.zeros(1, np.int64), snapshot.sketch.epoch, imbalance))
-        self._targets[:] = _FIRST_SYMBOLS
+        self._start_decoder(SketchDecoder(0, np.zeros(1, np.int64), snapshot.sketch.epoch, imbalance))
+        self._targets[:] = _INITIAL_SYMBOLS
 
-    def _begin(self, decoder: SketchDecoder) -> None:
+    def _start_decoder(self, decoder: SketchDecoder) -> None:
         count = len(decoder.nodes)
         self._decoder = decoder
-        self._open = np.ones(count, np.bool_)
+        self._is_active = np.ones(count, np.bool_)
         self._targets = np.zeros(count, np.int64)
         self._batches = 0
 
     @property
-    def finished(self) -> bool:
-        """True if nothing is left to ask."""
-        return not bool(self._open.any())
+    def is_finished(self) -> bool:
+        """Whether there are no more symbols to request."""
+        return not bool(self._is_active.any())
 
-    def request(self) -> SymbolsRequest | None:
-        """The next symbols to ask for; None when every node is decoded or handed on."""
-        which = np.flatnonzero(self._open)
-        firsts, lasts = self._decoder.lengths[which], self._targets[which]
-        some = (np.cumsum(lasts - firsts) <= SYMBOLS_PER_REQUEST_MAX) & (lasts > firsts)
-        if not bool(some.any()):
+    def next_request(self) -> SymbolsRequest | None:
+        """Return the next request, or None if every node has been decoded or handed over to the tree search."""
+        sketch_indices = np.flatnonzero(self._is_active)
+        firsts, lasts = self._decoder.lengths[sketch_indices], self._targets[sketch_indices]
+        selected = (np.cumsum(lasts - firsts) <= SYMBOLS_PER_REQUEST_MAX) & (lasts > firsts)
+        if not bool(selected.any()):
             return None
-        self._asked = SymbolsRequest(self._decoder.bits, self._decoder.nodes[which[some]], firsts[some], lasts[some])
-        return self._asked
+        self._pending_request = SymbolsRequest(
+            self._decoder.bits, self._decoder.nodes[sketch_indices[selected]], firsts[selected], lasts[selected]
+        )
+        return self._pending_request
 
     def feed(self, remote: Symbols) -> None:
-        """The peer's symbols of the last request."""
-        asked = self._asked
-        if asked is None:
-            raise RuntimeError("no symbols were asked for")
-        self._asked = None
-        own = node_symbols(self._snapshot, asked.bits, asked.nodes, asked.firsts, asked.lasts)
-        which = np.searchsorted(self._decoder.nodes, asked.nodes)
-        self._decoder.add(which, asked.lasts - asked.firsts, own.minus(remote))
-        self._decide()
+        """Process the symbols that the peer sent for the pending request."""
+        pending = self._pending_request
+        if pending is None:
+            raise RuntimeError("no request for symbols is pending; call next_request() first")
+        self._pending_request = None
+        local = node_symbols(self._snapshot, pending.bits, pending.nodes, pending.firsts, pending.lasts)
+        sketch_indices = np.searchsorted(self._decoder.nodes, pending.nodes)
+        self._decoder.add(sketch_indices, pending.lasts - pending.firsts, local.minus(remote))
+        self._plan_next_batch()
 
-    def _decide(self) -> None:
-        """After new symbols: what is done, what is handed on, and how far to go with the rest."""
+    def _plan_next_batch(self) -> None:
+        """Retire the decoded and failed nodes, and choose the next batch for the others."""
         decoder = self._decoder
-        hopeless = self._open & (decoder.failed | (decoder.lengths >= SYMBOLS_PER_SKETCH_MAX)) & ~decoder.done
-        self._hand_over(self.failed, np.flatnonzero(hopeless))
-        self._open &= ~decoder.done
-        active = np.flatnonzero(self._open)
+        is_undecodable = (
+            self._is_active & (decoder.has_failed | (decoder.lengths >= SYMBOLS_PER_SKETCH_MAX)) & ~decoder.is_decoded
+        )
+        self._hand_over(self.failed_nodes, np.flatnonzero(is_undecodable))
+        self._is_active &= ~decoder.is_decoded
+        active = np.flatnonzero(self._is_active)
         if not len(active):
-            self._harvest()
+            self._collect_results()
             return
-        items = self._expected(active)
-        if self._by_cost:
-            self._hand_over(self.listed, active[self._cheaper_listed(active, items)])
+        items = self._estimate_items(active)
+        if self._may_list_rows:
+            self._hand_over(self.nodes_to_list, active[self._select_cheaper_to_list(active, items)])
         if decoder.bits == BUCKET_BITS:
-            self._drop_beyond(active, items)
-        keep = self._open[active]
+            self._defer_excess_nodes(active, items)
+        keep = self._is_active[active]
         active, items = active[keep], items[keep]
         if not len(active):
-            self._harvest()
+            self._collect_results()
             return
-        have = decoder.lengths[active]
+        lengths = decoder.lengths[active]
         needed = symbols_needed(items)
-        room = SYMBOLS_KEPT * np.where(have <= _SAMPLES, _KEPT_SHARE_EARLY, _KEPT_SHARE_LATE)
-        cramped = float(needed.mean()) > float(room.mean()) or bool((have >= SYMBOLS_KEPT).any())
-        if not decoder.bits and int(have[0]) < _SAMPLES and float(items[0]) > _ITEMS_MANY:
-            self._targets[:] = _SAMPLES
-        elif decoder.bits < BUCKET_BITS and cramped:
-            self._cut(active, items)
+        capacity = PRECOMPUTED_SYMBOLS * np.where(
+            lengths <= _ESTIMATE_SYMBOLS, _SPLIT_FRACTION_EARLY, _SPLIT_FRACTION_LATE
+        )
+        needs_split = float(needed.mean()) > float(capacity.mean()) or bool((lengths >= PRECOMPUTED_SYMBOLS).any())
+        if not decoder.bits and int(lengths[0]) < _ESTIMATE_SYMBOLS and float(items[0]) > _MANY_ITEMS:
+            self._targets[:] = _ESTIMATE_SYMBOLS
+        elif decoder.bits < BUCKET_BITS and needs_split:
+            self._split_nodes(active, items)
         else:
-            self._targets[active] = self._batch(have, items)
+            self._targets[active] = self._compute_targets(lengths, items)
 
-    def _batch(self, have: Indices, items: NDArray[np.float64]) -> Indices:
-        """How far to go: as far as is expected to do, then on by a quarter.
+    def _compute_targets(self, lengths: Indices, items: NDArray[np.float64]) -> Indices:
+        """Return the length that each sketch should reach: the expected need, and at least a quarter more than now.
 
-        What is asked for too much is never got back: the first batch aims at the estimate, later ones above it.
+        Surplus symbols are wasted, so the first batch targets the estimate and only later batches exceed it.
         """
-        if self._batches and len(self._open) < _NODES_MANY:
-            items = items * (1.0 + _CONFIDENCE * _deviation(have))
+        if self._batches and len(self._is_active) < _MANY_NODES:
+            items = items * (1.0 + _CONFIDENCE * _relative_deviation(lengths))
         self._batches += 1
-        onward = have + np.maximum(2.0, np.ceil(have * _GROWTH))
-        targets = np.maximum(onward, np.ceil(symbols_needed(items))).astype(np.int64)
-        most = SYMBOLS_KEPT if self._decoder.bits < BUCKET_BITS else SYMBOLS_PER_SKETCH_MAX
-        bounded: Indices = np.minimum(targets, most)
+        grown_lengths = lengths + np.maximum(2.0, np.ceil(lengths * _GROWTH))
+        targets = np.maximum(grown_lengths, np.ceil(symbols_needed(items))).astype(np.int64)
+        length_max = PRECOMPUTED_SYMBOLS if self._decoder.bits < BUCKET_BITS else SYMBOLS_PER_SKETCH_MAX
+        bounded: Indices = np.minimum(targets, length_max)
         return bounded
 
-    def _expected(self, active: Indices) -> NDArray[np.float64]:
-        """How many items each active node has, by its own symbols and by those of all nodes.
+    def _estimate_items(self, active: Indices) -> NDArray[np.float64]:
+        """Return the estimated item count of each active node, combining its own estimate with the mean of all nodes.
 
-        An estimate from m symbols is off by a factor of about 1 + sqrt(2 / (m - 1)). Where tokens are spread evenly,
-        nodes are alike and their mean is known far better; how alike they are is seen from their estimates.
+        An estimate from m symbols is off by a factor of about 1 + sqrt(2 / (m - 1)). If tokens are evenly distributed,
+        the nodes are similar and their mean is far more accurate. The variance of the estimates shows how similar they
+        are.
         """
         decoder = self._decoder
         estimates = np.maximum(decoder.estimates(), 1.0)
-        own = estimates[active]
-        if len(estimates) < _NODES_MANY:
-            return own
+        active_estimates = estimates[active]
+        if len(estimates) < _MANY_NODES:
+            return active_estimates
         mean = float(estimates.mean())
         samples = np.maximum(decoder.lengths - 1, 1)
         noise = 2.0 * mean**2 / samples
         spread = max(mean, float(np.var(estimates)) - float(noise.mean()))
-        posterior: NDArray[np.float64] = (own * spread + mean * noise[active]) / (spread + noise[active])
+        posterior: NDArray[np.float64] = (active_estimates * spread + mean * noise[active]) / (spread + noise[active])
         return posterior
 
-    def _cheaper_listed(self, active: Indices, items: NDArray[np.float64]) -> NDArray[np.bool_]:
-        """Where the rows of a node are fewer bytes than the rest of its symbols."""
+    def _select_cheaper_to_list(self, active: Indices, items: NDArray[np.float64]) -> NDArray[np.bool_]:
+        """Return a mask of the active nodes whose rows take fewer bytes than their remaining symbols."""
         decoder = self._decoder
-        rest = np.maximum(symbols_needed(items) - decoder.lengths[active], 1.0) * symbol_bytes(decoder.bits)
+        remaining_bytes = np.maximum(symbols_needed(items) - decoder.lengths[active], 1.0) * symbol_bytes(decoder.bits)
         if not decoder.bits:
-            # Three samples decide nothing unless it is plain.
-            return 2.0 * ROW_LISTED_BYTES * self._remote_count < rest
-        rows = np.array([self._rows_below(node) for node in decoder.nodes[active].tolist()])
-        cheaper: NDArray[np.bool_] = rest > ROW_LISTED_BYTES * rows
+            # The estimate may rest on very few symbols, so require a clear advantage.
+            return 2.0 * LISTED_ROW_BYTES * self._remote_count < remaining_bytes
+        rows = np.array([self._estimate_rows(node) for node in decoder.nodes[active].tolist()])
+        cheaper: NDArray[np.bool_] = remaining_bytes > LISTED_ROW_BYTES * rows
         return cheaper
 
-    def _rows_below(self, node: int) -> int:
-        """About how many rows a node has: as many as on this side."""
+    def _estimate_rows(self, node: int) -> int:
+        """Estimate the number of rows that the peer has in a node from the local count."""
         tree, bits = self._snapshot.tree, self._decoder.bits
         level = min(BUCKET_BITS // LEVEL_BITS, tree.depth)
         width = LEVEL_BITS * level - bits
@@ -430,33 +447,33 @@ class SketchSearch:
             return int(tree.counts(level, np.array([node >> -width], np.uint32))[0]) >> -width
         return int(tree.counts(level, np.arange(node << width, (node + 1) << width, dtype=np.uint32)).sum())
 
-    def _drop_beyond(self, active: Indices, items: NDArray[np.float64]) -> None:
-        """Leave nodes to the next pass when their items are too many for one; the first is always searched."""
+    def _defer_excess_nodes(self, active: Indices, items: NDArray[np.float64]) -> None:
+        """Defer the nodes that exceed the item limit to the next pass. The first node is always searched."""
         if self._snapshot.tree.root.count + self._remote_count <= self._items_max:
             return
-        far = np.flatnonzero(np.cumsum(items) > self._items_max)[1:]
-        if len(far):
-            first = int(self._decoder.nodes[active[far[0]]])
+        excess = np.flatnonzero(np.cumsum(items) > self._items_max)[1:]
+        if len(excess):
+            first = int(self._decoder.nodes[active[excess[0]]])
             self.complete_to = min(self.complete_to, last_token(BUCKET_BITS, first - 1))
-            self._open[active[far]] = False
+            self._is_active[active[excess]] = False
 
-    def _hand_over(self, where: list[Nodes], which: Indices) -> None:
-        if len(which):
-            where.append(Nodes(self._decoder.bits, self._decoder.nodes[which]))
-            self._open[which] = False
+    def _hand_over(self, destination: list[Nodes], sketch_indices: Indices) -> None:
+        if len(sketch_indices):
+            destination.append(Nodes(self._decoder.bits, self._decoder.nodes[sketch_indices]))
+            self._is_active[sketch_indices] = False
 
-    def _harvest(self) -> None:
-        """Take what is decoded; the decoder is not used any more."""
-        done = np.flatnonzero(self._decoder.done)
+    def _collect_results(self) -> None:
+        """Collect the items of the decoded sketches before the decoder is discarded."""
+        decoded_nodes = np.flatnonzero(self._decoder.is_decoded)
         items = self._decoder.items
-        if len(done):
-            chosen = items.take(self._decoder.done[items.sketches])
-            self.found.append((Nodes(self._decoder.bits, self._decoder.nodes[done]), chosen))
+        if len(decoded_nodes):
+            chosen = items.take(self._decoder.is_decoded[items.sketches])
+            self.results.append((Nodes(self._decoder.bits, self._decoder.nodes[decoded_nodes]), chosen))
 
-    def _cut(self, active: Indices, items: NDArray[np.float64]) -> None:
-        """Go on with children of the active nodes: so many that each has some tens of items."""
+    def _split_nodes(self, active: Indices, items: NDArray[np.float64]) -> None:
+        """Replace the active nodes with descendants that have a few dozen items each."""
         decoder = self._decoder
-        self._harvest()
+        self._collect_results()
         steps = int(np.ceil(np.log2(max(float(items.mean()) / _ITEMS_PER_NODE, 2.0))))
         bits = min(decoder.bits + steps, BUCKET_BITS)
         steps = bits - decoder.bits
@@ -467,11 +484,11 @@ class SketchSearch:
         inside = (children >= cover[0]) & (children <= cover[-1])
         children, parents = children[inside], parents[inside]
         samples = decoder.lengths[active]
-        careful = np.maximum(1.0 - _deviation(samples), _SHARE_LEAST) * items / width
-        targets = np.ceil(symbols_needed(careful))
+        conservative_items = np.maximum(1.0 - _relative_deviation(samples), _ESTIMATE_FRACTION_MIN) * items / width
+        targets = np.ceil(symbols_needed(conservative_items))
         probe = max(_PROBE_SYMBOLS, _PROBE_SYMBOLS_TOTAL // len(children))
-        unsure = (samples < _SAMPLES) | (len(children) >= _NODES_MANY)
-        most = np.where(unsure, probe, SYMBOLS_KEPT)
-        targets = np.clip(targets, 2, np.minimum(most, SYMBOLS_KEPT)).astype(np.int64)
-        self._begin(SketchDecoder(bits, children, decoder.epoch))
+        is_uncertain = (samples < _ESTIMATE_SYMBOLS) | (len(children) >= _MANY_NODES)
+        length_max = np.where(is_uncertain, probe, PRECOMPUTED_SYMBOLS)
+        targets = np.clip(targets, 2, np.minimum(length_max, PRECOMPUTED_SYMBOLS)).astype(np.int64)
+        self._start_decoder(SketchDecoder(bits, children, decoder.epoch))
         self._targets = targets[parents]

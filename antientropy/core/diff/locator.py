@@ -1,14 +1,20 @@
-"""Where two replicas differ: the asking side as a state machine without I/O, and the answering side as a function.
+"""Locates the rows that differ between two replicas.
 
-How rows are found is chosen by bytes. With d differing items (a row that one side lacks is one, an updated row two) in
-n rows, a sketch costs 21 to 22 bytes for each of some 1.36 d (many) to 1.7 d (few) symbols; listing a node's rows costs
-about 14 bytes for each of them, so it wins where more than half differs; descending costs 64 bytes for each differing
-node of each level and 14 for each row of the differing leaves, so it wins nowhere but serves where the others cannot:
-equal versions with different content are in no sketch and no list, and sketches that a peer (or a collision of a
-32-bit check) has spoiled find no end.
+The coordinator's side is a state machine without I/O (:class:`Locator`), and the participant's side is a function
+(:func:`handle_request`).
 
-Whatever strategy is forced, the result is exact as far as the peer tells the truth, or the difference is seen again
-when the roots are compared afterwards; a peer that does not can make neither an endless loop nor a large allocation.
+The strategy is chosen by its cost in bytes. Suppose that d items differ, where a missing row is one item and an updated
+row is two:
+
+* A sketch needs between 1.36 d symbols (large d) and 1.7 d symbols (small d), at 21 to 22 bytes each.
+* Listing the rows of a node costs about 14 bytes per row, so it is cheapest when more than half of them differ.
+* Descending the tree costs 64 bytes per differing node on each level, plus 14 bytes per row of a differing leaf. It is
+  never the cheapest, but handles the cases that the others cannot. Rows with equal versions and different content do
+  not show up in a sketch or a plain listing, and a sketch that was corrupted by the peer, or by a collision of the
+  32-bit checksum, never decodes.
+
+With any strategy and an honest peer, either the result is exact or the next root comparison detects the remaining
+difference. A dishonest peer cannot cause an infinite loop or a large allocation.
 """
 
 from __future__ import annotations
@@ -19,50 +25,60 @@ from typing import Final
 import numpy as np
 
 from antientropy.core.diff.by_sketch import Items, Nodes, SketchSearch
-from antientropy.core.diff.by_tree import TreeSearch, answer_hashes
-from antientropy.core.diff.messages import LocateAnswer, LocateRequest, RowsAnswer
-from antientropy.core.index import Searched, list_rows, node_symbols
+from antientropy.core.diff.by_tree import TreeSearch, handle_hashes_request
+from antientropy.core.diff.messages import LocateReply, LocateRequest, RowsReply
+from antientropy.core.index import SearchSnapshot, list_rows, node_symbols
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import U64, Indices, hashes
-from antientropy.core.sync_plan import Difference, States
-from antientropy.core.tokens import TOKEN_MAX, TokenRange, nodes_above, ranges_below
+from antientropy.core.sync_plan import Difference, RowStates
+from antientropy.core.tokens import TOKEN_MAX, TokenRange, nodes_for_tokens, ranges_for_nodes
 from antientropy.errors import PeerMessageError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, LOCATE_REQUESTS_MAX
 
-__all__ = ["LocateAnswer", "LocateRequest", "Locator", "Searched", "answer"]
+__all__ = ["LocateReply", "LocateRequest", "Locator", "SearchSnapshot", "handle_request"]
 
-#: Looking a row up costs about as much as reading so many neighbours (LMDB: 19 us and 0.43 us).
+#: One lookup costs about as much as reading this many consecutive rows (19 us versus 0.43 us in LMDB).
 _ROWS_READ_PER_LOOKUP: Final = 40
 
 
-def answer(request: LocateRequest, snapshot: Searched) -> LocateAnswer:
-    """The answering side. Bounded by the limits of the request, and by one read of the rows of its nodes.
+def handle_request(request: LocateRequest, snapshot: SearchSnapshot) -> LocateReply:
+    """Handle a coordinator's request on the participant.
+
+    The work is bounded by the request limits and by one read of the rows in the requested nodes.
+
+    Returns:
+        A reply with one part for each part of the request.
 
     Raises:
-        PeerMessageError: the request does not fit the snapshot.
+        PeerMessageError: The request is not valid for the snapshot.
     """
     symbols, hashes, leaves, rows = None, None, None, None
-    if (part := request.symbols) is not None:
-        symbols = node_symbols(snapshot, part.bits, part.nodes, part.firsts, part.lasts)
-    if (wanted := request.hashes) is not None:
-        hashes, leaves = answer_hashes(wanted, snapshot)
-    if (listed := request.rows) is not None:
-        page = list_rows(snapshot, listed.bits, listed.nodes, listed.token)
-        rows = RowsAnswer(page.rows, page.last)
-    return LocateAnswer(symbols, hashes, leaves, rows)
+    if (symbols_request := request.symbols) is not None:
+        symbols = node_symbols(
+            snapshot, symbols_request.bits, symbols_request.nodes, symbols_request.firsts, symbols_request.lasts
+        )
+    if (hashes_request := request.hashes) is not None:
+        hashes, leaves = handle_hashes_request(hashes_request, snapshot)
+    if (rows_request := request.rows) is not None:
+        page = list_rows(snapshot, rows_request.bits, rows_request.nodes, rows_request.token)
+        rows = RowsReply(page.rows, page.last)
+    return LocateReply(symbols, hashes, leaves, rows)
 
 
 class Locator:
-    """The asking side: :meth:`next_request`, :meth:`feed` with its answer, until there is none; then the result.
+    """The coordinator's side of the search for differing rows.
+
+    Call :meth:`next_request` and pass the peer's reply to :meth:`feed` until there are no more requests. The result is
+    then available as :attr:`difference`.
 
     Attributes:
-        requests: How many requests were made: round trips.
+        request_count: The number of requests so far, each of which is one round trip.
     """
 
     def __init__(
         self,
-        snapshot: Searched,
+        snapshot: SearchSnapshot,
         *,
         remote_count: int,
         strategy: Strategy = Strategy.AUTO,
@@ -70,155 +86,167 @@ class Locator:
         salt: int = 0,
         rows_max: int = DIFFERENCE_ROWS_MAX,
     ) -> None:
-        """Begin.
+        """Start a search.
 
         Args:
-            snapshot: The own rows; read from while requests are made and answers fed.
-            remote_count: The peer's rows in the range, by its root.
-            strategy: How to search.
-            with_digests: Find content that differs at equal versions whatever else differs; by descent then. Without it
-                that is only found where nothing else explains why the roots differ.
-            salt: Random, another one for each session: for the hashes of the descent.
-            rows_max: Differing rows at which the search ends; the rest is for the next pass.
+            snapshot: The local rows. They are read throughout the search.
+            remote_count: The number of rows that the peer has in the range, according to its root.
+            strategy: The search strategy.
+            with_digests: Descend the tree and compare digests, which also finds rows with equal versions and different
+                content. If False, such rows are found only when nothing else explains why the roots differ.
+            salt: A random salt for the tree hashes. Use a different one for each session.
+            rows_max: The number of differing rows at which the search stops and leaves the rest to the next pass.
         """
         self._snapshot = snapshot
         self._tree = TreeSearch(snapshot, salt=salt, rows_max=rows_max)
         self._sketch: SketchSearch | None = None
-        self._decoded: list[Difference] = []
-        self._asked: LocateRequest | None = None
-        self._last_resort = False
-        self.requests = 0
+        self._sketch_results: list[Difference] = []
+        self._pending_request: LocateRequest | None = None
+        self._has_tried_fallback = False
+        self.request_count = 0
         root = np.zeros(1, np.int64)
         if strategy is Strategy.DESCENT or with_digests:
             self._tree.descend(0, root, with_digests=with_digests)
         elif strategy is Strategy.ROWS:
             self._tree.list_nodes(0, root)
         elif not remote_count:
-            self._tree.list_nothing()
+            self._tree.handle_empty_peer()
         else:
-            self._sketch = SketchSearch(snapshot, remote_count, by_cost=strategy is Strategy.AUTO, items_max=rows_max)
-        self._resort()
+            self._sketch = SketchSearch(
+                snapshot, remote_count, may_list_rows=strategy is Strategy.AUTO, items_max=rows_max
+            )
+        self._fall_back_to_digests()
 
     def next_request(self) -> LocateRequest | None:
-        """The next request; None when the result is there.
+        """Return the next request, or None if the search is complete.
 
         Raises:
-            PeerMessageError: the peer leads on and on.
+            PeerMessageError: The search has not converged within ``LOCATE_REQUESTS_MAX`` requests.
+            RuntimeError: The reply to the previous request has not been fed yet.
         """
-        if self._asked is not None:
-            raise RuntimeError("the last request has not been answered")
+        if self._pending_request is not None:
+            raise RuntimeError("a request is still pending; call feed() with its reply first")
         sketch = self._sketch
         request = LocateRequest(
-            None if sketch is None else sketch.request(), self._tree.request_hashes(), self._tree.request_rows()
+            None if sketch is None else sketch.next_request(), self._tree.request_hashes(), self._tree.request_rows()
         )
         if request.symbols is None and request.hashes is None and request.rows is None:
             return None
-        self.requests += 1
-        if self.requests > LOCATE_REQUESTS_MAX:
-            raise PeerMessageError(f"{LOCATE_REQUESTS_MAX} answers have not settled what differs")
-        self._asked = request
+        self.request_count += 1
+        if self.request_count > LOCATE_REQUESTS_MAX:
+            raise PeerMessageError(f"the search for differences did not converge after {LOCATE_REQUESTS_MAX} requests")
+        self._pending_request = request
         return request
 
-    def feed(self, answer: LocateAnswer) -> None:
-        """The answer to the last request.
+    def feed(self, reply: LocateReply) -> None:
+        """Process the reply to the pending request.
 
         Raises:
-            PeerMessageError: it does not fit the request. The search cannot go on.
+            PeerMessageError: The reply does not match the request. The search cannot continue.
+            RuntimeError: No request is pending.
         """
-        request, self._asked = self._asked, None
+        request, self._pending_request = self._pending_request, None
         if request is None:
-            raise RuntimeError("nothing was asked")
+            raise RuntimeError("no request is pending; call next_request() first")
         if request.hashes is not None:
-            if answer.hashes is None:
-                raise PeerMessageError("an answer lacks the hashes that were asked for")
-            self._tree.feed_hashes(answer.hashes, answer.leaves)
+            if reply.hashes is None:
+                raise PeerMessageError("the Locate reply lacks the requested hashes")
+            self._tree.feed_hashes(reply.hashes, reply.leaves)
         if request.rows is not None:
-            if answer.rows is None:
-                raise PeerMessageError("an answer lacks the rows that were asked for")
-            self._tree.feed_rows(answer.rows)
+            if reply.rows is None:
+                raise PeerMessageError("the Locate reply lacks the requested rows")
+            self._tree.feed_rows(reply.rows)
         if request.symbols is not None and self._sketch is not None:
-            if answer.symbols is None or len(answer.symbols) != len(request.symbols):
-                raise PeerMessageError("an answer lacks the symbols that were asked for")
-            self._sketch.feed(answer.symbols)
-            self._after_sketch(self._sketch)
-        self._resort()
+            if reply.symbols is None or len(reply.symbols) != len(request.symbols):
+                raise PeerMessageError(f"the Locate reply lacks the {len(request.symbols)} requested symbols")
+            self._sketch.feed(reply.symbols)
+            self._collect_sketch_results(self._sketch)
+        self._fall_back_to_digests()
 
     @property
     def difference(self) -> Difference:
-        """The rows that differ, complete up to :attr:`complete_to`; digests are 0 where they are not known.
+        """The differing rows, complete up to :attr:`complete_to`. Unknown digests are zero.
 
-        Only token and version are known of the peer's rows, unless these are the same on both sides. So a digest is
-        known of every row by which a winner has to be decided.
+        The digest of a remote row is usually unknown, unless its token and version equal those of the local row. That
+        is the only case in which the digest is needed to choose the winner.
         """
-        parts = [*self._decoded, *self._tree.found]
-        every = Difference.concatenate(parts)
-        order = np.argsort(every.tokens)
+        parts = [*self._sketch_results, *self._tree.results]
+        combined = Difference.concatenate(parts)
+        order = np.argsort(combined.tokens)
         merged = Difference(
-            every.tokens[order], every.local.take(order), every.remote.take(order), np.unique(every.colliding)
+            combined.tokens[order],
+            combined.local.take(order),
+            combined.remote.take(order),
+            np.unique(combined.colliding),
         )
         return merged.up_to(self.complete_to)
 
     @property
     def complete_to(self) -> int:
-        """The last token up to which the result is complete; less than the last one when there was too much."""
+        """The last token up to which the result is complete. It is below ``TOKEN_MAX`` if too many rows differ."""
         complete_to = self._tree.complete_to
         return complete_to if self._sketch is None else min(complete_to, self._sketch.complete_to)
 
     @property
-    def found_by(self) -> dict[Strategy, int]:
-        """Number of rows that each strategy found."""
-        counts = Counter({Strategy.SKETCH: sum(len(part) for part in self._decoded)})
-        counts.update(self._tree.found_by)
+    def rows_by_strategy(self) -> dict[Strategy, int]:
+        """The number of differing rows that each strategy found."""
+        counts = Counter({Strategy.SKETCH: sum(len(part) for part in self._sketch_results)})
+        counts.update(self._tree.rows_by_strategy)
         return {strategy: count for strategy, count in counts.items() if count}
 
     @property
-    def unexplained(self) -> bool:
-        """True if trees differ while all rows are equal: one of them is wrong and must be built anew."""
-        return bool(self._tree.unexplained)
+    def has_inconsistent_tree(self) -> bool:
+        """Whether the trees differ although their rows are equal, in which case one of them must be rebuilt."""
+        return bool(self._tree.inconsistent_nodes)
 
-    def _resort(self) -> None:
-        """Nothing found, though roots differ: rows of equal version and different content, seen by their digests."""
-        sketch_open = self._sketch is not None and not self._sketch.finished
-        if self._last_resort or sketch_open or not self._tree.finished or self.complete_to != TOKEN_MAX:
+    def _fall_back_to_digests(self) -> None:
+        """Compare digests if the search found nothing, because rows with equal versions may differ in content."""
+        is_sketch_active = self._sketch is not None and not self._sketch.is_finished
+        if self._has_tried_fallback or is_sketch_active or not self._tree.is_finished or self.complete_to != TOKEN_MAX:
             return
-        self._last_resort = True
-        if not self.found_by and not self._tree.unexplained:
+        self._has_tried_fallback = True
+        if not self.rows_by_strategy and not self._tree.inconsistent_nodes:
             self._tree.descend(0, np.zeros(1, np.int64), with_digests=True)
 
-    def _after_sketch(self, sketch: SketchSearch) -> None:
-        """Take what the sketches found, and go on in other ways where they do not serve."""
-        for nodes, items in sketch.found:
-            self._believe(nodes, items)
-        for nodes in sketch.listed:
+    def _collect_sketch_results(self, sketch: SketchSearch) -> None:
+        """Collect the items that the sketches decoded, and pass the remaining nodes to the tree search."""
+        for nodes, items in sketch.results:
+            self._accept_items(nodes, items)
+        for nodes in sketch.nodes_to_list:
             self._tree.list_nodes(nodes.bits, nodes.nodes)
-        for nodes in sketch.failed:
+        for nodes in sketch.failed_nodes:
             self._tree.descend(nodes.bits, nodes.nodes)
-        sketch.found, sketch.listed, sketch.failed = [], [], []
+        sketch.results, sketch.nodes_to_list, sketch.failed_nodes = [], [], []
 
-    def _believe(self, nodes: Nodes, items: Items) -> None:
-        """Hold decoded items against the own rows: an own item must be one of them, a remote one must not."""
+    def _accept_items(self, nodes: Nodes, items: Items) -> None:
+        """Accept decoded items if they are consistent with the local rows, and descend into nodes where they are not.
+
+        An item attributed to this replica must exist locally, and an item attributed to the peer must not.
+        """
         if not len(items):
             return
-        own = self._own_rows(nodes, np.unique(items.tokens))
-        held, _ = hashes(own.tokens, own.versions, 0)
-        named, _ = hashes(items.tokens, items.versions, 0)
+        local_rows = self._read_local_rows(nodes, np.unique(items.tokens))
+        local_hashes, _ = hashes(local_rows.tokens, local_rows.versions, 0)
+        item_hashes, _ = hashes(items.tokens, items.versions, 0)
         within = self._snapshot.token_range
-        outside = (items.tokens < np.uint64(within.first)) | (items.tokens > np.uint64(within.last))
-        wrong = (np.isin(named, held) != (items.signs > 0)) | outside
-        if bool(wrong.any()):
-            spoiled = np.unique(nodes_above(items.tokens[wrong], nodes.bits))
-            self._tree.descend(nodes.bits, spoiled)
-            items = items.take(~np.isin(nodes_above(items.tokens, nodes.bits), spoiled))
+        is_outside = (items.tokens < np.uint64(within.first)) | (items.tokens > np.uint64(within.last))
+        is_invalid = (np.isin(item_hashes, local_hashes) != (items.signs > 0)) | is_outside
+        if bool(is_invalid.any()):
+            invalid_nodes = np.unique(nodes_for_tokens(items.tokens[is_invalid], nodes.bits))
+            self._tree.descend(nodes.bits, invalid_nodes)
+            items = items.take(~np.isin(nodes_for_tokens(items.tokens, nodes.bits), invalid_nodes))
             if not len(items):
                 return
-        self._decoded.append(_difference(items, own))
+        self._sketch_results.append(_to_difference(items, local_rows))
 
-    def _own_rows(self, nodes: Nodes, tokens: U64) -> RowDigests:
-        """The own rows at some tokens, by looking each up or, when they are many, by reading their nodes."""
+    def _read_local_rows(self, nodes: Nodes, tokens: U64) -> RowDigests:
+        """Return the local rows at `tokens`, using lookups for a few tokens and a scan of their nodes for many."""
         if len(tokens) * _ROWS_READ_PER_LOOKUP < self._snapshot.tree.root.count:
             ranges = [TokenRange(token, token) for token in tokens.tolist()]
             return RowDigests.concatenate([*self._snapshot.digests(ranges)])
-        ranges = ranges_below(nodes.bits, np.unique(nodes_above(tokens, nodes.bits)), self._snapshot.token_range)
+        ranges = ranges_for_nodes(
+            nodes.bits, np.unique(nodes_for_tokens(tokens, nodes.bits)), self._snapshot.token_range
+        )
         parts = []
         for part in self._snapshot.digests(ranges):
             where = np.minimum(tokens.searchsorted(part.tokens), len(tokens) - 1)
@@ -226,21 +254,25 @@ class Locator:
         return RowDigests.concatenate(parts)
 
 
-def _difference(items: Items, own: RowDigests) -> Difference:
-    """Items as what both sides hold at their tokens. ``own``: all own rows there, and perhaps others."""
-    mine, theirs = items.take(items.signs > 0), items.take(items.signs < 0)
-    theirs = theirs.take(np.argsort(theirs.tokens))
+def _to_difference(items: Items, local: RowDigests) -> Difference:
+    """Convert decoded items to a difference. `local` must include all local rows at their tokens."""
+    local_items, remote_items = items.take(items.signs > 0), items.take(items.signs < 0)
+    remote_items = remote_items.take(np.argsort(remote_items.tokens))
     tokens = np.unique(items.tokens)
-    held, decoded, arrived = (_counts_at(tokens, column) for column in (own.tokens, mine.tokens, theirs.tokens))
-    # An own row that is no difference, beside a row of the peer: the peer has both.
-    shared = (held > 1) | (arrived > 1) | (held > decoded)
-    plain = tokens[~shared]
-    remote = RowDigests(theirs.tokens, theirs.versions, np.zeros((len(theirs), 2), np.uint64))
-    return Difference(plain, States.at(own, plain), States.at(remote, plain), tokens[shared])
+    local_counts, local_item_counts, remote_item_counts = (
+        _count_occurrences(tokens, column) for column in (local.tokens, local_items.tokens, remote_items.tokens)
+    )
+    # A local row that is not an item also exists on the peer, which therefore has two rows at that token.
+    is_colliding = (local_counts > 1) | (remote_item_counts > 1) | (local_counts > local_item_counts)
+    unique_tokens = tokens[~is_colliding]
+    remote = RowDigests(remote_items.tokens, remote_items.versions, np.zeros((len(remote_items), 2), np.uint64))
+    return Difference(
+        unique_tokens, RowStates.at(local, unique_tokens), RowStates.at(remote, unique_tokens), tokens[is_colliding]
+    )
 
 
-def _counts_at(tokens: U64, column: U64) -> Indices:
-    """How often each token (ascending) is in a column of such tokens."""
-    here = tokens.searchsorted(column)
-    here = here[tokens[np.minimum(here, len(tokens) - 1)] == column]
-    return np.bincount(here, minlength=len(tokens))
+def _count_occurrences(tokens: U64, column: U64) -> Indices:
+    """Return how often each of the ascending `tokens` occurs in `column`."""
+    positions = tokens.searchsorted(column)
+    positions = positions[tokens[np.minimum(positions, len(tokens) - 1)] == column]
+    return np.bincount(positions, minlength=len(tokens))

@@ -129,7 +129,7 @@ class History:
     def check_purged(self, tombstones: list[Row]) -> None:
         """No replica that counts as repaired holds an older row: only refusals keep it from coming back."""
         marks = [node.service.peer_service.watermarks["kv"].read() for node in self.made.nodes]
-        floors = deletes.merged(*[one.floors for one in marks])
+        floors = deletes.merge_versions(*[one.purge_watermarks for one in marks])
         for tombstone in tombstones:
             [bucket] = bucket_of(np.array([tombstone.token], np.uint64))
             for node in EVERYBODY:
@@ -154,9 +154,11 @@ class History:
 
     def last_to_know(self, node: int) -> bool:
         """Whether what was purged would be forgotten with this disk."""
-        floors = [deletes.decode_versions(self.store(one).read_metadata(deletes.PURGE_WATERMARK_KEY)) for one in EVERYBODY]
+        floors = [
+            deletes.decode_versions(self.store(one).read_metadata(deletes.PURGE_WATERMARK_KEY)) for one in EVERYBODY
+        ]
         others = [floors[one] for one in EVERYBODY if one != node]
-        return bool((deletes.merged(*others) < floors[node]).any())
+        return bool((deletes.merge_versions(*others) < floors[node]).any())
 
     def check(self) -> None:
         """No disk shows a live row that is older than what this disk has held."""
@@ -177,11 +179,7 @@ class History:
         for _ in EVERYBODY:
             if await self.repair(0) is RepairState.COMPLETED:
                 break
-            refused = [
-                node
-                for node in EVERYBODY
-                if f"{self.made[node].endpoint} may bring deleted rows back" in self.happened[-1]
-            ]
+            refused = [node for node in EVERYBODY if f"{self.made[node].endpoint} is stale" in self.happened[-1]]
             assert refused, self.happened[-1]
             for node in refused:
                 await self.replace(node, MemoryRowStore(), {})
@@ -232,9 +230,9 @@ async def test_a_restored_backup_is_refused_and_told_the_way_out(history: Histor
     state = await history.repair(coordinator)
     assert state in (RepairState.PARTIAL, RepairState.FAILED)
     time = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d\+00:00"
-    refusal = rf"n2:1 may bring deleted rows back: .* repaired since {time}, but tombstones older than {time} were"
+    refusal = rf"n2:1 is stale .* repaired since {time}, but tombstones older than {time} were"
     assert re.search(refusal, history.happened[-1])
-    assert "let repair fill a new one, or repair with --force" in history.happened[-1]
+    assert "--force" in history.happened[-1]
     assert KEYS[0] not in made[0].rows()
     assert KEYS[0] not in made[1].rows()
     await history.heal()
@@ -254,7 +252,9 @@ async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(hi
         for _ in range(3):
             history.advance_time()
             assert await history.repair(node) is RepairState.COMPLETED
-    floors = [deletes.decode_versions(history.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)]
+    floors = [
+        deletes.decode_versions(history.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)
+    ]
     assert all(bool(np.all(one > 0)) for one in floors)
     await history.restore()
     assert await history.repair(1) in (RepairState.PARTIAL, RepairState.FAILED)
@@ -357,7 +357,7 @@ async def test_histories(seed: int) -> None:
 
 async def test_a_planted_bug_is_found(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without refusals, a restored backup brings a deleted row back."""
-    monkeypatch.setattr(deletes, "unclean", lambda _repaired, empty, _floors: np.zeros_like(empty))
+    monkeypatch.setattr(deletes, "find_stale_buckets", lambda _repaired, empty, _floors: np.zeros_like(empty))
     history.write(KEYS[0])
     history.back_up(2)
     history.write(KEYS[0], delete=True)
@@ -415,5 +415,5 @@ async def random_step(history: History, rng: random.Random) -> None:
 def refusable(history: History) -> bool:
     """Whether force would let an unclean replica in: what it brings back is its named risk, not a fault."""
     marks = [node.service.peer_service.watermarks["kv"].read() for node in history.made.nodes]
-    floors = deletes.merged(*[one.floors for one in marks])
+    floors = deletes.merge_versions(*[one.purge_watermarks for one in marks])
     return any(bool((one.repaired < floors).any()) for one in marks)

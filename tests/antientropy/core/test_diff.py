@@ -16,8 +16,8 @@ from antientropy.core import index
 from antientropy.core.diff import by_sketch as sketch_search
 from antientropy.core.diff import by_tree as tree_search
 from antientropy.core.diff import locator as locate
-from antientropy.core.diff.locator import LocateAnswer, LocateRequest, Locator
-from antientropy.core.diff.messages import HashesAnswer, HashesRequest, RowsAnswer, RowsRequest, SymbolsRequest
+from antientropy.core.diff.locator import LocateReply, LocateRequest, Locator
+from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsReply, RowsRequest, SymbolsRequest
 from antientropy.core.index import list_rows
 from antientropy.core.merkle import HashTree
 from antientropy.core.modes import Strategy
@@ -44,10 +44,10 @@ class Replica:
         order = np.lexsort((self.all_rows.versions, self.all_rows.tokens))
         self.all_rows = self.all_rows.take(order)
         tree = HashTree.build(self.all_rows, self.depth)
-        self.tree = tree.cut(self.token_range)
+        self.tree = tree.copy_range(self.token_range)
         self.tree.trim(self.token_range, self.read(tree.edges(self.token_range)))
         bank = SketchBank.build(self.all_rows, self.epoch)
-        self.sketch = bank.restricted(self.token_range, self.read(bank.edges(self.token_range)))
+        self.sketch = bank.restrict_to(self.token_range, self.read(bank.edges(self.token_range)))
 
     def read(self, ranges: Sequence[TokenRange]) -> RowDigests:
         return RowDigests.concatenate([*self.digests(ranges)])
@@ -96,8 +96,8 @@ def search(own: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, *,
     while (request := locator.next_request()) is not None:
         arrived = LocateRequest.decode(request.encode())
         assert request.nbytes == len(arrived.encode())
-        answer = locate.answer(arrived, remote)
-        locator.feed(LocateAnswer.decode(answer.encode(arrived), request))
+        answer = locate.handle_request(arrived, remote)
+        locator.feed(LocateReply.decode(answer.encode(arrived), request))
     return locator
 
 
@@ -113,9 +113,9 @@ def check(own: Replica, remote: Replica, locator: Locator) -> None:
     assert found.local.versions.tolist() == expected.local.versions.tolist()
     assert found.local.digests.tolist() == expected.local.digests.tolist()
     assert found.remote.versions.tolist() == expected.remote.versions.tolist()
-    assert not locator.unexplained
+    assert not locator.has_inconsistent_tree
     assert locator.complete_to == TOKEN_MAX
-    assert sum(locator.found_by.values()) == len(expected)
+    assert sum(locator.rows_by_strategy.values()) == len(expected)
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -158,7 +158,7 @@ def test_equal_versions_with_different_content_are_found_by_their_digests(strate
     locator = search(own, remote, strategy)
     check(own, remote, locator)
     assert (locator.difference.remote.digests != 0).all()
-    assert locator.found_by == {Strategy.DESCENT: conflicts}
+    assert locator.rows_by_strategy == {Strategy.DESCENT: conflicts}
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -237,7 +237,7 @@ def test_passes_end_with_equal_rows(
 ) -> None:
     """Missing and updated rows, conflicts and keys that share tokens, in passes of few rows: each makes progress."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(index, "ROWS_LISTED_PER_ANSWER_MAX", page)
+        patch.setattr(index, "ROWS_LISTED_PER_REPLY_MAX", page)
         mine, theirs = diverged(200, seed, share)
         rng = np.random.default_rng(seed)
         chosen = rng.random(len(theirs)) < conflicts / 200
@@ -249,7 +249,7 @@ def test_passes_end_with_equal_rows(
             if own.tree.root == remote.tree.root:
                 break
             locator = search(own, remote, strategy, rows_max=rows_max)
-            assert not locator.unexplained
+            assert not locator.has_inconsistent_tree
             found = locator.difference
             assert len(found)
             mine, theirs = repaired(own.all_rows, remote.all_rows, found)
@@ -260,8 +260,8 @@ def test_passes_end_with_equal_rows(
 @pytest.mark.parametrize("here", [0, 5, 39, 40])
 def test_a_token_of_more_rows_than_a_list_holds(strategy: Strategy, here: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """40 rows there, of which the first ones are here, or all but one that is another; and a conflict beside them."""
-    monkeypatch.setattr(index, "ROWS_LISTED_PER_ANSWER_MAX", 10)
-    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_ANSWER_MAX", 10)
+    monkeypatch.setattr(index, "ROWS_LISTED_PER_REPLY_MAX", 10)
+    monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_REPLY_MAX", 10)
     rows = random_rows(300, 1)
     some = random_rows(40, 2)
     crowd = RowDigests(np.full(40, rows.tokens[7] + np.uint64(1)), np.sort(some.versions), some.digests)
@@ -278,12 +278,12 @@ def test_a_token_of_more_rows_than_a_list_holds(strategy: Strategy, here: int, m
 
 def test_the_strategy_is_chosen_by_bytes() -> None:
     few, many = diverged(20_000, 1, 0.01), diverged(20_000, 2, 0.95)
-    assert set(search(Replica(few[0]), Replica(few[1])).found_by) == {Strategy.SKETCH}
-    assert set(search(Replica(many[0]), Replica(many[1])).found_by) == {Strategy.ROWS}
+    assert set(search(Replica(few[0]), Replica(few[1])).rows_by_strategy) == {Strategy.SKETCH}
+    assert set(search(Replica(many[0]), Replica(many[1])).rows_by_strategy) == {Strategy.ROWS}
     # All differences in one bucket: its rows are listed, the other buckets are done by sketches.
     rows = random_rows(60_000, 3)
     hole = rows.take(rows.tokens >> np.uint64(56) != 9)
-    assert Strategy.ROWS in search(Replica(rows), Replica(hole)).found_by
+    assert Strategy.ROWS in search(Replica(rows), Replica(hole)).rows_by_strategy
 
 
 def test_a_tree_that_lies_is_told() -> None:
@@ -292,7 +292,7 @@ def test_a_tree_that_lies_is_told() -> None:
     remote.tree = HashTree.build(updated(rows, slice(4, 5), 0))
     for strategy in STRATEGIES:
         locator = search(own, remote, strategy)
-        assert locator.unexplained
+        assert locator.has_inconsistent_tree
         assert not len(locator.difference)
 
 
@@ -311,12 +311,12 @@ def test_symbols_of_noise_end_in_other_ways(strategy: Strategy, monkeypatch: pyt
     own, remote = (Replica(rows) for rows in diverged(2_000, 5, 0.05))
     locator = Locator(own, remote_count=remote.tree.root.count, strategy=strategy)
     while (request := locator.next_request()) is not None:
-        answer = locate.answer(request, remote)
+        answer = locate.handle_request(request, remote)
         if answer.symbols is not None:
-            answer = replace(answer, symbols=noise(len(answer.symbols), locator.requests))
+            answer = replace(answer, symbols=noise(len(answer.symbols), locator.request_count))
         locator.feed(answer)
     assert outcome(locator.difference) == outcome(difference(own.rows, remote.rows))
-    assert locator.requests < 100
+    assert locator.request_count < 100
 
 
 @pytest.mark.parametrize("lie", ["an own row that is none", "a remote row that is an own one"])
@@ -326,30 +326,30 @@ def test_items_that_cannot_be_are_not_believed(lie: str) -> None:
     forged = remote.sketch.copy()
     if lie == "an own row that is none":
         stranger = random_rows(1, 99)
-        forged.fold(stranger.tokens, stranger.versions, np.array([-1], np.int8))
+        forged.apply_changes(stranger.tokens, stranger.versions, np.array([-1], np.int8))
     else:
         common = own.all_rows.take(~np.isin(own.all_rows.tokens, difference(own.rows, remote.rows).tokens))
-        forged.fold(common.tokens[:1], common.versions[:1], np.array([1], np.int8))
+        forged.apply_changes(common.tokens[:1], common.versions[:1], np.array([1], np.int8))
     liar = replace(remote)
     liar.sketch = forged
     locator = Locator(own, remote_count=remote.tree.root.count)
     while (request := locator.next_request()) is not None:
-        locator.feed(locate.answer(request, liar))
+        locator.feed(locate.handle_request(request, liar))
     assert outcome(locator.difference) == outcome(difference(own.rows, remote.rows))
-    assert Strategy.DESCENT in locator.found_by
+    assert Strategy.DESCENT in locator.rows_by_strategy
 
 
 @pytest.mark.parametrize("check_bits", [0, 2, 5, 8])
 def test_checks_that_fit_by_chance_never_make_a_wrong_result(check_bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Marks cut to a few bits: mixtures are taken for items all the time, the result is the same."""
-    monkeypatch.setattr(sketch_search, "MARK_MASK", np.uint64(2 ** (16 + check_bits) - 1))
+    monkeypatch.setattr(sketch_search, "CHECKSUM_MASK", np.uint64(2 ** (16 + check_bits) - 1))
     monkeypatch.setattr(sketch_search, "SYMBOLS_PER_SKETCH_MAX", 300)
     ways: set[Strategy] = set()
     for seed in range(12):
         own, remote = (Replica(rows) for rows in diverged(1_500, seed, 0.03))
         locator = search(own, remote, Strategy.SKETCH)
         check(own, remote, locator)
-        ways |= set(locator.found_by)
+        ways |= set(locator.rows_by_strategy)
     assert Strategy.DESCENT in ways or check_bits > 2
 
 
@@ -357,43 +357,43 @@ def test_hashes_that_always_differ_come_to_an_end() -> None:
     own = remote = Replica(random_rows(3_000, 1), depth=3)
     locator = Locator(own, remote_count=3_000, strategy=Strategy.DESCENT)
     while (request := locator.next_request()) is not None:
-        answer = locate.answer(request, remote)
+        answer = locate.handle_request(request, remote)
         if answer.hashes is not None and request.hashes is not None:
             level, count = request.hashes.level, len(request.hashes.nodes)
             hashes = np.random.default_rng(1).integers(0, 2**32, (count * 16 * (level < 2), 16), dtype=np.uint32)
             page = list_rows(remote, 4 * level, request.hashes.nodes, 0)
-            answer = LocateAnswer(
-                hashes=HashesAnswer(3, np.full(count, 0xFFFF, np.uint16), hashes),
-                leaves=None if level < 2 else RowsAnswer(page.rows, page.last),
+            answer = LocateReply(
+                hashes=HashesReply(3, np.full(count, 0xFFFF, np.uint16), hashes),
+                leaves=None if level < 2 else RowsReply(page.rows, page.last),
             )
         locator.feed(answer)
-    assert locator.unexplained
+    assert locator.has_inconsistent_tree
     assert not len(locator.difference)
 
 
 def test_a_peer_that_leads_on_for_ever_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locate, "LOCATE_REQUESTS_MAX", 3)
     own, remote = (Replica(rows) for rows in diverged(3_000, 1, 0.3))
-    with pytest.raises(PeerMessageError, match="3 answers"):
+    with pytest.raises(PeerMessageError, match="3 requests"):
         search(own, remote, Strategy.SKETCH)
 
 
-def first_request(strategy: Strategy) -> tuple[Locator, LocateRequest, LocateAnswer]:
+def first_request(strategy: Strategy) -> tuple[Locator, LocateRequest, LocateReply]:
     own, remote = (Replica(rows) for rows in diverged(3_000, 1, 0.1))
     locator = Locator(own, remote_count=remote.tree.root.count, strategy=strategy)
     request = locator.next_request()
     assert request is not None
-    return locator, request, locate.answer(request, remote)
+    return locator, request, locate.handle_request(request, remote)
 
 
 def test_answers_that_do_not_fit_are_refused() -> None:
     for strategy in STRATEGIES:
         locator, _, _ = first_request(strategy)
         with pytest.raises(PeerMessageError, match="lacks"):
-            locator.feed(LocateAnswer())
+            locator.feed(LocateReply())
     locator, _, _ = first_request(Strategy.SKETCH)
     with pytest.raises(PeerMessageError, match="lacks"):
-        locator.feed(LocateAnswer(symbols=Symbols.zero(2)))
+        locator.feed(LocateReply(symbols=Symbols.zero(2)))
     locator, _, answer = first_request(Strategy.DESCENT)
     assert answer.hashes is not None
     with pytest.raises(PeerMessageError, match="number of hashes"):
@@ -416,7 +416,7 @@ def test_rows_that_were_not_asked_for_are_refused(tokens: list[int], last: int, 
     count = len(tokens)
     rows = RowDigests(np.array(tokens, np.uint64), np.zeros(count, np.uint64), np.zeros((count, 2), np.uint64))
     with pytest.raises(PeerMessageError, match=match):
-        search_of_tree.feed_rows(RowsAnswer(rows, last))
+        search_of_tree.feed_rows(RowsReply(rows, last))
 
 
 REQUESTS = [
@@ -450,7 +450,7 @@ def test_a_request_cut_short_or_too_long_is_refused(request_: LocateRequest) -> 
     for end in range(len(data)):
         with pytest.raises(PeerMessageError):
             LocateRequest.decode(data[:end])
-    with pytest.raises(PeerMessageError, match="at its end"):
+    with pytest.raises(PeerMessageError, match="trailing"):
         LocateRequest.decode(data + b"\0")
 
 
@@ -463,10 +463,10 @@ def test_any_bytes_are_a_good_request_or_refused(data: bytes) -> None:
         return
     remote = Replica(random_rows(20, 1))
     try:
-        answer = locate.answer(request, remote)
+        answer = locate.handle_request(request, remote)
     except PeerMessageError:
         return
-    assert LocateAnswer.decode(answer.encode(request), request).encode(request) == answer.encode(request)
+    assert LocateReply.decode(answer.encode(request), request).encode(request) == answer.encode(request)
 
 
 @given(st.integers(0, 2), st.data())
@@ -480,11 +480,11 @@ def test_any_damaged_answer_is_a_good_one_or_refused(which: int, data: st.DataOb
         request = locator.next_request()
         if request is None:
             break
-        good = bytearray(locate.answer(request, remote).encode(request))
+        good = bytearray(locate.handle_request(request, remote).encode(request))
         for _ in range(data.draw(st.integers(0, 2))):
             good[data.draw(st.integers(0, len(good) - 1))] = data.draw(st.integers(0, 255))
         try:
-            locator.feed(LocateAnswer.decode(bytes(good), request))
+            locator.feed(LocateReply.decode(bytes(good), request))
         except PeerMessageError:
             return
 
@@ -526,5 +526,5 @@ def test_one_row_is_usually_found_with_one_request(kind: str) -> None:
         }[kind]
         locator = search(Replica(own), Replica(remote))
         check(Replica(own), Replica(remote), locator)
-        asked += locator.requests
+        asked += locator.request_count
     assert asked <= 100 if kind.startswith("older") else asked == 60

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.merkle import EMPTY_ROOT, HashTree, depth_for, outgrown
+from antientropy.core.merkle import EMPTY_ROOT, HashTree, choose_depth, is_too_shallow
 from antientropy.core.rows import Changes, Row, RowDigests
-from antientropy.core.tokens import TOKEN_MAX, TokenRange, covering, node_range, ranges_below
+from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range, node_span, ranges_for_nodes
 
 rows_strategy = st.lists(
     st.builds(
@@ -27,7 +27,9 @@ depths = st.integers(1, 4)
 
 
 def columns(rows: list[Row]) -> RowDigests:
-    return RowDigests.of([row.token for row in rows], [row.version for row in rows], [row.digest for row in rows])
+    return RowDigests.from_lists(
+        [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
+    )
 
 
 def ordered(rows: list[Row]) -> RowDigests:
@@ -39,7 +41,7 @@ def test_equal_rows_in_any_order_make_equal_trees(rows: list[Row], depth: int, r
     shuffled = list(rows)
     random.shuffle(shuffled)
     one, other = HashTree.build(columns(rows), depth), HashTree.build(columns(shuffled), depth)
-    assert one.same_as(other)
+    assert one.equals(other)
     assert one.root == other.root
     assert one.root.count == len(rows)
 
@@ -73,7 +75,7 @@ def test_trees_of_unequal_depth_agree_on_the_levels_that_both_have(
     rows: list[Row], depth: int, other_depth: int
 ) -> None:
     one, other = HashTree.build(columns(rows), depth), HashTree.build(columns(rows), other_depth)
-    assert one.same_as(other)
+    assert one.equals(other)
     for level in range(min(depth, other_depth) + 1):
         assert (one.node_hashes(level) == other.node_hashes(level)).all()
 
@@ -90,26 +92,26 @@ def test_an_incremental_tree_equals_one_built_from_scratch(
     for number, (key, version) in enumerate(writes):
         new, old = Row(key, version, b"%d" % number), rows.get(key)
         if old is not None:
-            log.append(Changes.went(columns([old])))
-        log.append(Changes.came(columns([new])))
+            log.append(Changes.from_removed(columns([old])))
+        log.append(Changes.from_added(columns([new])))
         rows[key] = new
         if number % 17 == 0:
             fold(tree, Changes.concatenate(log))
             log = []
     fold(tree, Changes.concatenate(log))
-    assert tree.same_as(HashTree.build(columns(list(rows.values())), depth, epoch=epoch))
+    assert tree.equals(HashTree.build(columns(list(rows.values())), depth, epoch=epoch))
 
 
 def fold(tree: HashTree, changes: Changes) -> None:
-    tree.fold(changes.tokens, changes.digests, changes.signs)
+    tree.apply_changes(changes.tokens, changes.digests, changes.signs)
 
 
 def test_emptied_tree_is_an_empty_tree() -> None:
     rows = columns([Row(b"k", 1, b"v")])
     tree = HashTree(3)
-    fold(tree, Changes.concatenate([Changes.came(rows), Changes.went(rows)]))
+    fold(tree, Changes.concatenate([Changes.from_added(rows), Changes.from_removed(rows)]))
     assert tree.root == EMPTY_ROOT
-    assert tree.same_as(HashTree(3))
+    assert tree.equals(HashTree(3))
 
 
 @given(rows_strategy, depths, st.integers(0, TOKEN_MAX), st.integers(0, TOKEN_MAX))
@@ -121,9 +123,9 @@ def test_a_tree_restricted_to_a_range_is_the_tree_of_its_rows(
     edges = tree.edges(token_range)
     edge_rows = ordered([row for row in rows if any(part.contains(row.token) for part in edges)])
     expected = HashTree.build(columns([row for row in rows if token_range.contains(row.token)]), depth)
-    cut = tree.cut(token_range)
+    cut = tree.copy_range(token_range)
     cut.trim(token_range, edge_rows)
-    assert cut.same_as(expected)
+    assert cut.equals(expected)
     assert len(edges) <= 2
 
 
@@ -131,7 +133,7 @@ def test_a_copy_does_not_follow_its_source() -> None:
     tree = HashTree(2)
     copy = tree.copy()
     row = Row(b"k", 1, b"v")
-    tree.fold(*_change(row))
+    tree.apply_changes(*_change(row))
     assert copy.root == EMPTY_ROOT
     assert tree.root.digest == hashing.digest_bytes(hashing.epoch_digests(columns([row]).digests, 0))
 
@@ -144,8 +146,8 @@ def _change(row: Row) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 def test_rows_that_cancel_in_the_digest_are_seen_by_the_count() -> None:
     row = Row(b"k", 1, b"v")
     tree = HashTree(2)
-    tree.fold(*_change(row))
-    tree.fold(*_change(row))
+    tree.apply_changes(*_change(row))
+    tree.apply_changes(*_change(row))
     assert tree.root.digest == hashing.EMPTY_DIGEST
     assert tree.root != EMPTY_ROOT
     assert (tree.node_hashes(1) != HashTree(2).node_hashes(1)).sum() == 1
@@ -164,11 +166,11 @@ def test_node_hashes_are_not_linear() -> None:
 
 
 def test_depth_grows_with_rows_up_to_five() -> None:
-    assert [depth_for(count) for count in (0, 512, 513, 8_192, 8_193, 131_072, 2_097_152, 2_097_153, 10**9)] == [
+    assert [choose_depth(count) for count in (0, 512, 513, 8_192, 8_193, 131_072, 2_097_152, 2_097_153, 10**9)] == [
         1, 1, 2, 2, 3, 3, 4, 5, 5,
     ]  # fmt: skip
-    assert [outgrown(depth, 10**9) for depth in (1, 4, 5)] == [True, True, False]
-    assert not outgrown(2, 128 * 256)
+    assert [is_too_shallow(depth, 10**9) for depth in (1, 4, 5)] == [True, True, False]
+    assert not is_too_shallow(2, 128 * 256)
 
 
 @pytest.mark.parametrize("depth", [0, 6, -1])
@@ -182,25 +184,25 @@ def test_impossible_depth(depth: int) -> None:
 
 @given(st.integers(0, TOKEN_MAX), st.integers(0, 5))
 def test_nodes_lie_on_the_token_line(token: int, level: int) -> None:
-    node = covering(TokenRange(token, token), level)[0]
+    node = node_span(TokenRange(token, token), level)[0]
     assert node_range(level, node).contains(token)
 
 
 def test_neighbouring_nodes_make_one_range() -> None:
     indices = np.array([0, 1, 2, 7, 15], np.int64)
     within = TokenRange(5, TOKEN_MAX - 1)
-    assert ranges_below(4, indices, within) == [
+    assert ranges_for_nodes(4, indices, within) == [
         TokenRange(5, node_range(1, 2).last),
         node_range(1, 7),
         TokenRange(node_range(1, 15).first, TOKEN_MAX - 1),
     ]
-    assert ranges_below(4, np.empty(0, np.int64), within) == []
-    assert ranges_below(4, indices[:1], TokenRange(TOKEN_MAX, TOKEN_MAX)) == []
+    assert ranges_for_nodes(4, np.empty(0, np.int64), within) == []
+    assert ranges_for_nodes(4, indices[:1], TokenRange(TOKEN_MAX, TOKEN_MAX)) == []
 
 
 @pytest.mark.parametrize(("first", "last"), [(2, 1), (-1, 5), (0, 2**64)])
 def test_impossible_ranges(first: int, last: int) -> None:
-    with pytest.raises(ValueError, match="not a token range"):
+    with pytest.raises(ValueError, match="invalid token range"):
         TokenRange(first, last)
 
 

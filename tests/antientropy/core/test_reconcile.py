@@ -26,12 +26,12 @@ crowd = st.lists(
 
 def columns(rows: dict[int, State]) -> RowDigests:
     tokens = sorted(rows)
-    return RowDigests.of(tokens, [rows[token][0] for token in tokens], [rows[token][1] for token in tokens])
+    return RowDigests.from_lists(tokens, [rows[token][0] for token in tokens], [rows[token][1] for token in tokens])
 
 
 def rows_of(rows: list[tuple[int, int, bytes]]) -> RowDigests:
     rows = sorted(rows, key=lambda row: row[0])
-    return RowDigests.of([row[0] for row in rows], [row[1] for row in rows], [row[2] for row in rows])
+    return RowDigests.from_lists([row[0] for row in rows], [row[1] for row in rows], [row[2] for row in rows])
 
 
 @given(replica, replica)
@@ -63,7 +63,7 @@ def test_a_difference_that_was_not_changed_is_recognised() -> None:
     one, two = (1, b"\x01" * 16), (2, b"\x02" * 16)
     before = difference(columns({1: one, 2: one, 3: one}), columns({1: two, 2: two}))
     after = difference(columns({1: one, 2: two, 3: one}), columns({1: two, 3: two}))
-    assert before.repeated_in(after).tolist() == [1]
+    assert before.unchanged_in(after).tolist() == [1]
     assert before.up_to(1).tokens.tolist() == [1]
     assert before.without(np.array([1, 3], np.uint64)).tokens.tolist() == [2]
     assert Difference.concatenate([before.up_to(1), before.without(before.up_to(1).tokens)]).tokens.tolist() == [

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from antientropy.core.diff.by_sketch import SketchDecoder
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import (
-    SYMBOLS_KEPT,
+    PRECOMPUTED_SYMBOLS,
     Indices,
     SketchBank,
     Symbols,
+    compute_symbols,
     symbol_bytes,
-    symbols_of,
     walk,
-    walk_at_once,
+    walk_all,
 )
 from antientropy.core.tokens import TokenRange, bucket_of
 
@@ -32,7 +32,7 @@ def equal(one: Symbols, other: Symbols) -> bool:
     return bool(
         (one.tokens == other.tokens).all()
         and (one.versions == other.versions).all()
-        and (one.marks == other.marks).all()
+        and (one.checksums == other.checksums).all()
     )
 
 
@@ -49,9 +49,9 @@ def found(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
 
 def test_symbol_i_holds_an_item_with_probability_1_over_1_plus_half_i() -> None:
     rows = rows_of(100_000)
-    counts = symbols_of(
+    counts = compute_symbols(
         rows.tokens, rows.versions, groups=np.zeros(100_000, np.int64), firsts=indices(0), lasts=indices(40), epoch=0
-    ).marks.astype(np.uint16)
+    ).checksums.astype(np.uint16)
     shares = 2 / (np.arange(40) + 2)
     expected = 100_000 * shares
     # Six standard deviations of a binomial; the count is known modulo 2**16.
@@ -65,7 +65,7 @@ def test_few_items_walk_through_the_symbols_as_many_do(items: int) -> None:
     together = sorted(
         (at, index) for some, indices in walk(seeds, 5_000) for at, index in zip(some, indices, strict=True)
     )
-    assert sorted(zip(*walk_at_once(seeds, 5_000), strict=True)) == together
+    assert sorted(zip(*walk_all(seeds, 5_000), strict=True)) == together
 
 
 def test_a_bank_is_the_same_however_it_came_about() -> None:
@@ -75,19 +75,19 @@ def test_a_bank_is_the_same_however_it_came_about() -> None:
     order = np.random.default_rng(3).permutation(3_000)
     for start in range(0, 3_000, 700):
         some = order[start : start + 700]
-        folded.fold(rows.tokens[some], rows.versions[some], np.ones(len(some), np.int8))
-    assert folded.same_as(whole)
+        folded.apply_changes(rows.tokens[some], rows.versions[some], np.ones(len(some), np.int8))
+    assert folded.equals(whole)
     extra = rows_of(500, seed=9)
     both = folded.copy()
-    both.fold(extra.tokens, extra.versions, np.ones(500, np.int8))
-    assert not both.same_as(whole)
-    both.fold(extra.tokens, extra.versions, np.full(500, -1, np.int8))
-    assert both.same_as(whole)
-    assert folded.same_as(whole)
-    assert not SketchBank.build(rows, 8).same_as(whole)
-    assert SketchBank.from_bytes(whole.to_bytes(), 7).same_as(whole)
+    both.apply_changes(extra.tokens, extra.versions, np.ones(500, np.int8))
+    assert not both.equals(whole)
+    both.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
+    assert both.equals(whole)
+    assert folded.equals(whole)
+    assert not SketchBank.build(rows, 8).equals(whole)
+    assert SketchBank.from_bytes(whole.to_bytes(), 7).equals(whole)
     assert whole.nbytes == len(whole.to_bytes())
-    with pytest.raises(ValueError, match="no sketch bank"):
+    with pytest.raises(ValueError, match="invalid sketch bank"):
         SketchBank.from_bytes(whole.to_bytes()[1:], 7)
 
 
@@ -100,7 +100,7 @@ def test_the_sketch_of_a_node_is_that_of_its_rows(bits: int) -> None:
     keep = np.isin(groups, nodes)
     firsts = np.arange(len(nodes)) * 7
     lasts = firsts + 30
-    direct = symbols_of(
+    direct = compute_symbols(
         rows.tokens[keep],
         rows.versions[keep],
         groups=np.searchsorted(nodes, groups[keep]),
@@ -113,19 +113,19 @@ def test_the_sketch_of_a_node_is_that_of_its_rows(bits: int) -> None:
     data = kept.encode(bits)
     assert len(data) == len(kept) * symbol_bytes(bits)
     assert Symbols.decode(data, len(kept), bits).encode(bits) == data
-    with pytest.raises(ValueError, match="are not"):
+    with pytest.raises(ValueError, match="expected"):
         Symbols.decode(data, len(kept) + 1, bits)
 
 
 @pytest.mark.parametrize(
     ("bits", "nodes", "firsts", "lasts"),
     [(9, [0], [0], [1]), (-1, [0], [0], [1]), (3, [8], [0], [1]), (0, [-1], [0], [1]),
-     (0, [0], [0], [SYMBOLS_KEPT + 1]), (0, [0], [2], [1]), (0, [0], [-1], [1])],
+     (0, [0], [0], [PRECOMPUTED_SYMBOLS + 1]), (0, [0], [2], [1]), (0, [0], [-1], [1])],
 )  # fmt: skip
 def test_symbols_that_are_not_kept_are_refused(
     bits: int, nodes: list[int], firsts: list[int], lasts: list[int]
 ) -> None:
-    with pytest.raises(ValueError, match=r"no nodes|beyond"):
+    with pytest.raises(ValueError, match=r"invalid (nodes|symbol range)"):
         SketchBank(1).symbols(bits, indices(*nodes), indices(*firsts), indices(*lasts))
 
 
@@ -142,9 +142,9 @@ def test_a_bank_restricted_to_a_range_is_that_of_its_rows(one: int, other: int) 
 
     bank = SketchBank.build(rows, 1)
     before = bank.copy()
-    restricted = bank.restricted(token_range, RowDigests.concatenate([within(part) for part in edges]))
-    assert restricted.same_as(SketchBank.build(within(token_range), 1))
-    assert bank.same_as(before)
+    restricted = bank.restrict_to(token_range, RowDigests.concatenate([within(part) for part in edges]))
+    assert restricted.equals(SketchBank.build(within(token_range), 1))
+    assert bank.equals(before)
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60), st.integers(0, 60), st.integers(0, 8))
@@ -157,7 +157,7 @@ def test_any_difference_is_decoded_by_symbols_that_come_in_pieces(seed: int, min
 
     def side(rows: RowDigests, first: int, last: int) -> Symbols:
         every = RowDigests.concatenate([common, rows])
-        return symbols_of(
+        return compute_symbols(
             every.tokens,
             every.versions,
             groups=(bucket_of(every.tokens) >> (8 - bits)).astype(np.int64),
@@ -168,12 +168,12 @@ def test_any_difference_is_decoded_by_symbols_that_come_in_pieces(seed: int, min
 
     decoder = SketchDecoder(bits, nodes, seed % 3)
     first = 0
-    while not decoder.done.all():
+    while not decoder.is_decoded.all():
         last = first + int(rng.integers(1, 20))
         assert last < 2_000
         there = side(remote, first, last).encode(bits)
         difference = side(own, first, last).minus(Symbols.decode(there, count * (last - first), bits))
-        left = np.flatnonzero(~decoder.done)
+        left = np.flatnonzero(~decoder.is_decoded)
         cells = (left[:, None] * (last - first) + np.arange(last - first)).ravel()
         decoder.add(left, np.full(len(left), last - first), difference.take(cells))
         first = last
@@ -183,32 +183,32 @@ def test_any_difference_is_decoded_by_symbols_that_come_in_pieces(seed: int, min
         for token, version in zip(rows.tokens.tolist(), rows.versions.tolist(), strict=True)
     }
     assert found(decoder) == expected
-    assert not decoder.failed.any()
+    assert not decoder.has_failed.any()
 
 
 def test_estimates_are_near_whatever_the_number() -> None:
     for count in (300, 3_000, 30_000):
         rows = rows_of(count)
         signs = np.where(np.arange(count) % 3 == 0, 1, -1)
-        symbols = symbols_of(
+        symbols = compute_symbols(
             rows.tokens, rows.versions, groups=np.zeros(count, np.int64), firsts=indices(0), lasts=indices(100),
             epoch=1, signs=signs,
         )  # fmt: skip
         decoder = SketchDecoder(0, indices(0), 1)
         decoder.add(indices(0), indices(100), symbols)
-        assert not decoder.done[0]
+        assert not decoder.is_decoded[0]
         assert 0.4 * count < decoder.estimates()[0] < 2.0 * count
 
 
 def test_a_row_that_is_there_twice_does_not_vanish() -> None:
     rows = rows_of(1)
     twice = RowDigests.concatenate([rows, rows])
-    symbols = symbols_of(
+    symbols = compute_symbols(
         twice.tokens, twice.versions, groups=np.zeros(2, np.int64), firsts=indices(0), lasts=indices(50), epoch=1
     )
     decoder = SketchDecoder(0, indices(0), 1)
     decoder.add(indices(0), indices(50), symbols)
-    assert not decoder.done[0]
+    assert not decoder.is_decoded[0]
     assert len(decoder.items) == 0
 
 
@@ -222,7 +222,7 @@ def test_noise_is_never_done_and_costs_bounded_work() -> None:
     decoder = SketchDecoder(4, np.arange(16), 1)
     for _ in range(5):
         decoder.add(np.arange(16), np.full(16, 200), random_symbols(3_200, 1))
-    assert not decoder.done.any()
+    assert not decoder.is_decoded.any()
     assert len(decoder.items) <= 16 * 1_000
 
 
@@ -230,7 +230,7 @@ def test_more_items_than_symbols_fail_the_sketch() -> None:
     """A peer that puts a different item of its own into every symbol, again and again."""
     rows = rows_of(50)
     single = [
-        symbols_of(
+        compute_symbols(
             rows.tokens[i : i + 1], rows.versions[i : i + 1], groups=indices(0), firsts=indices(0), lasts=indices(1),
             epoch=1,
         )
@@ -239,39 +239,41 @@ def test_more_items_than_symbols_fail_the_sketch() -> None:
     forged = Symbols(
         np.concatenate([one.tokens for one in single]),
         np.concatenate([one.versions for one in single]),
-        np.concatenate([one.marks for one in single]),
+        np.concatenate([one.checksums for one in single]),
     )
     decoder = SketchDecoder(0, indices(0), 1)
     for _ in range(20):
         decoder.add(indices(0), indices(50), forged)
-        if decoder.failed[0]:
+        if decoder.has_failed[0]:
             break
-    assert not decoder.done[0]
+    assert not decoder.is_decoded[0]
     assert len(decoder.items) <= decoder.lengths[0]
 
 
 def test_an_item_of_another_node_is_no_item() -> None:
     rows = rows_of(1, first=0, last=2**56)
-    symbols = symbols_of(rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(4), epoch=1)
+    symbols = compute_symbols(
+        rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(4), epoch=1
+    )
     for bits, node in ((8, 3), (3, 1)):
         decoder = SketchDecoder(bits, indices(node), 1)
         decoder.add(indices(0), indices(4), symbols)
-        assert not decoder.done[0]
+        assert not decoder.is_decoded[0]
         assert not len(decoder.items)
 
 
 def test_an_item_that_is_on_both_sides_at_once_fails_the_sketch() -> None:
     """Symbols that lay bare an item, and later its opposite, add up to nothing, but prove nothing."""
     rows = rows_of(1)
-    one = symbols_of(rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(1), epoch=1)
+    one = compute_symbols(rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(1), epoch=1)
     decoder = SketchDecoder(0, indices(0, 0), 1)
     decoder.add(indices(0), indices(2), Symbols(
         np.concatenate((one.tokens, -one.tokens)), np.concatenate((one.versions, -one.versions)),
-        np.concatenate((one.marks, -one.marks)),
+        np.concatenate((one.checksums, -one.checksums)),
     ))  # fmt: skip
-    assert not decoder.done[0]
+    assert not decoder.is_decoded[0]
 
 
 def test_a_wrong_number_of_symbols_is_refused() -> None:
-    with pytest.raises(ValueError, match="asked for"):
+    with pytest.raises(ValueError, match="expected"):
         SketchDecoder(0, indices(0), 1).add(indices(0), indices(2), Symbols.zero(3))

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from antientropy import Row, RowDigests
-from antientropy.core.sync_plan import Difference, RepairPlan, States, difference, plan_repair
+from antientropy.core.sync_plan import Difference, RepairPlan, RowStates, difference, plan_repair
 
 Replica = dict[int, tuple[int, int]]
 
@@ -17,7 +17,7 @@ Replica = dict[int, tuple[int, int]]
 def digests_of(rows: Replica) -> RowDigests:
     """Token -> (version, content) as columns."""
     tokens = sorted(rows)
-    return RowDigests.of(
+    return RowDigests.from_lists(
         tokens, [rows[token][0] for token in tokens], [bytes([rows[token][1] + 1] * 16) for token in tokens]
     )
 
@@ -26,8 +26,8 @@ def without_digests(one: Difference) -> Difference:
     """As sketches find it: rows of equal version are not seen, digests are not known."""
     keep = (one.local.present != one.remote.present) | (one.local.versions != one.remote.versions)
 
-    def blank(states: States) -> States:
-        return States(states.present, states.versions, np.zeros_like(states.digests))
+    def blank(states: RowStates) -> RowStates:
+        return RowStates(states.present, states.versions, np.zeros_like(states.digests))
 
     return Difference(
         one.tokens[keep], blank(one.local.take(keep)), blank(one.remote.take(keep)), np.empty(0, np.uint64)
@@ -81,7 +81,7 @@ def test_unknown_digests_never_move_a_row_that_is_there(replicas: list[Replica],
         if sketched[number] and len(sketch):
             blind.append(number)
         found.append(sketch if number in blind else full)
-    plan = plan_repair(found, blind=blind)
+    plan = plan_repair(found, without_digests=blind)
     for transfer in plan.transfers:
         for token in transfer.tokens.tolist():
             given, held = replicas[transfer.source].get(token), replicas[transfer.target].get(token)
@@ -110,7 +110,9 @@ def test_broken_links_carry_nothing_and_a_second_pass_finishes(
 ) -> None:
     state = replicas
     for _ in range(2):
-        plan = plan_repair([difference(digests_of(state[0]), digests_of(one)) for one in state[1:]], broken=broken)
+        plan = plan_repair(
+            [difference(digests_of(state[0]), digests_of(one)) for one in state[1:]], broken_links=broken
+        )
         assert not {(one.source, one.target) for one in plan.transfers} & broken
         state = carried_out(plan, state)
     assert all(one == state[0] for one in state)
@@ -131,8 +133,8 @@ def test_holders_take_turns() -> None:
 
 def test_tokens_that_keys_share_are_set_apart_in_every_pair() -> None:
     rows = [Row(b"a", 1, b""), Row(b"b", 2, b"")]
-    shared = RowDigests.of([7, 7], [1, 2], [row.digest for row in rows])
-    single = RowDigests.of([7], [2], [rows[1].digest])
+    shared = RowDigests.from_lists([7, 7], [1, 2], [row.digest for row in rows])
+    single = RowDigests.from_lists([7], [2], [rows[1].digest])
     empty = RowDigests.empty()
     plan = plan_repair([difference(empty, shared), difference(empty, single)])
     assert plan.copies == 0
@@ -144,7 +146,7 @@ def test_tokens_that_keys_share_are_set_apart_in_every_pair() -> None:
 
 def test_only_keeps_what_it_is_told() -> None:
     plan = plan_repair([difference(digests_of({1: (1, 1), 2: (1, 1)}), digests_of({3: (2, 1)}))])
-    part = plan.only(plan.tokens != np.uint64(2))
+    part = plan.select(plan.tokens != np.uint64(2))
     assert part.tokens.tolist() == [1, 3]
     assert [(one.source, one.target, one.tokens.tolist()) for one in part.transfers] == [(1, 0, [3]), (0, 1, [1])]
     assert plan_repair([]).is_idle

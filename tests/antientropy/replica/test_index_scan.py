@@ -73,9 +73,9 @@ def check(replica: Replica) -> None:
     snapshot = replica.snapshot(FULL)
     expected = Index.empty(snapshot.tree.depth, snapshot.epoch)
     for part in snapshot.digests([FULL]):
-        expected.fold_rows(part)
+        expected.add_rows(part)
     assert snapshot.root.count >= ROWS
-    assert snapshot.index.same_as(expected)
+    assert snapshot.index.equals(expected)
     snapshot.close()
 
 

@@ -30,7 +30,7 @@ from antientropy import (
 from antientropy.core.index import Index
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.tokens import TOKEN_MAX, node_range
-from antientropy.core.tombstones import expired
+from antientropy.core.tombstones import find_expired
 from antientropy.stores.memory import MemoryReader
 
 FULL = TokenRange.full()
@@ -70,7 +70,7 @@ def numbered(count: int, version: int = 1, first: int = 0) -> list[Row]:
 def made_of(digests: RowDigests, like: Index | ReplicaSnapshot) -> Index:
     tree = like.tree
     index = Index.empty(tree.depth, tree.epoch)
-    index.fold_rows(digests)
+    index.add_rows(digests)
     return index
 
 
@@ -82,7 +82,7 @@ def brute_force(store: Store, token_range: TokenRange, floors: NDArray[np.uint64
     reader = store.read()
     rows = digests_of(reader, token_range)
     reader.close()
-    return rows if floors is None else rows.take(~expired(rows, floors))
+    return rows if floors is None else rows.take(~find_expired(rows, floors))
 
 
 def check(replica: Replica, token_range: TokenRange = FULL, floors: NDArray[np.uint64] | None = None) -> None:
@@ -92,8 +92,8 @@ def check(replica: Replica, token_range: TokenRange = FULL, floors: NDArray[np.u
     snapshot = replica.snapshot(token_range, floors)
     try:
         expected = made_of(rows, snapshot)
-        assert snapshot.tree.same_as(expected.tree)
-        assert snapshot.sketch.same_as(expected.bank)
+        assert snapshot.tree.equals(expected.tree)
+        assert snapshot.sketch.equals(expected.bank)
         found = digests_of(snapshot)
         assert found.tokens.tolist() == rows.tokens.tolist()
         assert found.digests.tolist() == rows.digests.tolist()
@@ -168,7 +168,7 @@ def test_a_snapshot_is_one_point_in_time(store: Store) -> None:
         snapshot = replica.snapshot(FULL)
         store.apply(numbered(100, version=2))
         assert snapshot.root == before != replica.root(FULL)
-        assert made_of(digests_of(snapshot), snapshot).same_as(snapshot.index)
+        assert made_of(digests_of(snapshot), snapshot).equals(snapshot.index)
         snapshot.close()
         with pytest.raises(StoreClosedError):
             list(snapshot.digests([FULL]))
@@ -247,7 +247,7 @@ def test_writes_go_on_while_the_index_is_rebuilt(store: Store) -> None:
             for number in range(12):
                 rebuilding = replica.rebuild(epoch=number, tree_depth=1 + number % 4)
                 snapshot = replica.snapshot(FULL if number % 2 else TokenRange(TOKEN_MAX // 7, TOKEN_MAX // 2))
-                assert made_of(digests_of(snapshot), snapshot).same_as(snapshot.index)
+                assert made_of(digests_of(snapshot), snapshot).equals(snapshot.index)
                 snapshot.close()
                 rebuilding.result()
                 assert (replica.epoch, replica.tree_depth) == (number, 1 + number % 4)
@@ -347,7 +347,7 @@ def test_a_write_just_after_a_read_is_not_forgotten() -> None:
         for version, part in ((5, FULL), (6, TokenRange(0, TOKEN_MAX - 1))):
             store.rows = iter(numbered(50, version))
             snapshot = replica.snapshot(part)
-            assert made_of(digests_of(snapshot), snapshot).same_as(snapshot.index)
+            assert made_of(digests_of(snapshot), snapshot).equals(snapshot.index)
             snapshot.close()
             before = replica.root(part, floors)
             store.rows = None

@@ -16,7 +16,7 @@ class TestMemory(StoreContract):
     def open_store(self, path: Path) -> RowStore:
         return MemoryRowStore()
 
-    def damage(self, store: RowStore, key: bytes) -> None:
+    def corrupt_row(self, store: RowStore, key: bytes) -> None:
         assert isinstance(store, MemoryRowStore)
         stored = store._rows[key]
         store._rows[key] = replace(stored, row=replace(stored.row, value=b"rot"))
@@ -26,7 +26,7 @@ class TestLmdb(StoreContract):
     def open_store(self, path: Path) -> RowStore:
         return LmdbRowStore(path, durable=False)
 
-    def damage(self, store: RowStore, key: bytes) -> None:
+    def corrupt_row(self, store: RowStore, key: bytes) -> None:
         assert isinstance(store, LmdbRowStore)
         with (
             store._environment.begin(write=True, db=store._databases.rows) as transaction,

@@ -42,9 +42,9 @@ class FullStore(MemoryRowStore):
         self._write("rows")
         return super().apply(rows, from_repair=from_repair)
 
-    def write_mark(self, name: str, value: bytes) -> None:
+    def write_metadata(self, name: str, value: bytes) -> None:
         self._write(f"mark {name}")
-        super().write_mark(name, value)
+        super().write_metadata(name, value)
 
     def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
         self._write("purge")

@@ -57,7 +57,9 @@ def rows_of(store: Store, token_range: TokenRange = FULL) -> list[Row]:
 
 
 def columns_of(rows: list[Row]) -> RowDigests:
-    return RowDigests.of([row.token for row in rows], [row.version for row in rows], [row.digest for row in rows])
+    return RowDigests.from_lists(
+        [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
+    )
 
 
 def root_of(rows: list[Row]) -> Root:
@@ -73,7 +75,7 @@ def check_consistent(store: Store) -> None:
     assert HashTree.build(digests, 1).root == root_of(rows)
     listed = RowDigests.concatenate([*reader.tombstones(2**64 - 1)])
     dead = [row for row in rows if row.deleted and row.version < 2**64 - 1]
-    assert HashTree.build(listed, 2).same_as(HashTree.build(columns_of(dead), 2))
+    assert HashTree.build(listed, 2).equals(HashTree.build(columns_of(dead), 2))
     reader.close()
     assert store.row_count == len(rows)
     assert store.tombstone_count == sum(row.deleted for row in rows)
@@ -177,20 +179,20 @@ def test_a_failed_disk_write_refuses_the_batch_and_the_store_stays_usable(tmp_pa
 
 def test_errors_of_a_full_disk_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """ENOSPC cannot be made without a disk of one's own; the translation is tested on LMDB's error itself."""
-    from antientropy.stores.lmdb_files import translated
+    from antientropy.stores.lmdb_files import translate_errors
 
-    with pytest.raises(StoreFullError, match="no space left"), translated(tmp_path, "write"):
+    with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
         raise lmdb.DiskError("mdb_txn_commit")
-    with pytest.raises(StoreReadOnlyError, match="cannot write"), translated(tmp_path, "write"):
+    with pytest.raises(StoreReadOnlyError, match="cannot write"), translate_errors(tmp_path, "write"):
         raise lmdb.ReadonlyError("mdb_txn_begin")
-    with pytest.raises(StoreFullError, match="no space left"), translated(tmp_path, "write"):
+    with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
         raise OSError(28, "No space left on device")
     short_write = lmdb.Error("mdb_txn_commit: Input/output error")
     monkeypatch.setattr(short_write, "code", 5, raising=False)
-    with pytest.raises(StoreError, match="cannot write"), translated(tmp_path, "write"):
+    with pytest.raises(StoreError, match="cannot write"), translate_errors(tmp_path, "write"):
         raise short_write
-    monkeypatch.setattr("antientropy.stores.lmdb_files._DISK_BYTES_LEFT_MIN", 2**62)
-    with pytest.raises(StoreFullError, match="no space left"), translated(tmp_path, "write"):
+    monkeypatch.setattr("antientropy.stores.lmdb_files._DISK_FREE_BYTES_MIN", 2**62)
+    with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
         raise short_write
 
 
@@ -213,7 +215,7 @@ def test_no_room_for_the_lock_file_is_an_error(tmp_path: Path, content: bytes) -
 def test_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
-        with pytest.raises(StoreError, match="not a directory; name another one"):
+        with pytest.raises(StoreError, match="not a directory"):
             LmdbRowStore(path)
 
 
@@ -228,7 +230,7 @@ def test_a_read_only_directory_is_named(tmp_path: Path) -> None:
         try:
             if was_root:
                 os.seteuid(65_534)
-            with pytest.raises(StoreReadOnlyError, match="check owner, mode and mount"):
+            with pytest.raises(StoreReadOnlyError, match="permissions"):
                 LmdbRowStore(path)
             with pytest.raises(StoreReadOnlyError, match="cannot open"):
                 LmdbRowStore(path / "below")
@@ -246,18 +248,18 @@ def test_a_place_where_nothing_can_be_made() -> None:
 def test_damaged_and_foreign_files_are_refused(tmp_path: Path) -> None:
     (tmp_path / "garbage").mkdir()
     (tmp_path / "garbage" / "data.mdb").write_bytes(b"garbage " * 2_000)
-    with pytest.raises(StoreCorruptError, match="no usable row store"):
+    with pytest.raises(StoreCorruptError, match="not a usable row store"):
         LmdbRowStore(tmp_path / "garbage")
     with lmdb.open(str(tmp_path / "foreign"), max_dbs=5) as environment, environment.begin(write=True) as transaction:
         transaction.put(b"not", b"ours")
-    with pytest.raises(StoreCorruptError, match="no row store"):
+    with pytest.raises(StoreCorruptError, match="not a row store"):
         LmdbRowStore(tmp_path / "foreign")
     LmdbRowStore(tmp_path / "future").close()
     with lmdb.open(str(tmp_path / "future"), max_dbs=5) as environment:
         meta = environment.open_db(b"meta")
         with environment.begin(write=True) as transaction:
             transaction.put(b"format", b"antientropy rows 9", db=meta)
-    with pytest.raises(StoreCorruptError, match="unknown to this version"):
+    with pytest.raises(StoreCorruptError, match="unknown store format"):
         LmdbRowStore(tmp_path / "future")
 
 
@@ -310,7 +312,7 @@ os.wait()
 store.read().close()
 """
     ran = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=True)
-    assert "opened before this process was forked" in ran.stdout
+    assert "process forked" in ran.stdout
 
 
 def test_a_reader_moves_between_threads(tmp_path: Path) -> None:
@@ -343,8 +345,8 @@ def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
         for _ in range(50):
             chunk_rows_max = random.choice([1, 3, 50])
             monkeypatch.setattr(lmdb_files, "DIGESTS_PER_CHUNK_MAX", chunk_rows_max)
-            monkeypatch.setattr(lmdb_files, "_TURN_ROWS_MIN", random.choice([1, 4]))
-            monkeypatch.setattr(lmdb_files, "_LOOKUPS_PER_TURN", random.choice([1, 4]))
+            monkeypatch.setattr(lmdb_files, "_SCAN_BATCH_ROWS_MIN", random.choice([1, 4]))
+            monkeypatch.setattr(lmdb_files, "_LOOKUPS_PER_BATCH", random.choice([1, 4]))
             some = sorted(random.sample(tokens, 40))
             ranges = [
                 TokenRange(first, first if random.random() < 0.7 else following - 1)
@@ -360,7 +362,7 @@ def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
 def test_lmdb_reads_many_rows_of_one_token_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Method: what was read before the reader was closed still comes."""
     monkeypatch.setattr(hashing, "token_of", lambda key: key[0])
-    monkeypatch.setattr(lmdb_files, "_ROWS_PER_TURN", 10)
+    monkeypatch.setattr(lmdb_files, "_ROWS_PER_BATCH", 10)
     store = LmdbRowStore(tmp_path)
     rows = [
         Row(b"%c%02d" % (token, number), 1, b"value")
@@ -413,10 +415,10 @@ def test_a_data_file_that_was_cut_off_is_an_error_at_the_start(tmp_path: Path) -
         store.apply([Row(b"%d" % number, 5, bytes(9_000)) for number in range(100)])
     file = tmp_path / "data.mdb"
     os.truncate(file, file.stat().st_size // 2)
-    with pytest.raises(StoreCorruptError, match=r"the end of data.mdb is missing .* the other replicas fill a new one"):
+    with pytest.raises(StoreCorruptError, match=r"data.mdb is truncated"):
         LmdbRowStore(tmp_path)
     os.truncate(file, 0)
-    with pytest.raises(StoreCorruptError, match=r"data.mdb is empty, .* Copy it back, or remove it"):
+    with pytest.raises(StoreCorruptError, match=r"data.mdb is empty"):
         LmdbRowStore(tmp_path)
     file.unlink()
     with LmdbRowStore(tmp_path) as store:

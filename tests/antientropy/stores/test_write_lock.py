@@ -12,7 +12,7 @@ import pytest
 
 from antientropy import LmdbRowStore, Replica, Row, StoreClosedError, StoreFullError, TokenRange
 from antientropy.stores import write_lock as turns
-from antientropy.stores.write_lock import WriteTurns
+from antientropy.stores.write_lock import FairWriteLock
 
 ROWS = [Row(b"repaired%d" % number, 1, b"v" * 20) for number in range(2_000)]
 
@@ -43,18 +43,18 @@ def sizes(store: LmdbRowStore, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_rows_are_written_in_short_transactions(store: LmdbRowStore, sizes: list[int]) -> None:
     assert store.apply(ROWS, from_repair=True) == 2_000
     assert sum(sizes) == 2_000
-    assert max(sizes) <= turns.TURN_SECONDS / 0.000_1
+    assert max(sizes) <= turns.SLICE_SECONDS / 0.000_1
     assert len(sizes) < 100
     assert store.apply(ROWS, from_repair=True) == store.apply([], from_repair=True) == 0
 
 
 def test_a_write_waits_for_one_transaction_of_a_repair_and_a_repair_for_one_write() -> None:
     """Method: both write without an end. A plain lock would go to the same thread again and again."""
-    writes, order, stopping = WriteTurns(threading.RLock()), [], threading.Event()
+    writes, order, stopping = FairWriteLock(threading.RLock()), [], threading.Event()
 
     def write(name: str) -> None:
         while not stopping.is_set():
-            with writes.take():
+            with writes.hold():
                 order.append(name)
                 time.sleep(0.001)
 
@@ -103,4 +103,4 @@ def test_many_writers_of_both_kinds(store: LmdbRowStore) -> None:
             work.result()
         assert {row.version for row in store.scan()} == {12}
         assert replica.root(TokenRange.full()).count == store.row_count == 300
-        assert replica.is_sound(0)
+        assert replica.verify_bucket(0)
