@@ -144,7 +144,7 @@ class RepairScheduler:
                 stalled=self._schedule.is_stalled(planned_range, now),
                 failures=planned_range.failures,
                 last_error=planned_range.last_error,
-                waits_for=planned_range.dead,
+                waits_for=planned_range.dead_replicas,
             )
             for planned_range in self._schedule.ranges
         ]
@@ -152,7 +152,7 @@ class RepairScheduler:
             paused=self._is_paused,
             period_seconds=self._settings.period_seconds,
             windows=self._settings.windows,
-            in_window=self._schedule.in_window(now, offset),
+            in_window=self._schedule.is_in_window(now, offset),
             ranges=tuple(sorted(ranges, key=lambda part: (part.due_at, part.keyspace, part.token_range))),
             stopped=not self.is_running,
         )
@@ -194,7 +194,7 @@ class RepairScheduler:
             try:
                 await self._update_schedule()
                 while not self._is_paused and (
-                    due_ranges := self._schedule.due(now := self._clock(), self._utc_offset(now))
+                    due_ranges := self._schedule.get_due_ranges(now := self._clock(), self._utc_offset(now))
                 ):
                     await self._repair(due_ranges)
             except AntiEntropyError as error:
@@ -217,7 +217,7 @@ class RepairScheduler:
                     local_range.token_range,
                     frozenset(local_range.replicas),
                     repair_times.get(local_range.token_range),
-                    dead=tuple(
+                    dead_replicas=tuple(
                         peer
                         for peer in local_range.replicas
                         if peer != local_endpoint and not self._membership.is_alive(peer)
@@ -259,7 +259,7 @@ class RepairScheduler:
                 and planned_range.token_range in attempted_ranges
                 and not was_repaired
             ):
-                self._schedule.failed(planned_range, self._clock(), reason)
+                self._schedule.record_failure(planned_range, self._clock(), reason)
 
     # --- metrics ---
 
@@ -272,7 +272,7 @@ class RepairScheduler:
             yield Sample("antientropy_ranges", len(ranges), labels)
             yield Sample("antientropy_ranges_stalled", stalled_count, labels)
             yield Sample(
-                "antientropy_ranges_waiting", sum(bool(planned_range.dead) for planned_range in ranges), labels
+                "antientropy_ranges_waiting", sum(bool(planned_range.dead_replicas) for planned_range in ranges), labels
             )
             yield Sample(
                 "antientropy_unrepaired_seconds_max",

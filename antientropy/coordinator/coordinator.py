@@ -156,7 +156,7 @@ class RepairCoordinator:
         self._participating_peers.update(result.peers)
         if not result.end.complete:
             self._skip_range(selection, "too many rows differ to fix in one repair; run the repair again")
-        elif result.end.left is not None and context.options.mode is RepairMode.REPAIR:
+        elif result.end.remaining is not None and context.options.mode is RepairMode.REPAIR:
             self.progress.report_detail(
                 f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
             )

@@ -100,7 +100,7 @@ class SyncTask:
         return True
 
     def _is_usable(self, client: PeerClient | None) -> bool:
-        return client is None or self._state_machine.takes_part(client.endpoint)
+        return client is None or self._state_machine.is_participating(client.endpoint)
 
     async def _stream_page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
         """Stream the rows at ``tokens`` and return whether that succeeded. A client of None stands for this node."""
@@ -204,7 +204,7 @@ class SyncTask:
             self._state_machine.retry_peer(client.endpoint, error.detail)
             return False
         except PeerError as error:
-            self._state_machine.failed(client.endpoint, error.detail)
+            self._state_machine.mark_failed(client.endpoint, error.detail)
             return False
         return True
 

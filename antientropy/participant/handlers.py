@@ -86,7 +86,7 @@ class RowHandlers:
         session = self._registry.get(request.session)
         tokens = codec.decode_tokens(request.tokens, session.token_range)
         return codec.encode_sums(
-            await self._registry.run_in_thread(RowSums.of, session.get_snapshot().rows_at(tokens.tolist()))
+            await self._registry.run_in_thread(RowSums.from_rows, session.get_snapshot().rows_at(tokens.tolist()))
         )
 
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
@@ -181,7 +181,7 @@ class RowHandlers:
 def _handle_locate(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
     """Decode a Locate request and return the encoded response. This runs in a worker thread."""
     request = LocateRequest.decode(body)
-    return locator.answer(request, snapshot).encode(request)
+    return locator.handle_request(request, snapshot).encode(request)
 
 
 logger = get_logger(__name__)

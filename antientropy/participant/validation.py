@@ -293,8 +293,8 @@ class Validator:
         if request.forced:
             return codec.NO_PURGE_WATERMARKS
         remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, token_range)
-        local_watermarks = self._registry.watermarks[keyspace].read().floors
-        return tombstones.merged(
+        local_watermarks = self._registry.watermarks[keyspace].read().purge_watermarks
+        return tombstones.merge_versions(
             remote_watermarks, np.where(tombstones.overlapping_buckets(token_range), local_watermarks, np.uint64(0))
         )
 

@@ -18,7 +18,7 @@ from antientropy.core.diff.messages import varint
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.sketch import encode_column
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, covering
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_span
 from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
@@ -146,7 +146,7 @@ def decode_root(digest: bytes, count: int) -> Root:
 
 def encode_purge_watermarks(watermarks: NDArray[np.uint64], token_range: TokenRange) -> bytes:
     """Encode the purge watermarks of the buckets that a range covers. The result is empty if all of them are 0."""
-    first, last = covering(token_range, BUCKET_LEVEL)
+    first, last = node_span(token_range, BUCKET_LEVEL)
     range_watermarks = watermarks[first : last + 1]
     if not range_watermarks.any():
         return b""
@@ -158,7 +158,7 @@ def encode_purge_watermarks(watermarks: NDArray[np.uint64], token_range: TokenRa
 def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
     """Decode purge watermarks into an array of shape (256,), with 0 for the buckets outside the range."""
     watermarks = NO_PURGE_WATERMARKS.copy()
-    first, last = covering(token_range, BUCKET_LEVEL)
+    first, last = node_span(token_range, BUCKET_LEVEL)
     if data.startswith(bytes([_UNIFORM_MARKER])):
         watermarks[first : last + 1] = decode_version(data[1:])
     elif data:

@@ -48,12 +48,12 @@ def test_windows_of_the_day(text: str, inside: tuple[float, ...], outside: tuple
 @pytest.mark.parametrize(
     ("options", "fault"),
     [
-        ({"windows": ("22-06",)}, "not of the form HH:MM-HH:MM"),
-        ({"windows": ("25:00-06:00",)}, "hours are 0 to 23"),
+        ({"windows": ("22-06",)}, "HH:MM-HH:MM"),
+        ({"windows": ("25:00-06:00",)}, "0 to 23"),
         ({"windows": ("06:00-06:00",)}, "is empty"),
-        ({"windows": ("22:00-06:00",)}, "86400 or more is needed"),
-        ({"period_seconds": 0}, "period_seconds is 0"),
-        ({"initial_delay_seconds": float("nan")}, "initial_delay_seconds is nan"),
+        ({"windows": ("22:00-06:00",)}, "86400"),
+        ({"period_seconds": 0}, "period_seconds .* got 0"),
+        ({"initial_delay_seconds": float("nan")}, "initial_delay_seconds .* got nan"),
     ],
 )
 def test_settings_out_of_bounds_are_named(options: dict[str, object], fault: str) -> None:
@@ -72,23 +72,23 @@ def schedule(**settings: float) -> RepairSchedule:
 def test_nothing_begins_before_the_initial_delay() -> None:
     made = RepairSchedule(SchedulerSettings(initial_delay_seconds=60), 1_000.0, phase=0.0)
     made.observe([planned()], 1_000.0)
-    assert made.due(1_059.0) == []
-    assert made.due(1_060.0) == made.ranges
+    assert made.get_due_ranges(1_059.0) == []
+    assert made.get_due_ranges(1_060.0) == made.ranges
 
 
 def test_ranges_are_due_late_in_their_period_and_together() -> None:
     made = schedule(period_seconds=100)
     made.observe([planned(LOW, 1_000.0), planned(HIGH, 1_001.0), planned(LOW, 990.0, keyspace="other")], 1_010.0)
-    assert made.due(1_069.0) == []
-    assert [one.keyspace for one in made.due(1_082.0)] == ["other"], "it has waited longest"
+    assert made.get_due_ranges(1_069.0) == []
+    assert [one.keyspace for one in made.get_due_ranges(1_082.0)] == ["other"], "it has waited longest"
     made.observe([planned(LOW, 1_000.0), planned(HIGH, 1_001.0)], 1_082.0)
-    assert [one.token_range for one in made.due(1_082.0)] == [LOW, HIGH]
+    assert [one.token_range for one in made.get_due_ranges(1_082.0)] == [LOW, HIGH]
 
 
 def test_a_range_with_a_dead_replica_waits_for_it_and_is_stalled_in_the_end() -> None:
     made = schedule(period_seconds=100)
     made.observe([planned(LOW, 1_000.0, "b"), planned(HIGH, 1_000.0)], 1_000.0)
-    assert [one.token_range for one in made.due(1_095.0)] == [HIGH]
+    assert [one.token_range for one in made.get_due_ranges(1_095.0)] == [HIGH]
     assert [made.is_stalled(one, 1_101.0) for one in made.ranges] == [True, True]
 
 
@@ -96,8 +96,8 @@ def test_failures_pause_for_longer_and_longer_until_a_repair() -> None:
     made = schedule(retry_seconds=10, retry_seconds_max=30)
     made.observe([planned()], 1_000.0)
     for pause_seconds in (10, 20, 30, 30):
-        [failed] = made.due(1_000.0)
-        made.failed(failed, 1_000.0, "no" * 1_000)
+        [failed] = made.get_due_ranges(1_000.0)
+        made.record_failure(failed, 1_000.0, "no" * 1_000)
         assert made.due_at(failed) == 1_000.0 + pause_seconds
         assert len(failed.last_error) == 500
         made.observe([planned()], 1_000.0)
@@ -110,9 +110,9 @@ def test_failures_pause_for_longer_and_longer_until_a_repair() -> None:
 def test_a_clock_that_is_put_back_holds_nothing_up() -> None:
     made = RepairSchedule(SchedulerSettings(period_seconds=100, initial_delay_seconds=0), 1e6)
     made.observe([planned(LOW, 1e6), planned(HIGH)], 1e6)
-    made.failed(made.ranges[1], 1e6, "no")
+    made.record_failure(made.ranges[1], 1e6, "no")
     made.observe([planned(LOW, 1e6), planned(HIGH)], 1_000.0)
-    assert [one.token_range for one in made.due(1_000.0 + HOUR)] == [LOW, HIGH]
+    assert [one.token_range for one in made.get_due_ranges(1_000.0 + HOUR)] == [LOW, HIGH]
 
 
 @given(
@@ -133,7 +133,7 @@ def test_every_range_is_repaired_within_its_period_inside_of_the_windows(
         made.observe([planned(at=last)], now)
         due_at = made.due_at(made.ranges[0], offset)
         now = max(now, due_at) + 1
-        assert made.due(now, offset), "due, and the window is open"
+        assert made.get_due_ranges(now, offset), "due, and the window is open"
         if last is not None:
             assert 0 < now - last <= settings.period_seconds + 2
         last = now

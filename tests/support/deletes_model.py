@@ -1,7 +1,7 @@
 """A small model of replicas that write, delete, repair, purge, crash and lose their disks, one step at a time.
 
-The rules are those of ``antientropy.core.tombstones``; the model gives them stores, messages and sessions without I/O. A
-history is a list of numbers: each picks one of the steps that are possible. :class:`Rules` can be broken on purpose.
+The rules are those of ``antientropy.core.tombstones``; the model gives them stores, messages and sessions without I/O.
+A history is a list of numbers: each picks one of the steps that are possible. :class:`Rules` can be broken on purpose.
 """
 
 from __future__ import annotations

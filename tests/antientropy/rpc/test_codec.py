@@ -234,12 +234,12 @@ def test_rows_out_of_order_twice_or_outside_of_the_range_are_refused() -> None:
     "row", [Row(b"", 1, b"no key"), Row(b"k" * 504, 1, b""), Row(b"k", 1, b"value of a tombstone", True)]
 )
 def test_rows_that_no_store_takes_are_refused(row: Row) -> None:
-    with pytest.raises(PeerMessageError, match="refused"):
+    with pytest.raises(PeerMessageError, match=r"invalid (key|tombstone)"):
         wire.decode_rows(forged([row]), FULL)
 
 
 def test_a_value_that_no_store_takes_is_refused() -> None:
-    with pytest.raises(PeerMessageError, match="refused"):
+    with pytest.raises(PeerMessageError, match="too large"):
         wire.decode_rows(forged([Row(b"k", 1, bytes(VALUE_BYTES_MAX + 1))]), FULL)
 
 
