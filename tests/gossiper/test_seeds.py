@@ -63,11 +63,11 @@ async def test_seeds_are_canonical_ordered_and_without_duplicates() -> None:
 
 def test_every_entry_that_is_wrong_is_named() -> None:
     faults = {
-        "": "'' is not host:port",
-        "10.0.0.2": "'10.0.0.2' is not host:port",
-        "::1:7000": "'::1:7000': an IPv6 address is written in brackets, [::1]:7000",
+        "": "invalid endpoint '': expected host:port",
+        "10.0.0.2": "invalid endpoint '10.0.0.2': expected host:port",
+        "::1:7000": "invalid endpoint '::1:7000': an IPv6 address must be in brackets, as in [::1]:7000",
         "[fe80::1%eth0]:7000": (
-            "'[fe80::1%eth0]:7000': a zone such as %eth0 means something on one machine only; "
+            "invalid endpoint '[fe80::1%eth0]:7000': a zone such as %eth0 is only valid on one machine; "
             "use an address without a zone"
         ),
         "a:0": "invalid seed 'a:0': cannot connect to port 0",
@@ -75,13 +75,13 @@ def test_every_entry_that_is_wrong_is_named() -> None:
         "file:seeds": "invalid entry 'file:seeds': expected file:/path with an absolute path",
         "file:/a\0b": "invalid entry 'file:/a\\x00b': expected file:/path with an absolute path",
         "dns:a": "invalid entry 'dns:a': expected dns:name:port",
-        "dns:a:70000": "'a:70000': port 70000 is greater than 65535",
+        "dns:a:70000": "invalid endpoint 'a:70000': port 70000 is greater than 65535",
         "dns:a:0": "invalid seed 'a:0': cannot connect to port 0",
-        "dns:a:7000-7001": "'a:7000-7001': port '7000-7001' is not a number",
-        "a:2-1": "'a:2-1': the ports of a range go from 2 up to a greater one",
+        "dns:a:7000-7001": "invalid endpoint 'a:7000-7001': port '7000-7001' is not a number from 0 to 65535",
+        "a:2-1": "invalid port range 'a:2-1': expected 0 < first <= last, got 2 and 1",
         "dns:10.0.0.1:7000": "10.0.0.1 is an IP address and needs no DNS lookup; specify it directly as address:port",
         "srv:gossip.app": "invalid entry 'srv:gossip.app': expected srv:_service._tcp.name",
-        "srv:_gossip._tcp.-app": "'-app:1': '-app' is not a host name",
+        "srv:_gossip._tcp.-app": "invalid endpoint '-app:1': '-app' is not a host name",
     }
     with pytest.raises(ConfigError) as caught:
         parse_entries([A, *faults])
@@ -130,8 +130,11 @@ async def test_a_file_has_an_endpoint_per_line(tmp_path: Path) -> None:
         (b"# later\n\n", "the file contains no seeds"),
         (b"10.0.0.1:7000\n\xff\xfe:7000\n", "the file is not UTF-8"),
         (b"#" * (SEED_FILE_BYTES_MAX + 1), f"the file is larger than {SEED_FILE_BYTES_MAX} bytes"),
-        (b"a:1\nnowhere\n# x\na:0\n", "line 2: 'nowhere' is not host:port; line 4: invalid seed 'a:0'"),
-        (b"word\n" * 1000, "line 1: 'word' is not host:port; line 2: "),
+        (
+            b"a:1\nnowhere\n# x\na:0\n",
+            "line 2: invalid endpoint 'nowhere': expected host:port; line 4: invalid seed 'a:0'",
+        ),
+        (b"word\n" * 1000, "line 1: invalid endpoint 'word': expected host:port; line 2: "),
     ],
 )
 async def test_a_file_without_a_usable_list(tmp_path: Path, content: bytes, fault: str) -> None:
@@ -139,7 +142,7 @@ async def test_a_file_without_a_usable_list(tmp_path: Path, content: bytes, faul
     path.write_bytes(content)
     said = await fault_of(f"file:{path}")
     assert said.startswith(fault)
-    assert len(said) < 500
+    assert len(said) < 600
     assert not said.startswith("line 1:") or said.endswith("; and 990 more")
 
 

@@ -201,9 +201,7 @@ def test_what_was_waited_for_in_vain_is_told() -> None:
             one, two = [await cluster.start_node() for _ in range(2)]
             await cluster.converged()
             begun = asyncio.get_running_loop().time()
-            with pytest.raises(
-                TimeoutError, match=r"after 5 s:\n  the moon is green is not true\n  .* sees .* alive"
-            ):
+            with pytest.raises(TimeoutError, match=r"after 5 s:\n  the moon is green is not true\n  .* sees .* alive"):
                 await cluster.wait_until(lambda: False, 5.0, description="the moon is green")
             assert asyncio.get_running_loop().time() - begun == pytest.approx(5.0)
             cluster.network.hang(two.endpoint)
@@ -226,7 +224,7 @@ def test_differences_of_all_kinds_are_seen() -> None:
             version = await two.publish({"key": "1"})
             (stale,) = cluster.differences()
             assert re.fullmatch(
-                f"{one.endpoint} knows {two.endpoint} up to .* version [0-9]+, not .* version {version}", stale
+                f"{one.endpoint} has {two.endpoint} at .* version [0-9]+, expected .* version {version}", stale
             )
             await cluster.converged()
             await cluster.kill(two)
