@@ -104,17 +104,17 @@ def format_explanation(explanation: Explanation, width: int = WIDTH) -> str:
     ):
         sentences.append(f"To remove it permanently: nodetool removenode {_sanitize(explanation.host_id)}")
     lines = [line for sentence in sentences for line in textwrap.wrap(sentence, width, break_on_hyphens=False)]
-    for title, slots in (
-        ([], _build_summary_slots(explanation)),
-        (["Views of other nodes:"], _build_opinion_slots(explanation.opinions)),
-        (["Protocol details:"], _build_detail_slots(explanation, width)),
+    for title, rows in (
+        ([], _build_summary_rows(explanation)),
+        (["Views of other nodes:"], _build_opinion_rows(explanation.opinions)),
+        (["Protocol details:"], _build_detail_rows(explanation, width)),
     ):
-        section_lines = [line for label, value in slots for line in _format_slot(label, value, width)]
+        section_lines = [line for label, value in rows for line in _format_row(label, value, width)]
         lines += ["", *title, *section_lines] if section_lines else []
     return "\n".join(lines)
 
 
-def _format_slot(label: str, value: str, width: int) -> list[str]:
+def _format_row(label: str, value: str, width: int) -> list[str]:
     prefix = f"  {label:<{_LABEL_WIDTH}} : "
     return textwrap.wrap(value, width, initial_indent=prefix, subsequent_indent=" " * _INDENT, break_on_hyphens=False)
 
@@ -242,7 +242,7 @@ def _describe_departure(explanation: Explanation) -> str:
 # -- evidence ----------------------------------------------------------------------------------------------------------
 
 
-def _build_summary_slots(explanation: Explanation) -> Iterator[tuple[str, str]]:
+def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     """Yield the (label, value) rows that need no knowledge of the protocol."""
     if explanation.since_seconds is not None:
         since = datetime.fromtimestamp(explanation.time_seconds - explanation.since_seconds, tz=UTC)
@@ -262,10 +262,10 @@ def _build_summary_slots(explanation: Explanation) -> Iterator[tuple[str, str]]:
             ),
         )
     if explanation.gossip_off_seconds is None:
-        yield from _build_health_slots(explanation)
+        yield from _build_health_rows(explanation)
 
 
-def _build_detail_slots(explanation: Explanation, width: int) -> Iterator[tuple[str, str]]:
+def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[str, str]]:
     """Yield the (label, value) rows that describe protocol details."""
     if explanation.reason in {Reason.REMOVED, Reason.LEFT}:
         return
@@ -293,7 +293,7 @@ def _build_detail_slots(explanation: Explanation, width: int) -> Iterator[tuple[
         source = "itself" if explanation.heard_from == explanation.endpoint else explanation.heard_from
         yield "Last heartbeat", f"{_format_age(explanation.heard_age_seconds)} from {source}{delay_text}"
     if explanation.level is not None and explanation.gossip_off_seconds is None:
-        yield from _build_phi_slots(explanation, explanation.level, width)
+        yield from _build_phi_rows(explanation, explanation.level, width)
     if explanation.monitors and explanation.gossip_off_seconds is None:
         agreement = (
             f"; {explanation.monitors_needed} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
@@ -321,7 +321,7 @@ def _describe_indirect_probes(explanation: Explanation) -> str:
     return f"; nor does it reply to {_format_endpoints(relays)}" if relays else ""
 
 
-def _build_phi_slots(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
+def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
     is_convicted = explanation.reason is Reason.CONVICTED
     phi = f"over {_PHI_MAX:g}" if level.phi > _PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
     threshold_text = (
@@ -349,7 +349,7 @@ def format_sparkline(values: Iterable[float], top: float) -> str:
     return "".join(_BLOCKS[max(0, min(7, int(7 * value / top)))] for value in values)
 
 
-def _build_health_slots(explanation: Explanation) -> Iterator[tuple[str, str]]:
+def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     health = explanation.health
     if health is None:
         return
@@ -368,7 +368,7 @@ def _build_health_slots(explanation: Explanation) -> Iterator[tuple[str, str]]:
 # -- opinions of other nodes -------------------------------------------------------------------------------------------
 
 
-def _build_opinion_slots(opinions: tuple[Opinion, ...]) -> Iterator[tuple[str, str]]:
+def _build_opinion_rows(opinions: tuple[Opinion, ...]) -> Iterator[tuple[str, str]]:
     """Yield one row per verdict with the peers that hold it, most frequent verdict first."""
     by_verdict: dict[str, list[str]] = {}
     for opinion in opinions:
