@@ -31,7 +31,7 @@ Database URLs:
 \b
 Exit status:
   0    all rows are equal
-  1    an error occurred, such as an unreachable database or an unsupported table
+  1    failure, such as an unreachable database or an unsupported table
   2    invalid usage
   3    rows differ
   4    some tables could not be compared, and rows may differ in the others

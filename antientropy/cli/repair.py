@@ -23,7 +23,7 @@ _JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"
 _EPILOG: Final = """\b
 Exit status:
   0    all rows are now equal
-  1    an error occurred, such as an unreachable database or an unsupported table
+  1    failure, such as an unreachable database or an unsupported table
   2    invalid usage
   3    rows differ, because this was a dry run or some could not be repaired
 

@@ -27,7 +27,7 @@ _WEBHOOK_TIMEOUT_SECONDS: Final = 10.0
 _EPILOG: Final = """\b
 Exit status:
   0    stopped by Ctrl-C or SIGTERM
-  1    an error occurred, such as an unreachable database or an unsupported table
+  1    failure, such as an unreachable database or an unsupported table
   2    invalid usage
   3    rows differ
   With --webhook or --metrics, differences and database errors do not stop it.

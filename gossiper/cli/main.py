@@ -32,7 +32,7 @@ from peerkit.settings import SettingsError, build, read_toml
     epilog="""\b
 Exit status:
   0    success
-  1    failure, for example the port is in use or the cluster rejected the node
+  1    failure, such as a port in use or a rejection by the cluster
   2    invalid usage or configuration
   130  interrupted by a second Ctrl-C (143 for a second SIGTERM)
 
