@@ -24,8 +24,8 @@ def assert_full_coverage(ranges: tuple[ReplicatedRange, ...]) -> None:
     """Assert that the ranges cover every token exactly once, in ascending order."""
     assert ranges[0].token_range.first == 0
     assert ranges[-1].token_range.last == TOKEN_MAX
-    for previous, following in pairwise(ranges):
-        assert following.token_range.first == previous.token_range.last + 1
+    for previous, next_part in pairwise(ranges):
+        assert next_part.token_range.first == previous.token_range.last + 1
 
 
 @given(

@@ -96,8 +96,8 @@ def _scrape(directory: Path, pages: list[str], panels: list[str]) -> None:
             }
         )
     )
-    with reserve_port() as reserved:
-        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+    with reserve_port() as port_socket:
+        address = f"127.0.0.1:{port_socket.getsockname()[1]}"
     flags = [f"--config.file={directory / 'prometheus.yml'}", f"--storage.tsdb.path={directory / 'tsdb'}"]
     process = subprocess.Popen(
         ["prometheus", *flags, f"--web.listen-address={address}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

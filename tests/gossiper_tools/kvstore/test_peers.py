@@ -115,7 +115,7 @@ def make_row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", 
 
 
 @pytest.mark.parametrize(
-    ("bad", "text"),
+    ("invalid_rows", "text"),
     [
         ([make_row_message(key=b"")], "480 bytes long, got 0"),
         ([make_row_message(key=bytes(KEY_BYTES_MAX + 1))], "480 bytes long, got 481"),
@@ -126,8 +126,8 @@ def make_row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", 
         ([make_row_message()] * (ROWS_PER_CALL_MAX + 1), "at most 2048 rows"),
     ],
 )
-async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, bad: list[pb.Row], text: str) -> None:
-    request = pb.ApplyRowsRequest(cluster_name="test", rows=[make_row_message(key=b"good"), *bad])
+async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, invalid_rows: list[pb.Row], text: str) -> None:
+    request = pb.ApplyRowsRequest(cluster_name="test", rows=[make_row_message(key=b"good"), *invalid_rows])
     async with grpc.aio.insecure_channel(peer.endpoint) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await pb_grpc.ReplicaServiceStub(channel).ApplyRows(request, timeout=10)

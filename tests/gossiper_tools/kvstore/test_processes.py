@@ -240,7 +240,7 @@ def fill_disk(client: KeyValueClient) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="resource.prlimit is only available on Linux")
-def test_a_full_disk_fails_writes_and_not_the_node(
+def test_full_disk_fails_writes_but_the_node_stays_up(
     node_factory: NodeFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
     one = node_factory(replication_factor=2)

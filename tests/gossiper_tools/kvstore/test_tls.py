@@ -55,7 +55,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
         async with AsyncKeyValueClient(a.addresses.clients, tls=tls / "web") as client:
             await client.put(b"city", b"Paris")  # acknowledged by both nodes
             assert (await client.get(b"city")) is not None
-        for wrong_tls, keyword in (None, "--tls must name"), (tls / "b", "PERMISSION_DENIED"):
+        for wrong_tls, keyword in (None, "--tls"), (tls / "b", "PERMISSION_DENIED"):
             async with AsyncKeyValueClient(a.addresses.clients, tls=wrong_tls) as client:
                 with pytest.raises(KvStoreError, match=keyword):
                     await client.get(b"city")

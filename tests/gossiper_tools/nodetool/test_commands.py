@@ -966,9 +966,9 @@ async def test_common_options_are_accepted_before_and_after_the_command_and_the_
         FakeGossip(make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1))), make_registrar(FakeRepair())
     ) as port:
         result = await run("-h", "no-such-host.invalid", "-p", "1", "status", "-h", "127.0.0.1", "-p", str(port), "-pp")
-        attached = await run(f"-p{port}", "-pp", "--output", "json", "status")
+        attached_result = await run(f"-p{port}", "-pp", "--output", "json", "status")
     assert "10.0.0.1:7000" in result.out
-    assert attached.json["nodes"][0]["endpoint"] == "10.0.0.1:7000"
+    assert attached_result.json["nodes"][0]["endpoint"] == "10.0.0.1:7000"
 
 
 def test_every_command_is_documented() -> None:

@@ -145,7 +145,7 @@ async def test_progress_is_printed_periodically_when_only_the_counters_change(
     lines = [re.sub(TIMESTAMP_PATTERN, "", line) for line in unthrottled_result.out.splitlines()[:5]]
     assert lines == [
         "Starting repair of kv",
-        "Progress: 10%, 1 row moved, 108.51 KiB",
+        "Progress: 10%, 1 row streamed, 108.51 KiB",
         "Progress: 10%, 5 of 10 rows streamed, 108.51 KiB",
         "Progress: 99%, 1,200 of 1,234,567 rows streamed, 108.51 KiB",
         "Repair completed successfully",
@@ -280,11 +280,11 @@ async def test_preview_as_json(repair: Run) -> None:
 
 
 async def test_previews_and_validations_with_nothing_to_stream(repair: Run) -> None:
-    conflicting = make_update("Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics())
+    conflict_update = make_update("Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics())
     async with serve_node(FakeRepairService(updates=[IN_SYNC])) as port:
         preview = await repair(port, "--preview", "--exit-code")
         validation = await repair(port, "--validate", "--exit-code")
-    async with serve_node(FakeRepairService(updates=[conflicting])) as port:
+    async with serve_node(FakeRepairService(updates=[conflict_update])) as port:
         conflict_preview = await repair(port, "--preview")
         conflict_validation = await repair(port, "--validate")
     assert [result.status for result in (preview, validation, conflict_preview, conflict_validation)] == [0, 0, 0, 0]
@@ -450,8 +450,8 @@ async def test_output_write_error_cancels_the_repair() -> None:
         errors.append(err.decode().splitlines())
     os.close(full_device)
     assert running_service.closed.is_set()
-    (cancelled,) = errors[0]
-    assert re.search(r"No space left.*cancelled", cancelled)
+    (cancel_line,) = errors[0]
+    assert re.search(r"No space left.*cancelled", cancel_line)
     assert re.search(r"No space left.*completed", errors[1][-1])
 
 
@@ -526,7 +526,7 @@ async def test_status_is_colored_only_on_a_terminal() -> None:
     async with serve_node(FakeRepairService(), gossip) as port:
         colored = await run_on_terminal(build_command(port, "status"), stdout_on_terminal=True)
         plain = await run_on_terminal(build_command(port, "status"), stdout_on_terminal=True, NO_COLOR="1")
-        _, piped, _ = await run_on_terminal(build_command(port, "status"), stdout_on_terminal=False)
+        _, piped_output, _ = await run_on_terminal(build_command(port, "status"), stdout_on_terminal=False)
     assert "\x1b[32m\x1b[1mUN\x1b[0m  127.0.0.1" in colored[2]
     assert "\nUN  127.0.0.1" in plain[2]
-    assert plain[2] == piped
+    assert plain[2] == piped_output

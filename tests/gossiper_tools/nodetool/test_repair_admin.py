@@ -290,7 +290,7 @@ async def test_repair_time_is_unknown_if_the_recording_node_is_unreachable(run: 
     )
 
 
-async def test_a_scheduler_that_was_never_started_is_off(run: Run) -> None:
+async def test_scheduler_that_was_never_started_is_off(run: Run) -> None:
     async with serve_repair_admin(FakeRepairService(), FakeScheduler(stopped=True)) as port:
         result = await run(port, "schedule")
         json_result = await run(port, "schedule", "--output", "json")
@@ -322,7 +322,7 @@ async def test_summary_shows_the_least_recently_repaired_of_many_ranges(run: Run
 # --- throttle
 
 
-async def test_the_throttle_is_shown(run: Run) -> None:
+async def test_throttle_is_shown(run: Run) -> None:
     limit = ThrottleStatus(16 * 2**20)
     async with serve_repair_admin(FakeRepairService(throttle=FakeThrottle(limit))) as port:
         result = await run(port, "throttle")
@@ -347,7 +347,7 @@ async def test_the_throttle_is_shown(run: Run) -> None:
         ("0", None),
     ],
 )
-async def test_the_throttle_is_set(run: Run, size: str, limit: float | None) -> None:
+async def test_throttle_is_set(run: Run, size: str, limit: float | None) -> None:
     throttle = FakeThrottle(ThrottleStatus(5))
     async with serve_repair_admin(FakeRepairService(throttle=throttle)) as port:
         result = await run(port, "throttle", "--bytes-per-second", size)
@@ -358,7 +358,7 @@ async def test_the_throttle_is_set(run: Run, size: str, limit: float | None) -> 
 # --- schedule
 
 
-async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
+async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     scheduler = FakeScheduler(
         (
             ScheduledRange("kv", TokenRange(0, 4), None, NOW - 5, "", True, 2, "127.0.0.1:7002\nis down"),
@@ -370,9 +370,9 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     async with serve_repair_admin(FakeRepairService(), scheduler) as port:
         result = await run(port, "schedule")
         json_result = await run(port, "schedule", "status", "--output", "json")
-        paused = await run(port, "schedule", "pause")
+        pause_result = await run(port, "schedule", "pause")
         was_paused = scheduler.paused
-        resumed = await run(port, "schedule", "resume", "--output", "json")
+        resume_result = await run(port, "schedule", "resume", "--output", "json")
     assert result.out == (
         "Automatic repair       : on\n"
         "Period                 : each range every 24 h\n"
@@ -389,9 +389,9 @@ async def test_the_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     )
     assert was_paused
     assert not scheduler.paused
-    assert paused.out.startswith("Automatic repair       : paused\n")
+    assert pause_result.out.startswith("Automatic repair       : paused\n")
     content = json_result.json
-    assert resumed.json == content
+    assert resume_result.json == content
     first = content.pop("ranges")[0]
     assert content == {
         "stopped": False,

@@ -126,14 +126,14 @@ async def test_dead_replica_makes_the_repair_partial_unless_forced() -> None:
         cluster = operator.cluster
         cluster.ring.dead.add(cluster[2].endpoint)
         partial = await operator.run("repair")
-        forced = await operator.run("repair", "--force")
+        forced_result = await operator.run("repair", "--force")
         preview = await operator.run("repair", "--preview", "--force", "--exit-code")
         unknown_host = await operator.run("repair", "-hosts", "127.0.0.1:1")
         unknown_datacenter = await operator.run("repair", "-dc", "nowhere")
     assert partial.status == 4
     assert f"{cluster[2].endpoint} is down" in partial.out
     assert cluster[2].endpoint in partial.err
-    assert (forced.status, preview.status) == (0, 0)
+    assert (forced_result.status, preview.status) == (0, 0)
     assert f"down: {cluster[2].endpoint}" in preview.out
     assert preview.out.endswith("\nPreviewed data was in sync\n")
     assert (unknown_host.status, unknown_datacenter.status) == (2, 2)
