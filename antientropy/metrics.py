@@ -12,7 +12,7 @@ from peerkit.metrics import Metrics
 #: The help text of each metric, keyed by its name with its labels in braces. Counters start at 0 with the process.
 TEXTS: Final = MappingProxyType(
     {
-        "antientropy_sessions_total{keyspace,state}": "Finished repairs by final state: completed, partial, failed or "
+        "antientropy_repairs_total{keyspace,state}": "Finished repairs by final state: completed, partial, failed or "
         "cancelled.",
         "antientropy_differences_total{keyspace}": "Rows that differed between replicas. Previews are not counted.",
         "antientropy_rows_moved_total{keyspace}": "Row copies streamed between replicas.",
@@ -21,7 +21,7 @@ TEXTS: Final = MappingProxyType(
         "antientropy_find_bytes_total{keyspace}": "Bytes sent and received to find differences.",
         "antientropy_move_bytes_total{keyspace}": "Bytes of keys and values streamed between replicas.",
         "antientropy_requests_total{keyspace}": "Requests sent to other replicas.",
-        "antientropy_session_seconds_total{keyspace}": "Total duration of finished repairs, in seconds.",
+        "antientropy_repair_seconds_total{keyspace}": "Total duration of finished repairs, in seconds.",
         "antientropy_strategies_total{keyspace,strategy}": "Searches for differences, by strategy.",
         "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",
         "antientropy_throttle_wait_seconds_total": "Time that repairs spent waiting for the throttle, in seconds.",
@@ -50,7 +50,7 @@ _COUNTERS_BY_FIELD: Final = {
     "find_bytes": "antientropy_find_bytes_total",
     "move_bytes": "antientropy_move_bytes_total",
     "requests": "antientropy_requests_total",
-    "elapsed_seconds": "antientropy_session_seconds_total",
+    "elapsed_seconds": "antientropy_repair_seconds_total",
 }
 
 
@@ -88,7 +88,7 @@ class RepairMetrics(Metrics):
         """
         if not state.is_final:
             raise ValueError(f"cannot record a repair in state {state.value}: expected a final state")
-        self.increment("antientropy_sessions_total", keyspace=keyspace, state=state.value)
+        self.increment("antientropy_repairs_total", keyspace=keyspace, state=state.value)
         for field, name in _COUNTERS_BY_FIELD.items():
             if field != "rows_differing" or mode is not RepairMode.PREVIEW:
                 self.increment(name, getattr(statistics, field), keyspace=keyspace)

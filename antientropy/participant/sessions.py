@@ -82,7 +82,7 @@ class LeaseTable:
             The conflicting lease, or None on success.
         """
         self._leases = {
-            session_id: other_lease for session_id, other_lease in self._leases.items() if other_lease.expires_at > now
+            other_id: other_lease for other_id, other_lease in self._leases.items() if other_lease.expires_at > now
         }
         existing_lease = self._leases.get(session_id)
         renewable_until = now + LEASE_AGE_SECONDS_MAX if existing_lease is None else existing_lease.renewable_until

@@ -200,7 +200,7 @@ class NodeClient:
         if not isinstance(error, grpc.RpcError):
             raise error
         if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-            raise NodetoolError("the repair did not finish within --session-timeout and was cancelled") from None
+            raise NodetoolError("the repair did not finish within --repair-timeout and was cancelled") from None
         self.raise_call_error(error, "repair")
 
     def raise_call_error(self, error: grpc.RpcError, service: str) -> NoReturn:

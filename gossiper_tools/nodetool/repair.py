@@ -369,7 +369,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
 @click.option("-tr", "--trace", is_flag=True, help="Show the size and duration of every request.")
 @click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation finds differences.")
 @click.option(
-    "--session-timeout",
+    "--repair-timeout",
     "repair_timeout_seconds",
     type=seconds,
     default=REPAIR_TIMEOUT_SECONDS_DEFAULT,
