@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import grpc.aio
 import pytest
 from commands import CommandResult
-from repair_cluster import Cluster, grpc_cluster, rows_named
+from repair_cluster import Cluster, grpc_cluster, make_rows
 
 from antientropy import MemoryRowStore, RepairAdmin, RepairConfig, Row
 
@@ -81,7 +81,7 @@ async def start_operator(*stores: MemoryRowStore) -> AsyncIterator[Operator]:
 def make_stores(missing: int, value: bytes = b"value") -> list[MemoryRowStore]:
     """Return three stores. The last one lacks ``missing`` rows, and is the only one with a tombstone for key7."""
     stores = [MemoryRowStore() for _ in range(3)]
-    rows = rows_named(200 + missing, VERSION, value)
+    rows = make_rows(200 + missing, VERSION, value)
     for store in stores[:2]:
         store.apply(rows)
     stores[2].apply(rows[:200])
@@ -93,9 +93,9 @@ async def test_differences_are_previewed_repaired_and_recorded() -> None:
     async with start_operator(*make_stores(40)) as operator:
         assert (await operator.run("repair", "--validate", "--exit-code")).status == 3
         preview = await operator.run("repair", "--preview", "--exit-code", "--output", "json")
-        assert not operator.cluster.equal()
+        assert not operator.cluster.is_converged()
         repair = await operator.run("repair", "--output", "json")
-        assert operator.cluster.equal()
+        assert operator.cluster.is_converged()
         second_repair = await operator.run("repair", "kv")
         validation = await operator.run("repair", "--validate", "--exit-code")
         history = await operator.run("repair_admin", "history", "--output", "json")
