@@ -114,7 +114,7 @@ def test_an_unsigned_state_is_accepted_only_while_tls_is_optional(tls: Credentia
 
 
 def test_a_node_cannot_start_with_an_expired_certificate(tls: Credentials, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peerkit.tls.signatures.EXPIRED_SECONDS_MAX", -365 * 86_400)
+    monkeypatch.setattr("peerkit.tls.signatures.EXPIRY_GRACE_SECONDS", -365 * 86_400)
     with pytest.raises(SignatureError):
         StateSignatures(tls["owner"])
 

@@ -1,0 +1,963 @@
+"""Tests for each clause of the rules in `ClusterState`: merge, tombstones, rejection, identity, expiry, liveness."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, C, StateDriver, build_delta, build_tombstone
+
+from gossiper.core import state as state_module
+from gossiper.core.endpoints import Networks
+from gossiper.core.events import (
+    EndpointAlive,
+    EndpointDead,
+    EndpointForgotten,
+    EndpointJoined,
+    EndpointLeft,
+    EndpointRemoved,
+    EndpointReplaced,
+    EndpointRestarted,
+    EndpointSuspected,
+    EndpointTrusted,
+    StateChanged,
+)
+from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, Liveness, Sender, VersionedValue
+from gossiper.core.quarantine import SavedPeer
+from gossiper.core.table import NO_PEER
+from gossiper.core.versions import Now, version_of
+
+DAY = 86_400
+LEFT = f"LEFT,{START.wall_ms + 50_000}"
+SHUTDOWN, HIBERNATE = "shutdown,true", "hibernate,true"
+HEARTBEAT_MAX = HEARTBEAT + 2 * DAY
+
+
+@pytest.fixture
+def node() -> StateDriver:
+    return StateDriver()
+
+
+def receive_heartbeat(node: StateDriver, heartbeat: int, endpoint: str = A, sender: str = A) -> None:
+    node.state.apply_heartbeats(np.array([node.slot(endpoint)]), np.array([heartbeat]), sender)
+
+
+def list_probe_candidates(node: StateDriver) -> list[str]:
+    return [node.table.get_endpoint(slot) for slot in node.state.probe_candidates().tolist()]
+
+
+# -- merge -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("version", "expected"), [(29, "first"), (30, "first"), (31, "second")])
+def test_a_value_beyond_a_gap_is_replaced_only_by_a_newer_one(node: StateDriver, version: int, expected: str) -> None:
+    node.apply(A, {"other": "x"})
+    node.apply(A, {"key": "first"}, 30, from_version=20)
+    assert node.apply(A, {"key": "second"}, version, from_version=20) == (expected == "second")
+    assert (node.view().get("key"), node.view().states_version) == (expected, 10)
+
+
+def test_deltas_converge_to_the_newest_values_in_any_order() -> None:
+    history: list[dict[str, str | VersionedValue]] = [
+        {"a": "1", "b": "1"},
+        {"a": "2"},
+        {"b": build_tombstone(30)},
+        {"a": "4"},
+    ]
+    deltas = [build_delta(A, values, 10 * (i + 1), from_version=10 * i) for i, values in enumerate(history)]
+    for order in itertools.permutations(deltas):
+        node, newest = StateDriver(), dict[str, VersionedValue]()
+        for delta in order:
+            node.state.apply([delta], B)
+            newest |= {key: new for key, new in delta.values if key not in newest or new.version > newest[key].version}
+            assert dict(node.export().values) == newest
+
+
+@pytest.mark.parametrize(("version", "is_accepted"), [(9, False), (10, False), (11, True)])
+def test_an_unknown_key_needs_a_version_above_the_watermark(node: StateDriver, version: int, is_accepted: bool) -> None:
+    node.apply(A, {"other": "x"})
+    node.apply(A, {"key": "value"}, version)
+    assert ("key" in node.view().states) == is_accepted
+    assert node.view().states_version == max(10, version)
+
+
+@pytest.mark.parametrize(("from_version", "is_complete"), [(9, True), (10, True), (11, False)])
+def test_managed_keys_wait_until_there_is_no_gap(node: StateDriver, from_version: int, is_complete: bool) -> None:
+    node.apply(A, {"other": "x"})
+    node.apply(A, {"STATUS": "NORMAL", "key": "value"}, 20, from_version=from_version)
+    view = node.view()
+    assert view.get("key") == "value"
+    assert (view.status, view.states_version) == (("NORMAL", 20) if is_complete else ("", 10))
+
+
+@pytest.mark.parametrize(("from_version", "expected"), [(0, 10), (1, 0)])
+def test_a_first_delta_is_complete_only_from_version_zero(node: StateDriver, from_version: int, expected: int) -> None:
+    node.apply(A, {"key": VersionedValue(1, "x")}, from_version=from_version)
+    assert (node.view().states_version, node.view().get("key")) == (expected, "x")
+
+
+def test_an_older_generation_and_a_duplicate_change_nothing(node: StateDriver) -> None:
+    node.add_member()
+    before = node.export()
+    node.advance(1)
+    assert node.apply(A, {"key": "x"}, 20, generation=GENERATION - 1, heartbeat=HEARTBEAT + 1) == 0
+    assert node.state.apply([before, replace(before, heartbeat=HEARTBEAT - 1)], B) == 0
+    assert node.export() == before
+    assert node.table.received_at[node.slot()] == START.monotonic
+    assert node.table.older_version_1[node.slot()] == 0
+    assert node.state.drain_events() == []
+
+
+def test_a_newer_heartbeat_is_applied_but_is_not_an_update(node: StateDriver) -> None:
+    slot, relay = node.add_member(A), node.add_member(B)
+    node.advance(1)
+    assert node.state.apply([build_delta(heartbeat=HEARTBEAT + 1)], B) == 0
+    assert node.view().heartbeat == HEARTBEAT + 1
+    assert (node.table.received_at[slot], node.table.received_from[slot]) == (START.monotonic + 1, relay)
+
+
+def test_the_sender_of_each_heartbeat_is_recorded(node: StateDriver) -> None:
+    relay = node.add_member(B)
+    for generation in (GENERATION, GENERATION + 2):
+        assert node.state.apply([build_delta(generation=generation)], B) == 1
+        assert node.table.received_from[node.slot()] == relay
+    for step, (sender, expected) in enumerate([(A, NO_PEER), (B, relay), (C, NO_PEER)], 1):
+        receive_heartbeat(node, HEARTBEAT + step, A, sender)
+        assert node.table.received_from[node.slot()] == expected
+
+
+def test_a_change_event_lists_the_changed_keys_with_status_first(node: StateDriver) -> None:
+    node.add_member(A, same="1", deleted="1")
+    old = node.view()
+    assert node.apply(A, {"new": "1", "DC": "x", "STATUS": "LEAVING", "deleted": build_tombstone(20)}, 20) == 1
+    assert node.state.drain_events() == [StateChanged(A, old, node.view(), ("STATUS", "DC", "deleted", "new"))]
+    assert node.apply(A, {"never": build_tombstone(30)}, 30) == 1
+    assert node.state.drain_events() == []
+
+
+@pytest.mark.parametrize("joining", ["BOOT", f"BOOT_REPLACE,{C}"])
+def test_joining_nodes_are_applied_last_and_older_generations_first(node: StateDriver, joining: str) -> None:
+    deltas = [build_delta(A, {"STATUS": joining}, generation=GENERATION - 4), build_delta(B)]
+    assert node.state.apply([*deltas, build_delta(C, generation=GENERATION - 2)], B) == 3
+    assert node.state.drain_events() == [EndpointJoined(endpoint, node.view(endpoint)) for endpoint in (C, B, A)]
+
+
+def test_a_running_endpoint_may_publish_ahead_of_its_known_heartbeat(node: StateDriver) -> None:
+    node.add_member()
+    assert node.apply(A, {"key": "x"}, version_of(HEARTBEAT + 1, 0)) == 1
+    assert (node.view().get("key"), dict(node.state.rejected)) == ("x", {})
+
+
+def test_a_new_version_affects_only_its_own_slot(node: StateDriver) -> None:
+    node.add_member(A)
+    node.add_member(B)
+    node.state.publish({"key": "x"}, 20, {})
+    node.apply(A, {"key": "x"}, 30)
+    assert [node.view(endpoint).states_version for endpoint in (LOCAL, A, B)] == [20, 30, 10]
+
+
+# -- tombstones and gc_version -----------------------------------------------------------------------------------------
+
+
+def test_gc_version_never_decreases_within_a_generation(node: StateDriver) -> None:
+    for received, expected in [(5, 5), (3, 5), (8, 8), (0, 8)]:
+        node.apply(A, {"key": "x"}, gc_version=received)
+        assert node.export().gc_version == expected
+    assert node.table.build_state(node.slot(), 7).reset
+    assert not node.table.build_state(node.slot(), 8).reset
+    node.apply(A, generation=GENERATION + 2)
+    assert node.export().gc_version == 0
+
+
+@pytest.mark.parametrize(("gc_version", "is_kept"), [(9, True), (10, False), (11, True)])
+def test_a_tombstone_is_purged_only_below_both_watermarks(node: StateDriver, gc_version: int, is_kept: bool) -> None:
+    node.apply(A, {"live": VersionedValue(5, "x"), "deleted": build_tombstone(10)})
+    assert node.apply(A, gc_version=gc_version) == 0
+    assert set(dict(node.export().values)) == ({"live", "deleted"} if is_kept else {"live"})
+    node.apply(A, {"deleted": "stale"}, 9)
+    assert node.view().get("deleted") is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"reset": True, "states_version": 20}, {"listed", "ahead"}),
+        ({"reset": False, "states_version": 20}, {"listed", "ahead", "omitted", "edge"}),
+        ({"reset": True, "states_version": 10}, {"listed", "ahead", "omitted", "edge"}),
+        ({"reset": True, "states_version": 20, "from_version": 11}, {"listed", "ahead", "omitted", "edge"}),
+    ],
+)
+def test_only_a_newer_reset_drops_omitted_keys(node: StateDriver, fields: dict[str, Any], expected: set[str]) -> None:
+    node.apply(A, {"listed": "x", "omitted": "x"})
+    node.apply(A, {"edge": VersionedValue(20, "x"), "ahead": "x"}, 21, from_version=15)
+    node.apply(A, {"listed": "x"}, **fields)
+    assert set(node.view().states) == expected
+
+
+def test_the_owner_purges_only_tombstones_up_to_the_given_version(node: StateDriver) -> None:
+    node.state.publish({"live": "x", "a": None}, 10, {"a": 5})
+    node.state.publish({"b": None}, 20, {})
+    node.state.publish({"c": None}, 30, {})
+    assert dict(node.export(LOCAL).values)["a"] == build_tombstone(10)
+    for limit, gc_version, keys in [(9, 0, "a b c"), (20, 20, "c"), (15, 20, "c"), (29, 20, "c"), (99, 30, "")]:
+        node.state.purge_tombstones(limit)
+        state = node.export(LOCAL)
+        assert (state.gc_version, set(dict(state.values))) == (gc_version, {"live", *keys.split()})
+
+
+def test_an_expired_value_is_reported_once(node: StateDriver) -> None:
+    value = VersionedValue(10, "x", expires_at_ms=START.wall_ms + 2000)
+    node.state.publish({"lease": "x", "key": "y"}, 10, {"lease": value.expires_at_ms})
+    old = node.view(LOCAL)
+    assert old.states == {"lease": value, "key": VersionedValue(10, "y")}
+    assert node.drain_event_types() == [StateChanged]
+    for is_due in (False, True, False):
+        node.advance(1)
+        node.state.remove_expired()
+        assert node.state.drain_events() == [StateChanged(LOCAL, old, node.view(LOCAL), ("lease",))] * is_due
+
+
+def test_values_that_expire_a_millisecond_apart_are_each_reported_once() -> None:
+    node = StateDriver(signatures=FakeSignatures())
+    node.state.publish({"a": "x", "b": "x"}, 10, {"a": START.wall_ms + 1000, "b": START.wall_ms + 1001})
+    node.state.drain_events()
+    for key in "ab":
+        node.advance(1)
+        node.state.remove_expired()
+        assert [event.keys for event in node.state.drain_events() if isinstance(event, StateChanged)] == [(key,)]
+
+
+# -- the local node ----------------------------------------------------------------------------------------------------
+
+
+def test_local_versions_and_generations_must_increase(node: StateDriver) -> None:
+    node.state.publish({"key": "x"}, 10, {})
+    for step in (0, -1):
+        with pytest.raises(ValueError, match="version"):
+            node.state.publish({"key": "y"}, 10 + step, {})
+        with pytest.raises(ValueError, match="generation"):
+            node.state.start_generation(GENERATION + step, 1000)
+    assert node.view(LOCAL).get("key") == "x"
+
+
+def test_a_new_local_generation_starts_empty(node: StateDriver) -> None:
+    peer = node.add_member()
+    node.state.publish({"key": "x", "deleted": None}, 10, {})
+    node.state.purge_tombstones(10)
+    node.state.record_peer_knowledge(A, GENERATION, 10)
+    node.state.start_generation(GENERATION + 2, 500)
+    assert node.export(LOCAL) == EndpointState(LOCAL, GENERATION + 2, 500, 1, 0, 0)
+    assert node.table.acked_local_version[peer] == 0
+    assert node.table.started_ms[node.state.local_slot] == (GENERATION + 2) * 1000
+    assert node.state.sender == Sender("shop", PROTOCOL_VERSION, LOCAL, GENERATION + 2)
+    assert (node.view(LOCAL).liveness, node.view(LOCAL).confirmed) == (Liveness.ALIVE, True)
+    for expected in (2000, 2001):
+        node.state.tick(1000.0)
+        assert node.view(LOCAL).heartbeat == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "must_refute"),
+    [
+        ({}, False),
+        ({"heartbeat": 0}, True),
+        ({"heartbeat": 2}, True),
+        ({"states_version": 11}, True),
+        ({"heartbeat": 2, "generation": GENERATION - 2}, False),
+        ({"heartbeat": 2, "generation": GENERATION + 2}, False),
+    ],
+)
+def test_peers_cannot_change_the_local_state(node: StateDriver, fields: dict[str, Any], must_refute: bool) -> None:
+    node.state.publish({"key": "x"}, 10, {})
+    before = node.export(LOCAL)
+    claim = replace(before, **fields)
+    assert node.state.apply([claim], A) == 0
+    assert (node.export(LOCAL), node.state.claims, node.state.needs_new_generation) == (before, [claim], must_refute)
+    node.state.apply([before], A)
+    node.state.record_peer_knowledge(A, GENERATION, 10)
+    receive_heartbeat(node, 1, LOCAL)
+    assert node.state.needs_new_generation == must_refute
+
+
+def test_the_version_that_a_peer_acknowledged_only_increases(node: StateDriver) -> None:
+    peer = node.add_member()
+    node.state.publish({"key": "x"}, 10, {})
+    for sender, generation, version in [(A, GENERATION, 8), (A, GENERATION, 5), (A, 7, 99), (B, GENERATION, 10)]:
+        node.state.record_peer_knowledge(sender, generation, version)
+        assert (node.table.acked_local_version[peer], node.state.needs_new_generation) == (8, False)
+    node.state.record_peer_knowledge(B, GENERATION, 11)
+    assert node.state.needs_new_generation
+
+
+@pytest.mark.parametrize("heartbeat", [2, HEARTBEAT_MAX + 1])
+def test_a_digest_cannot_advance_the_local_heartbeat(node: StateDriver, heartbeat: int) -> None:
+    receive_heartbeat(node, heartbeat, LOCAL)
+    assert (node.view(LOCAL).heartbeat, node.state.needs_new_generation, dict(node.state.rejected)) == (1, True, {})
+
+
+def test_a_false_local_heartbeat_is_detected_among_other_digests(node: StateDriver) -> None:
+    slots = np.array([node.add_member(), node.state.local_slot])
+    node.state.apply_heartbeats(slots, np.array([HEARTBEAT + 1, 2]), A)
+    assert (node.view().heartbeat, node.state.needs_new_generation) == (HEARTBEAT + 1, True)
+
+
+# -- rejection ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("accepted", "rejected", "reason"),
+    [
+        (
+            build_delta(generation=int(START.wall) + DAY),
+            build_delta(generation=int(START.wall) + DAY + 1),
+            "invalid_generation",
+        ),
+        (build_delta(heartbeat=1), build_delta(heartbeat=0), "invalid_heartbeat"),
+        (build_delta(heartbeat=HEARTBEAT_MAX), build_delta(heartbeat=HEARTBEAT_MAX + 1), "invalid_heartbeat"),
+        (
+            build_delta(A, {"STATUS": f"LEFT,{START.wall_ms + 1}"}),
+            build_delta(A, {"STATUS": f"LEFT,{START.wall_ms}"}),
+            "expired",
+        ),
+        (build_delta(A, {"STATUS": "NORMAL,5"}), build_delta(A, {"STATUS": "removed,id,5"}), "expired"),
+        (build_delta(A), build_delta("127.0.1.1:7000"), "not_allowed"),
+    ],
+)
+def test_an_invalid_state_is_counted_and_ignored(accepted: EndpointState, rejected: EndpointState, reason: str) -> None:
+    node = StateDriver(networks=Networks(["127.0.0.0/24"]))
+    assert node.state.apply([rejected, rejected], B) == 0
+    assert (dict(node.state.rejected), len(node.table)) == ({reason: 2}, 1)
+    assert node.state.is_allowed(LOCAL)
+    assert node.state.apply([accepted], B) == 1
+
+
+def test_setting_the_clock_back_does_not_invalidate_a_generation(node: StateDriver) -> None:
+    node.state.now = Now(START.monotonic + 1, START.wall - 5 * DAY)
+    assert node.state.latest_wall == START.wall + 1
+    assert node.apply() == 1
+
+
+def test_only_newer_and_possible_heartbeats_are_applied(node: StateDriver) -> None:
+    slot = node.add_member()
+    node.advance(0.5)
+    for heartbeat in (HEARTBEAT - 1, HEARTBEAT, HEARTBEAT_MAX + 1, HEARTBEAT_MAX + 1):
+        receive_heartbeat(node, heartbeat)
+    assert (node.view().heartbeat, node.table.received_at[slot]) == (HEARTBEAT, START.monotonic)
+    receive_heartbeat(node, HEARTBEAT_MAX)
+    assert (node.view().heartbeat, node.state.needs_new_generation) == (HEARTBEAT_MAX, False)
+    assert dict(node.state.rejected) == {"invalid_heartbeat": 2}
+
+
+def test_a_stopped_generation_accepts_nothing_after_its_last_tick(node: StateDriver) -> None:
+    node.apply(A, {"STATUS": SHUTDOWN})
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert node.apply(A, {"early": "x"}, version_of(HEARTBEAT, 15), heartbeat=HEARTBEAT + 1) == 1
+    for _ in range(2):
+        assert node.apply(A, {"late": "x"}, version_of(HEARTBEAT + 1, 0), heartbeat=HEARTBEAT + 1) == 0
+    assert (node.view().heartbeat, set(node.view().states)) == (HEARTBEAT, {"STATUS", "early"})
+    assert dict(node.state.rejected) == {"after_last_words": 2}
+    assert node.state.detector.windows.sample_counts(np.array([node.slot()])).tolist() == [0]
+
+
+@pytest.mark.parametrize(("solicited", "accepted"), [(True, 3), (False, 2)])
+def test_new_endpoints_are_limited(
+    node: StateDriver, monkeypatch: pytest.MonkeyPatch, solicited: bool, accepted: int
+) -> None:
+    monkeypatch.setattr(state_module, "ENDPOINTS_MAX", 6)
+    monkeypatch.setattr(state_module, "STRANGERS_MAX", 3)
+    node.add_member(A)
+    node.apply(B)
+    deltas = [build_delta(f"127.0.1.{host}:7000") for host in range(5)]
+    assert node.state.apply(deltas, A, solicited=solicited) == accepted
+    assert dict(node.state.rejected) == {"too_many_endpoints": 5 - accepted}
+
+
+@pytest.mark.parametrize(("limit", "solicited", "is_evicted"), [(3, False, True), (4, False, False), (3, True, False)])
+def test_only_down_unconfirmed_endpoints_are_evicted_at_the_limit(
+    node: StateDriver, monkeypatch: pytest.MonkeyPatch, limit: int, solicited: bool, is_evicted: bool
+) -> None:
+    monkeypatch.setattr(state_module, "STRANGERS_MAX", limit)
+    member, newcomer = "127.0.1.1:7000", "127.0.1.2:7000"
+    node.state.mark_dead(node.add_member(member), "convicted")
+    node.state.apply([build_delta(A), build_delta(B), build_delta(C, {"STATUS": LEFT})], member)
+    node.state.mark_dead(node.slot(A), "convicted")
+    old = node.view()
+    node.state.drain_events()
+    assert node.state.apply([build_delta(newcomer)], member, solicited=solicited) == 1
+    assert node.state.drain_events()[:-1] == [EndpointForgotten(A, old, "silent")] * is_evicted
+    assert node.state.quarantine.is_rejected(A, GENERATION, START.monotonic + 59) == is_evicted
+    assert not node.state.quarantine.is_rejected(A, GENERATION, START.monotonic + 60)
+
+
+def test_an_impossible_heartbeat_of_a_stopped_generation_is_not_counted(node: StateDriver) -> None:
+    node.apply(A, {"STATUS": SHUTDOWN})
+    receive_heartbeat(node, HEARTBEAT_MAX + 1)
+    assert (node.view().heartbeat, dict(node.state.rejected)) == (HEARTBEAT, {})
+
+
+def test_states_are_solicited_by_default(node: StateDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_module, "STRANGERS_MAX", 1)
+    assert node.state.apply([build_delta(A), build_delta(B)], A) == 2
+
+
+def test_each_eviction_makes_room_for_one_new_endpoint(node: StateDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_module, "STRANGERS_MAX", 3)
+    node.state.apply([build_delta(A), build_delta(B), build_delta(C)], A)
+    node.state.mark_dead(node.slot(A), "convicted")
+    deltas = [build_delta(f"127.0.1.{host}:7000") for host in range(3)]
+    assert node.state.apply(deltas, B, solicited=False) == 1
+
+
+def test_a_known_endpoint_is_allowed_outside_the_networks() -> None:
+    state = StateDriver(networks=Networks(["127.0.1.0/24"])).state
+    assert (state.is_allowed(LOCAL), state.is_allowed(A)) == (True, False)
+
+
+# -- signatures --------------------------------------------------------------------------------------------------------
+
+
+class FakeSignatures:
+    """A signer that accepts every state without the key `forged` and records what it verified."""
+
+    def __init__(self) -> None:
+        self.certificate = "first"
+        self.verified: list[EndpointState] = []
+
+    def sign(self, full_state: EndpointState) -> EndpointState:
+        proof = ("CERTIFICATE", VersionedValue(full_state.states_version, self.certificate))
+        return replace(full_state, values=(*full_state.values, proof))
+
+    def find_error(self, full_state: EndpointState) -> str:
+        self.verified.append(full_state)
+        return "bad_signature" if full_state.get("forged") else ""
+
+
+@pytest.mark.parametrize(
+    ("fields", "verified_keys"),
+    [
+        ({"states_version": 20, "from_version": 10}, [{"old", "new"}]),
+        ({"states_version": 20, "from_version": 11}, []),
+        ({"states_version": 20, "generation": GENERATION - 1}, []),
+        ({"states_version": 20, "generation": GENERATION + 2}, [{"new"}]),
+        ({"states_version": 20, "generation": GENERATION + 2, "from_version": 1}, []),
+        ({"states_version": 20, "endpoint": B, "from_version": 1}, []),
+    ],
+)
+def test_the_merged_state_is_verified(fields: dict[str, Any], verified_keys: list[set[str]]) -> None:
+    signatures = FakeSignatures()
+    node = StateDriver(signatures=signatures)
+    node.apply(A, {"old": "x"})
+    assert node.state.apply([replace(build_delta(A, {"new": "x"}, 20), **fields)], A) == len(verified_keys)
+    assert [set(dict(state.values)) for state in signatures.verified[1:]] == verified_keys
+    assert all(state.from_version == 0 for state in signatures.verified)
+    assert not +node.state.rejected
+
+
+def test_a_heartbeat_needs_no_signature_but_an_empty_generation_does() -> None:
+    signatures = FakeSignatures()
+    node = StateDriver(signatures=signatures)
+    node.apply(A, {"key": "x"})
+    node.apply(A, from_version=10, heartbeat=HEARTBEAT + 1)
+    assert (node.view().heartbeat, len(signatures.verified)) == (HEARTBEAT + 1, 1)
+    node.apply(A, version=0, generation=GENERATION + 2)
+    assert len(signatures.verified) == 2
+
+
+def test_forgeries_are_rejected_and_their_verification_is_limited() -> None:
+    signatures = FakeSignatures()
+    node = StateDriver(signatures=signatures)
+    limit = state_module.FORGERIES_PER_MESSAGE_MAX
+    assert node.state.apply([build_delta(A, {"forged": "x"})] * (limit + 2), B) == 0
+    assert (dict(node.state.rejected), len(signatures.verified), len(node.table)) == ({"forged": limit + 2}, limit, 1)
+    assert "bad_signature" in node.state.last_forgery
+
+
+def test_a_renewed_certificate_is_detected_until_it_is_published(node: StateDriver) -> None:
+    node.state.publish({"CERTIFICATE": "x"}, 10, {})
+    assert not node.state.has_new_certificate()
+    signatures = FakeSignatures()
+    node = StateDriver(signatures=signatures)
+    assert not node.state.has_new_certificate()
+    node.state.publish({"key": "x"}, 1, {})
+    node.state.publish({}, 10, {})
+    assert (node.state.has_new_certificate(), node.view(LOCAL).get("key")) == (False, "x")
+    signatures.certificate = "second"
+    assert node.state.has_new_certificate()
+
+
+def test_an_unknown_endpoint_in_generation_zero_is_verified() -> None:
+    node = StateDriver(signatures=FakeSignatures())
+    assert node.state.last_forgery == ""
+    assert node.apply(A, {"forged": "x"}, generation=0) == 0
+    assert dict(node.state.rejected) == {"forged": 1}
+
+
+# -- restarts and departures -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("old_id", "new_id", "event"),
+    [
+        ("a", "a", EndpointRestarted),
+        ("a", "b", EndpointReplaced),
+        ("", "b", EndpointRestarted),
+        ("a", "", EndpointRestarted),
+    ],
+)
+def test_a_restart_discards_the_previous_generation(node: StateDriver, old_id: str, new_id: str, event: type) -> None:
+    node.apply(A, {"key": "x", **({"HOST_ID": old_id} if old_id else {})})
+    slot = node.slot()
+    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    node.state.mark_probe_sent(slot)
+    node.state.drain_events()
+    old = node.view()
+    node.advance(1)
+    delta = build_delta(A, {"HOST_ID": new_id} if new_id else {}, 5, generation=GENERATION + 1, heartbeat=3)
+    assert node.state.apply([delta], B) == 1
+    assert (node.export(), node.view().liveness) == (delta, Liveness.UNKNOWN)
+    assert node.state.drain_events() == [event(A, old, node.view())]
+    assert (node.table.probe_generation[slot], node.table.started_ms[slot]) == (0, (GENERATION + 1) * 1000)
+    assert node.state.detector.windows.sample_counts(np.array([slot])).tolist() == [1]
+    assert [node.state.find_endpoint(host_id) for host_id in "ab"] == [A if new_id == name else None for name in "ab"]
+
+
+@pytest.mark.parametrize("generation", [GENERATION, GENERATION + 1])
+@pytest.mark.parametrize("status", [SHUTDOWN, HIBERNATE, LEFT, f"removed,id,{START.wall_ms + 1}"])
+def test_a_terminal_status_marks_a_member_down(node: StateDriver, status: str, generation: int) -> None:
+    slot, name = node.add_member(), status.partition(",")[0]
+    old = node.view()
+    node.apply(A, {"STATUS": status, **({"REMOVED_BY": "b"} if name == "removed" else {})}, 20, generation=generation)
+    node.state.handle_probe_reply(slot, generation, HEARTBEAT)
+    new = node.view()
+    _, dead, *rest = node.state.drain_events()
+    assert isinstance(dead, EndpointDead)
+    assert (dead.endpoint, dead.old.alive, dead.new, dead.reason) == (A, True, new, name)
+    assert rest == {"LEFT": [EndpointLeft(A, old, new)], "removed": [EndpointRemoved(A, old, new, "b")]}.get(name, [])
+    assert (new.liveness, list_probe_candidates(node)) == (Liveness.DOWN, [])
+    assert node.state.unreachable_slots().tolist() == ([slot] if status == SHUTDOWN else [])
+
+
+@pytest.mark.parametrize("extra", [{}, {"REMOVED_BY": "b"}])
+def test_a_departure_is_reported_once(node: StateDriver, extra: dict[str, str]) -> None:
+    node.apply(A, {"STATUS": LEFT, **extra})
+    view = node.view()
+    event = EndpointRemoved(A, view, view, "b") if extra else EndpointLeft(A, view, view)
+    assert node.state.drain_events() == [EndpointJoined(A, view), event]
+    node.apply(A, {"key": "x"}, 20)
+    node.apply(A, {"STATUS": LEFT}, generation=GENERATION + 1)
+    assert node.drain_event_types() == [StateChanged, EndpointRestarted]
+
+
+@pytest.mark.parametrize(("age", "expected_age"), [(10, 10), (500, HEARTBEAT)])
+def test_a_removal_starts_when_the_operator_ordered_it(node: StateDriver, age: int, expected_age: int) -> None:
+    node.apply(A, {"STATUS": f"removed,a,{START.wall_ms + (3 * DAY - age) * 1000}", "REMOVED_BY": "b"})
+    assert node.table.started_ms[node.slot()] == START.wall_ms - expected_age * 1000
+
+
+# -- host ids and replacement ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("step", "winner", "loser"), [(2, B, A), (0, B, A), (-2, A, B)])
+def test_a_host_id_conflict_is_resolved_once_the_winner_replies(
+    node: StateDriver, step: int, winner: str, loser: str
+) -> None:
+    node.add_member(A, HOST_ID="id")
+    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + step)
+    assert node.state.find_endpoint("id") == A
+    if winner == B:
+        node.state.handle_probe_reply(node.slot(B), GENERATION + step, HEARTBEAT)
+    event = node.state.drain_events()[-1]
+    assert isinstance(event, EndpointReplaced)
+    assert (event.endpoint, event.old.endpoint, event.new) == (winner, loser, node.view(winner))
+    assert (node.state.find_endpoint("id"), loser in node.table) == (winner, False)
+    assert node.state.quarantine.is_rejected_forever(loser, event.old.generation)
+
+
+def test_a_down_endpoint_loses_its_host_id_even_to_an_older_generation(node: StateDriver) -> None:
+    node.state.mark_dead(node.add_member(A, HOST_ID="id"), "convicted")
+    node.add_member(B, generation=GENERATION - 2, HOST_ID="id")
+    assert (node.state.find_endpoint("id"), A in node.table) == (B, False)
+
+
+def test_between_unverified_claims_the_first_keeps_the_host_id(node: StateDriver) -> None:
+    node.apply(A, {"HOST_ID": "id"})
+    node.apply(B, {"key": "x"}, generation=GENERATION - 2)
+    node.apply(B, {"HOST_ID": "id"}, 20, generation=GENERATION - 2)
+    assert (node.state.find_endpoint("id"), len(node.table)) == (A, 3)
+    node.state.handle_probe_reply(node.slot(B), GENERATION - 2, HEARTBEAT)
+    assert (node.state.find_endpoint("id"), len(node.table)) == (B, 3)
+
+
+def test_convicting_an_unverified_claim_removes_it(node: StateDriver) -> None:
+    node.add_member(A, HOST_ID="id")
+    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
+    node.advance(60)
+    node.state.convict_silent(only_unknown=True)
+    assert (node.view(A).alive, B in node.table) == (True, False)
+
+
+@pytest.mark.parametrize("step", [-2, 2])
+def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateDriver, step: int) -> None:
+    node.state.publish({"HOST_ID": "id"}, 10, {})
+    node.state.claim_host_id()
+    node.apply(A, {"HOST_ID": "id"}, generation=GENERATION + step)
+    assert (node.state.host_id_winner, A in node.table) == (None, step > 0)
+    if step > 0:
+        node.state.handle_probe_reply(node.slot(), GENERATION + step, HEARTBEAT)
+        assert (node.state.host_id_winner, LOCAL in node.table) == (A, True)
+
+
+def test_a_changed_or_deleted_host_id_no_longer_resolves(node: StateDriver) -> None:
+    node.add_member(A, HOST_ID="old")
+    node.apply(A, {"HOST_ID": "new"}, 20)
+    assert (node.state.find_endpoint("old"), node.state.find_endpoint("new")) == (None, A)
+    node.apply(A, {"HOST_ID": build_tombstone(30)}, 30)
+    assert node.state.get_host_id(node.slot()) is None
+
+
+def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
+    node.add_member(A, HOST_ID="ab")
+    node.add_member(B, HOST_ID="aBc")
+    node.state.restore_peers({}, [SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))])
+    assert [node.state.expand_host_id(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
+    with pytest.raises(ValueError, match="host id"):
+        node.state.expand_host_id("a")
+    node.apply(B, generation=GENERATION + 2)
+    assert node.state.expand_host_id("a") == "ab"
+
+
+@pytest.mark.parametrize(
+    ("status", "is_down", "step", "is_replaced"),
+    [
+        ("NORMAL", True, 0, True),
+        ("NORMAL", True, -1, False),
+        ("NORMAL", False, 0, False),
+        (f"BOOT_REPLACE,{A}", True, 0, False),
+    ],
+)
+def test_a_member_replaces_only_a_down_node_up_to_the_named_generation(
+    node: StateDriver, status: str, is_down: bool, step: int, is_replaced: bool
+) -> None:
+    node.apply(C, {"STATUS": "BOOT", "REPLACES": "other,1"})
+    slot = node.add_member(A, HOST_ID="a")
+    node.apply(B, {"STATUS": status, "REPLACES": f"unknown,1;a,{GENERATION + step}"})
+    if is_down:
+        node.state.mark_dead(slot, "convicted")
+    assert (A not in node.table) == is_replaced
+
+
+def test_the_local_node_replaces_a_node_without_waiting_for_a_conviction(node: StateDriver) -> None:
+    node.add_member(A, HOST_ID="a")
+    node.state.publish({"STATUS": "NORMAL", "HOST_ID": "me"}, 10, {})
+    node.state.claim_host_id()
+    node.state.publish({"REPLACES": f"me,{GENERATION};a,{GENERATION}"}, 20, {})
+    assert (A in node.table, LOCAL in node.table) == (False, True)
+
+
+def test_a_stopped_node_does_not_replace_itself(node: StateDriver) -> None:
+    node.apply(A, {"STATUS": SHUTDOWN, "HOST_ID": "a", "REPLACES": f"a,{GENERATION}"})
+    assert A in node.table
+
+
+@pytest.mark.parametrize(("step", "is_dropped"), [(-1, False), (0, True)])
+@pytest.mark.parametrize("key", ["HOST_ID", "REPLACES"])
+def test_a_saved_peer_is_dropped_when_superseded(node: StateDriver, key: str, step: int, is_dropped: bool) -> None:
+    node.state.restore_peers({}, [SavedPeer(A, "a", "", "", GENERATION, int(START.wall))])
+    value = "a" if key == "HOST_ID" else f"a,{GENERATION + step}"
+    node.apply(B, {"STATUS": "NORMAL", key: value}, generation=GENERATION + step)
+    assert (A not in node.table, node.state.saved_peers.get(A) is None) == (is_dropped, is_dropped)
+
+
+def test_restored_endpoints_are_down_until_they_rejoin() -> None:
+    node = StateDriver(networks=Networks(["127.0.0.0/24"]))
+    node.add_member(B, HOST_ID="b")
+    outside, moved = "127.0.1.1:7000", "127.0.0.9:7000"
+    ids = {A: "a", B: "stale", outside: "outside", moved: "b"}
+    node.state.restore_peers({C: ""}, [SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()])
+    assert [peer.endpoint for peer in node.state.saved_peers.all()] == [A]
+    assert (outside in node.table, node.view(B).host_id, node.view(C).host_id) == (False, "b", None)
+    view = node.view(A)
+    assert (view.generation, view.liveness, view.confirmed) == (0, Liveness.DOWN, True)
+    assert view.states == {"HOST_ID": VersionedValue(0, "a")}
+    node.apply(A)
+    assert node.state.drain_events() == [EndpointJoined(A, node.view())]
+    assert node.state.saved_peers.all() == []
+
+
+def test_restoring_skips_known_and_disallowed_addresses() -> None:
+    node, outside = StateDriver(networks=Networks(["127.0.0.0/24"])), "127.0.1.1:7000"
+    node.add_member(A, HOST_ID="a")
+    old = node.view()
+    node.state.restore_peers({A: "stale", outside: "outside"})
+    assert (node.view(), outside in node.table) == (old, False)
+
+
+def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: StateDriver) -> None:
+    node.add_member(B, REPLACES=f"abc,{GENERATION}")
+    node.add_member(A, HOST_ID="abc", REPLACES="other,1")
+    assert node.state.expand_host_id("a") == "abc"
+    node.advance(60)
+    node.state.handle_probe_reply(node.slot(B), GENERATION, HEARTBEAT + 60)
+    node.state.convict_silent()
+    assert (A in node.table, node.state.expand_host_id("a")) == (False, "a")
+
+
+# -- expiry ------------------------------------------------------------------------------------------------------------
+
+
+def assert_forgotten_after(node: StateDriver, seconds: float) -> None:
+    """Assert that `A` is still known after `seconds` and is forgotten a moment later."""
+    for step, is_known in [(seconds, True), (2**-8, False)]:
+        node.advance(step)
+        node.state.remove_expired()
+        assert (A in node.table) == is_known
+
+
+def test_a_departed_generation_expires_and_never_returns(node: StateDriver) -> None:
+    node.state.publish({"STATUS": LEFT}, 10, {})
+    slot = node.add_member()
+    node.apply(A, {"STATUS": LEFT}, 20)
+    old = node.view()
+    node.state.drain_events()
+    for step, events in [(49, []), (1, [EndpointForgotten(A, old, "expired")])]:
+        node.advance(step)
+        node.state.remove_expired()
+        assert node.state.drain_events() == events
+    assert node.state.detector.windows.sample_counts(np.array([slot])).tolist() == [0]
+    node.advance(DAY)
+    assert (node.apply(A), dict(node.state.rejected)) == (0, {"quarantined": 1})
+    assert node.apply(A, generation=GENERATION + 1) == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "is_confirmed", "interval_ms", "seconds"),
+    [
+        ("", True, 1000, 30),
+        ("", True, 500, 30),
+        ("", True, 2000, 60),
+        ("BOOT", True, 1000, 300),
+        ("NORMAL", False, 1000, 300),
+    ],
+)
+def test_a_silent_non_member_is_forgotten_and_quarantined(
+    node: StateDriver, status: str, is_confirmed: bool, interval_ms: int, seconds: int
+) -> None:
+    node.apply(A, {"STATUS": status} if status else {}, interval_ms=interval_ms)
+    node.advance(5)
+    receive_heartbeat(node, HEARTBEAT + 1)
+    if is_confirmed:
+        node.state.handle_probe_reply(node.slot(), GENERATION, HEARTBEAT + 1)
+    node.state.mark_dead(node.slot(), "convicted")
+    old = node.view()
+    assert_forgotten_after(node, seconds)
+    assert node.state.drain_events()[-1] == EndpointForgotten(A, old, "silent")
+    for step, entries in [(60 * max(1, interval_ms / 1000) - 2**-8, 1), (2**-8, 0)]:
+        node.advance(step)
+        node.state.remove_expired()
+        assert len(node.state.quarantine) == entries
+
+
+def test_members_and_endpoints_that_are_not_down_are_kept(node: StateDriver) -> None:
+    node.state.mark_dead(node.add_member(A), "convicted")
+    node.apply(B)
+    node.apply(C, {"STATUS": HIBERNATE})
+    node.advance(10 * DAY)
+    node.state.remove_expired()
+    assert len(node.table) == 4
+
+
+@pytest.mark.parametrize(("heartbeat", "seconds"), [(HEARTBEAT, 1000), (HEARTBEAT - 50, 950)])
+def test_a_down_member_is_forgotten_relative_to_its_last_heartbeat(heartbeat: int, seconds: int) -> None:
+    node = StateDriver(forget_seconds=1000)
+    node.state.restore_peers({A: ""})
+    node.apply(A, {"STATUS": SHUTDOWN}, heartbeat=heartbeat)
+    node.apply(B, {"STATUS": f"LEFT,{START.wall_ms + DAY * 1000}"}, heartbeat=1)
+    assert_forgotten_after(node, seconds)
+    assert B in node.table
+
+
+@pytest.mark.parametrize("later_heartbeats", [0, 20])
+def test_a_member_with_a_slow_clock_is_forgotten_relative_to_its_last_reply(later_heartbeats: int) -> None:
+    node = StateDriver(forget_seconds=1000)
+    slot = node.add_member(A, generation=GENERATION - 500)
+    node.advance(later_heartbeats)
+    receive_heartbeat(node, HEARTBEAT + later_heartbeats)
+    node.state.mark_dead(slot, "convicted")
+    assert_forgotten_after(node, 1000)
+
+
+@pytest.mark.parametrize(("forget_seconds", "seconds"), [(1000, 1000), (9 * DAY, 3 * DAY)])
+def test_a_restored_address_expires_without_an_event(forget_seconds: int, seconds: int) -> None:
+    node = StateDriver(forget_seconds=forget_seconds)
+    node.state.restore_peers({A: "a"}, [SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)])
+    node.advance(10)
+    node.state.remove_expired()
+    assert node.state.saved_peers.all() == []
+    assert_forgotten_after(node, seconds - 10)
+    assert node.state.drain_events() == []
+
+
+def test_an_unconfirmed_stopped_endpoint_is_silent_from_when_it_became_known(node: StateDriver) -> None:
+    node.apply(A, {"STATUS": SHUTDOWN})
+    assert_forgotten_after(node, 300)
+
+
+def test_a_down_member_with_the_lowest_version_is_kept(node: StateDriver) -> None:
+    node.apply(A, {"STATUS": "NORMAL"}, 1)
+    node.state.handle_probe_reply(node.slot(), GENERATION, HEARTBEAT)
+    node.state.mark_dead(node.slot(), "convicted")
+    node.advance(DAY)
+    node.state.remove_expired()
+    assert A in node.table
+
+
+def test_a_confirmed_endpoint_with_a_partial_state_is_forgotten(node: StateDriver) -> None:
+    node.state.restore_peers({A: "a"})
+    node.apply(A, {"STATUS": "NORMAL"}, from_version=5)
+    node.state.mark_dead(node.slot(), "convicted")
+    assert_forgotten_after(node, 30)
+
+
+def test_a_down_member_does_not_get_the_timeout_of_a_joining_node() -> None:
+    node = StateDriver(forget_seconds=100)
+    node.state.mark_dead(node.add_member(), "convicted")
+    assert_forgotten_after(node, 100)
+
+
+def test_a_member_that_never_replied_is_forgotten_by_its_own_clock() -> None:
+    node = StateDriver(forget_seconds=1000)
+    node.state.restore_peers({A: ""})
+    node.apply(A, {"STATUS": "NORMAL"}, heartbeat=HEARTBEAT - 50)
+    node.state.mark_dead(node.slot(), "convicted")
+    assert_forgotten_after(node, 950)
+
+
+# -- liveness ----------------------------------------------------------------------------------------------------------
+
+
+def test_only_a_reply_in_the_current_generation_makes_an_endpoint_alive(node: StateDriver) -> None:
+    node.apply()
+    slot, old = node.slot(), node.view()
+    node.state.drain_events()
+    node.state.handle_probe_reply(slot, GENERATION - 2, HEARTBEAT + 1)
+    assert (node.view(), node.state.live_slots().tolist()) == (old, [])
+    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    assert node.drain_event_types() == [EndpointAlive]
+    assert (node.view().confirmed, node.state.live_slots().tolist(), list_probe_candidates(node)) == (True, [slot], [])
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert (list_probe_candidates(node), node.state.unreachable_slots().tolist()) == ([], [])
+
+
+@pytest.mark.parametrize(("heartbeat", "is_applied"), [(99, False), (100, False), (101, True), (10**9, False)])
+def test_a_reply_advances_only_a_newer_possible_heartbeat(node: StateDriver, heartbeat: int, is_applied: bool) -> None:
+    slot = node.add_member()
+    node.advance(1)
+    node.state.handle_probe_reply(slot, GENERATION, heartbeat)
+    assert node.view().heartbeat == (heartbeat if is_applied else HEARTBEAT)
+    assert node.table.received_at[slot] == START.monotonic + is_applied
+    assert node.table.replied_at[slot] == START.monotonic + 1
+
+
+def test_the_age_in_a_reply_dates_the_heartbeat(node: StateDriver) -> None:
+    slot = node.add_member()
+    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT + 1, 0.25)
+    assert node.table.generated_at[slot] == START.monotonic - 0.25
+
+
+def test_an_endpoint_gets_one_probe_at_a_time_and_one_per_round(node: StateDriver) -> None:
+    node.apply()
+    slot = node.slot()
+    assert list_probe_candidates(node) == [A]
+    node.state.mark_probe_sent(slot)
+    node.table.probed_this_round[:] = False  # the engine starts a new round
+    node.state.handle_probe_failure(slot, GENERATION - 2)
+    assert list_probe_candidates(node) == []
+    node.state.handle_probe_failure(slot, GENERATION)
+    assert list_probe_candidates(node) == [A]
+    node.state.mark_probe_sent(slot)
+    node.state.handle_probe_failure(slot, GENERATION)
+    assert list_probe_candidates(node) == []
+
+
+def test_a_down_endpoint_is_probed_once_per_new_heartbeat(node: StateDriver) -> None:
+    node.apply()
+    slot = node.slot()
+    node.state.mark_dead(slot, "convicted")
+    assert (list_probe_candidates(node), node.drain_event_types()) == ([], [EndpointJoined])
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert list_probe_candidates(node) == [A]
+    node.state.mark_probe_sent(slot)
+    node.state.handle_probe_failure(slot, GENERATION)
+    node.table.probed_this_round[:] = False
+    assert list_probe_candidates(node) == []
+
+
+def test_raising_and_clearing_a_suspicion_follow_the_allowed_transitions(node: StateDriver) -> None:
+    slot = node.add_member()
+    alive = node.view()
+    suspect, down = replace(alive, liveness=Liveness.SUSPECT), replace(alive, liveness=Liveness.DOWN)
+    node.state.clear_suspicion(slot)
+    node.state.mark_suspect(slot)
+    node.state.mark_suspect(slot)
+    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    assert node.state.drain_events() == [EndpointSuspected(A, alive, suspect)]
+    node.state.clear_suspicion(slot)
+    node.state.mark_dead(slot, "convicted", (B,))
+    node.state.mark_suspect(slot)
+    node.state.clear_suspicion(slot)
+    assert node.state.drain_events() == [
+        EndpointTrusted(A, suspect, alive),
+        EndpointDead(A, alive, down, "convicted", (B,)),
+    ]
+
+
+def test_a_cleared_suspect_needs_no_further_probe(node: StateDriver) -> None:
+    slot = node.add_member()
+    node.state.mark_suspect(slot)
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert list_probe_candidates(node) == [A]
+    node.state.clear_suspicion(slot)
+    assert list_probe_candidates(node) == []
+
+
+@pytest.mark.parametrize(
+    ("seconds", "options", "down"),
+    [
+        (18.25, {}, set()),  # phi reaches 8 after 8 ln(10) = 18.42 mean intervals
+        (18.5, {}, {A, B}),
+        (18.5, {"only_unknown": True}, {B}),
+        (20, {"seconds_min": 20}, {A, B}),
+        (20, {"seconds_min": 20.5}, set()),
+    ],
+)
+def test_silence_convicts_after_both_timeouts(
+    node: StateDriver, seconds: float, options: dict[str, Any], down: set[str]
+) -> None:
+    node.add_member(A)
+    node.apply(B)
+    node.state.drain_events()
+    node.advance(seconds)
+    node.state.convict_silent(**options)
+    assert {endpoint for endpoint in (LOCAL, A, B) if node.view(endpoint).liveness is Liveness.DOWN} == down
+    reasons = [event.reason for event in node.state.drain_events() if isinstance(event, EndpointDead)]
+    assert reasons == ["convicted"] * (A in down)
+
+
+def test_there_is_no_minimum_silence_by_default(node: StateDriver) -> None:
+    node.state.detector.threshold = 0.01
+    node.add_member()
+    node.advance(0.125)
+    node.state.convict_silent()
+    assert node.view().liveness is Liveness.DOWN
+
+
+def test_a_failed_probe_does_not_make_a_live_endpoint_a_probe_candidate(node: StateDriver) -> None:
+    slot = node.add_member()
+    node.state.mark_probe_sent(slot)
+    node.state.handle_probe_failure(slot, GENERATION)
+    node.table.probed_this_round[:] = False
+    assert list_probe_candidates(node) == []
