@@ -16,7 +16,7 @@ import pytest
 from benchmarks import micro
 from benchmarks.common import Json
 from benchmarks.states import INTERVAL_MS, state
-from gossiper.core.effects import Answer, ReplyReceived, RequestReceived, Send
+from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.messages import (
@@ -43,8 +43,8 @@ class Pair:
         self._heartbeats = [node.state.table.heartbeat.copy() for node in (self._a, self._b)]
 
     def _engine(self, side: Json) -> GossipEngine:
-        rows = {row["endpoint"]: row for row in side["view"]}
-        own = rows.pop(side["endpoint"])
+        entries = {entry["endpoint"]: entry for entry in side["view"]}
+        own = entries.pop(side["endpoint"])
         engine = GossipEngine(
             EngineConfig(cluster_name=self._cluster_name, endpoint=own["endpoint"], interval_ms=INTERVAL_MS),
             generation=own["generation"],
@@ -52,15 +52,15 @@ class Pair:
             rng=Random(1),
             now=self._now,
         )
-        others = tuple(_endpoint_state(row) for row in rows.values())
+        others = tuple(_endpoint_state(entry) for entry in entries.values())
         told = GossipDigestAck2(Sender(self._cluster_name, 1, "192.0.2.1:7000", 1), others)
         engine.handle(RequestReceived(told), self._now)
-        table, local = engine.state.table, engine.state.local_row
+        table, local = engine.state.table, engine.state.local_slot
         table.heartbeat[local], table.states_version[local] = own["heartbeat"], own["states_version"]
         table.states[local] = dict(_endpoint_state(own).values)
-        for slot in table.rows().tolist():
+        for slot in table.used_slots().tolist():
             table.set_liveness(slot, LivenessCode.ALIVE)
-        table.echo_wanted[:] = False
+        table.needs_probe[:] = False
         assert len(table) == len(side["view"]), "all states were taken"
         return engine
 
@@ -82,12 +82,12 @@ class Pair:
     def syn(self, form: str = "compact") -> GossipDigestSyn:
         """What the first node sends."""
         self._a.state.now = self._now
-        return DigestExchange(self._a.state, compact=form == "compact").syn(self._b.config.endpoint)
+        return DigestExchange(self._a.state, compact=form == "compact").build_syn(self._b.config.endpoint)
 
     def answer(self, request: Request) -> Reply:
         """What the second node answers."""
         effects = self._b.handle(RequestReceived(request), self._now)
-        return next(effect.reply for effect in effects if isinstance(effect, Answer))
+        return next(effect.reply for effect in effects if isinstance(effect, SendReply))
 
     def take(self, syn: GossipDigestSyn, reply: Reply) -> list[GossipDigestAck2]:
         """What the first node sends then."""
@@ -98,15 +98,15 @@ class Pair:
 
     def agree(self) -> bool:
         """Whether both know the same heartbeats."""
-        known = [node.state.table.digests() for node in (self._a, self._b)]
+        known = [node.state.table.build_digests() for node in (self._a, self._b)]
         a, b = (dict(zip(digests.endpoints, digests.heartbeats.tolist(), strict=True)) for digests in known)
         return a == b
 
 
-def _endpoint_state(row: Json) -> EndpointState:
-    values = tuple((value["key"], VersionedValue(value["version"], value["value"])) for value in row["values"])
+def _endpoint_state(entry: Json) -> EndpointState:
+    values = tuple((value["key"], VersionedValue(value["version"], value["value"])) for value in entry["values"])
     return EndpointState(
-        row["endpoint"], row["generation"], INTERVAL_MS, row["heartbeat"], 0, row["states_version"], values
+        entry["endpoint"], entry["generation"], INTERVAL_MS, entry["heartbeat"], 0, entry["states_version"], values
     )
 
 

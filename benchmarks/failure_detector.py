@@ -27,15 +27,15 @@ def detector(endpoints: int, samples: int) -> PhiAccrualFailureDetector:
 
 @pytest.mark.parametrize("endpoints", [1000, 10_000])
 def test_look_at_all(benchmark: Any, endpoints: int) -> None:
-    phi, rows = detector(endpoints, 50), np.arange(endpoints, dtype=np.intp)
-    convicted = benchmark(lambda: rows[51.5 - phi.windows.last_seconds(rows) > phi.patience_seconds(rows)])
+    phi, slots = detector(endpoints, 50), np.arange(endpoints, dtype=np.intp)
+    convicted = benchmark(lambda: slots[51.5 - phi.windows.last_arrivals(slots) > phi.timeout_seconds(slots)])
     benchmark.extra_info.update(endpoints=endpoints)
     assert len(convicted) == 0
 
 
 def test_report_half(benchmark: Any) -> None:
-    phi, rows, seconds = detector(1000, 1000), np.arange(0, 1000, 2, dtype=np.intp), count(1001)
-    benchmark(lambda: phi.windows.report(rows, float(next(seconds))))
+    phi, slots, seconds = detector(1000, 1000), np.arange(0, 1000, 2, dtype=np.intp), count(1001)
+    benchmark(lambda: phi.windows.report(slots, float(next(seconds))))
     benchmark.extra_info.update(endpoints=1000)
 
 

@@ -67,16 +67,16 @@ class SettledCluster(MemoryCluster):
             self._watching.append(asyncio.create_task(_watch(members[-1], on_event)))
             await asyncio.sleep(1.0 / nodes)
         runners = [member._runner for member in members]  # noqa: SLF001 - nothing public makes members friends
-        states = [runner.engine.state.table.endpoint_state(runner.engine.state.local_row, 0) for runner in runners]
+        states = [runner.engine.state.table.build_state(runner.engine.state.local_slot, 0) for runner in runners]
         for runner, own in zip(runners, states, strict=True):
             state = runner.engine.state
             state.now = runner.clock()
             state.apply((other for other in states if other is not own), own.endpoint)
-            rows = state.table.rows()
-            for slot in rows.tolist():
+            slots = state.table.used_slots()
+            for slot in slots.tolist():
                 state.table.set_liveness(slot, LivenessCode.ALIVE)
-            state.table.echo_wanted[rows] = False
-            state.take_events()
+            state.table.needs_probe[slots] = False
+            state.drain_events()
         return members
 
     def now(self) -> float:

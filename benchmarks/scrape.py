@@ -37,9 +37,9 @@ def scrape(endpoints: int) -> Json:
             state.apply(
                 (EndpointState(name, generation, INTERVAL_MS, 1, 0, 16, values) for name in names), "127.0.0.1:1"
             )
-            for slot in state.table.rows().tolist():
+            for slot in state.table.used_slots().tolist():
                 state.table.set_liveness(slot, LivenessCode.ALIVE)
-            state.table.echo_wanted[:] = False
+            state.table.needs_probe[:] = False
         times = []
         for _ in range(SCRAPES):
             begun = time.perf_counter()

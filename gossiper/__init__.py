@@ -1,16 +1,16 @@
-"""Cluster membership by gossip: the members of a cluster, which of them are alive, and the values that each publishes.
+"""Gossip-based cluster membership, failure detection and dissemination of per-node state.
 
-``AsyncGossiper`` is a member of a cluster for asyncio, ``Gossiper`` for threads, and ``GossipConfig`` has its
-settings. All decisions are in ``gossiper.core``.
+Use ``AsyncGossiper`` with asyncio and ``Gossiper`` everywhere else. Both are configured with ``GossipConfig``. The
+protocol logic is in ``gossiper.core``.
 
-The names below are loaded on first use, so that commands that only ask a node need not wait for numpy.
+The public names are imported lazily, so that commands that only query a node do not pay for importing numpy.
 """
 
 from importlib import import_module
 
 from gossiper.version import __version__ as __version__
 
-TYPE_CHECKING = False  # as in typing, which takes longer to import than this package
+TYPE_CHECKING = False  # Defined here because ``typing`` takes longer to import than this package.
 if TYPE_CHECKING:
     from gossiper.config import GossipConfig
     from gossiper.core.application_states import ApplicationState, Status
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
         TransportError,
     )
     from gossiper.explain.explanation import Explanation
-    from gossiper.explain.text import explanation_text
+    from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
     from gossiper.member.subscriptions import Answers
 
@@ -88,7 +88,7 @@ __all__ = [
     "TransportError",
     "UserEvent",
     "VersionedValue",
-    "explanation_text",
+    "format_explanation",
 ]
 
 _MODULES = (
@@ -98,7 +98,7 @@ _MODULES = (
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name on first use (PEP 562)."""
+    """Import a public name on first use (PEP 562)."""
     if name in __all__:
         for module in map(import_module, (f"gossiper.{path}" for path in _MODULES)):
             if hasattr(module, name):

@@ -1,4 +1,4 @@
-"""The errors of this library. After each of them, the state is as it was before the call."""
+"""The exceptions that this library raises. A call that raises one leaves the state unchanged."""
 
 from __future__ import annotations
 
@@ -6,31 +6,35 @@ from typing import Final
 
 
 class GossipError(Exception):
-    """The base of all errors of this library."""
+    """The base class of all exceptions that this library raises."""
 
 
 class ConfigError(GossipError):
-    """The settings cannot be used; ``faults`` lists everything that is wrong."""
+    """The configuration is invalid.
 
-    def __init__(self, faults: list[str]) -> None:
-        self.faults = list(faults)
-        super().__init__("; ".join(faults))
+    Args:
+        problems: A description of each problem. The list is available as the ``problems`` attribute.
+    """
+
+    def __init__(self, problems: list[str]) -> None:
+        self.problems = list(problems)
+        super().__init__("; ".join(problems))
 
 
 class LocalStateError(GossipError):
-    """The files or ports of this node cannot be used: a corrupt file, a full disk, a port in use."""
+    """This node cannot use its files or ports, for example because of a corrupt file, a full disk or a busy port."""
 
 
 class PublishError(GossipError):
-    """A value may not be published: its key is not the application's, or it is over a limit."""
+    """A value, user event or query cannot be published, because it is invalid or exceeds a limit."""
 
 
 class LifecycleError(GossipError):
-    """The present state of a node does not allow the operation."""
+    """The operation is not allowed in the node's current state."""
 
 
 class JoinError(GossipError):
-    """This node cannot join the cluster: its address is taken, it was removed, or no member answers."""
+    """This node cannot join, for example because its address is in use, it was removed, or no member replies."""
 
 
 class NotRunningError(GossipError):
@@ -38,15 +42,21 @@ class NotRunningError(GossipError):
 
 
 class SeedError(GossipError):
-    """A file or DNS name gave no usable list of seeds."""
+    """A seed file or DNS name did not yield a usable list of seeds."""
 
 
-#: ``TransportError.reason`` when nothing listens at the address of a peer, though its host answers.
+#: The ``TransportError.reason`` for a peer whose host is reachable but has no process listening on the port.
 CONNECTION_REFUSED: Final = "connection_refused"
 
 
 class TransportError(GossipError):
-    """A message was not delivered or not answered. ``retriable``: it may work when it is sent again."""
+    """A message could not be delivered or got no reply.
+
+    Args:
+        message: A human-readable description of the failure.
+        reason: A short reason code, such as ``connection_refused``.
+        retriable: Whether sending the message again may succeed.
+    """
 
     def __init__(self, message: str, *, reason: str, retriable: bool = True) -> None:
         self.reason = reason
@@ -55,11 +65,14 @@ class TransportError(GossipError):
 
 
 class PeerProtocolError(GossipError):
-    """A message of a peer is refused; nothing of it was applied.
+    """A message from a peer was rejected, and none of it was applied.
 
-    ``reason`` is a label of metrics: malformed, too_large, cluster_mismatch, protocol_version,
-    own_endpoint, wrong_receiver, wrong_sender, invalid_field, invalid_generation, invalid_heartbeat, not_allowed,
-    not_running or came_back.
+    Args:
+        reason: The reason code, which is also used as a metric label. It is one of ``malformed``, ``too_large``,
+            ``cluster_mismatch``, ``protocol_version``, ``own_endpoint``, ``wrong_receiver``, ``wrong_sender``,
+            ``invalid_field``, ``invalid_generation``, ``invalid_heartbeat``, ``not_allowed``, ``not_running`` and
+            ``came_back``.
+        detail: A human-readable description of the problem.
     """
 
     def __init__(self, reason: str, detail: str) -> None:

@@ -1,4 +1,4 @@
-"""The limits of gossip, each with its reason. A message over one of them is refused whole, and counted by reason."""
+"""The limits of the gossip protocol. A message that exceeds one is rejected entirely and counted by reason."""
 
 from __future__ import annotations
 
@@ -6,70 +6,74 @@ from typing import Final
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-#: The default of gRPC. The full state of 10,000 endpoints with ten short values has about 3 MB.
+#: The maximum message size, which is gRPC's default. The full state of 10,000 endpoints with ten short values each
+#: takes about 3 MB.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: States in one answer; the rest follows in the next exchange. The other half is room for digests.
+#: The maximum size of the states in one message, which leaves half for digests. The rest follows in the next exchange.
 STATES_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 2
-#: States in one message take some 0.1 s; the rest follows in the next exchange.
+#: The maximum number of states in one message, which take about 0.1 s to apply. The rest follows in the next exchange.
 STATES_PER_MESSAGE_MAX: Final = 4_096
-#: Numbers are int64, and must survive additions.
+#: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
 INTEGER_MAX: Final = 2**62
-#: A rumour reaches all of 10,000 endpoints in about 7 hops. More means that it goes in circles.
+#: The maximum hop count of a rumour. About 7 hops reach 10,000 endpoints, so a rumour at this limit is looping.
 HOPS_MAX: Final = 64
-#: Enough for four monitors of fifty endpoints that fall silent at once; the rest follows in the next message.
+#: The maximum number of suspicions in one message. It covers four monitors for each of fifty simultaneous failures, and
+#: the rest follows in the next message.
 SUSPICIONS_PER_MESSAGE_MAX: Final = 256
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
-#: Ten times the largest cluster that is tested; bounds memory against invented endpoints.
+#: The maximum number of endpoints, ten times the largest tested cluster. It bounds the memory for fabricated endpoints.
 ENDPOINTS_MAX: Final = 100_000
-#: Endpoints that never answered and were named unasked: more than ever start at once. An answer to a question of this
-#: node may name more, as when it joins a large cluster.
+#: The maximum number of unconfirmed endpoints that unsolicited messages may add. It exceeds the number of nodes that
+#: ever start together. Replies to this node's requests may add more, for example when it joins a large cluster.
 STRANGERS_MAX: Final = 1_024
 CLUSTER_NAME_BYTES_MAX: Final = 128
-#: A Python process cannot gossip faster.
+#: The shortest gossip interval. A Python process cannot gossip faster.
 INTERVAL_MS_MIN: Final = 10
 INTERVAL_MS_MAX: Final = 3_600_000
-#: How far a generation may be ahead of the local clock. Cassandra allows a year (CASSANDRA-8113).
+#: The maximum time by which a generation may be ahead of the local clock. Cassandra allows a year (CASSANDRA-8113).
 GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 
 # -- application states ------------------------------------------------------------------------------------------------
 
-#: Deleted ones count until they are forgotten.
+#: The maximum number of application states per endpoint. Tombstones count until they are purged.
 STATES_PER_ENDPOINT_MAX: Final = 256
 KEY_BYTES_MAX: Final = 256
-#: Gossip carries descriptions, not data. Cassandra's 32 KiB limit was met by accident (CASSANDRA-20058).
+#: The maximum size of one value. Gossip carries metadata, not bulk data. Cassandra's 32 KiB limit was hit by accident
+#: (CASSANDRA-20058).
 VALUE_BYTES_MAX: Final = 16 * 1024
-#: All states of one endpoint together; they must fit one message.
+#: The maximum total size of one endpoint's states, which must fit in a single message.
 ENDPOINT_STATES_BYTES_MAX: Final = 256 * 1024
-#: The part of it that is kept for STATUS, HEALTH and others that the gossiper publishes itself. The reason in HEALTH
-#: may be as long as any value, all others together have some 2 kB.
+#: The part of that total reserved for managed keys such as STATUS and HEALTH. The reason in HEALTH may be as long as
+#: any value, and the other keys take about 2 kB together.
 MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 4 * 1024
 
 # -- user events and queries -------------------------------------------------------------------------------------------
 
 USER_EVENT_NAME_BYTES_MAX: Final = 256
-#: They are signals, and every node receives each of them several times.
+#: The maximum payload size. User events are meant as signals, and every node receives each one several times.
 USER_EVENT_PAYLOAD_BYTES_MAX: Final = 1024
-#: With the longest names and payloads, 0.4 MB.
+#: The maximum number of user events in one message, which take 0.4 MB with the longest names and payloads.
 USER_EVENTS_PER_MESSAGE_MAX: Final = 256
-#: Every node remembers a query for so long.
+#: The maximum query timeout. Every node keeps a query in memory until it times out.
 QUERY_TIMEOUT_MS_MAX: Final = 60_000
-#: To ask more of them, select them by an application state.
+#: The maximum number of endpoints that a query may list. To reach more, filter by an application state.
 QUERY_ENDPOINTS_MAX: Final = 64
-#: A Lamport time further ahead is refused, or one peer could use up the clock of all.
+#: The maximum lead of a received Lamport time over the local one. Without it, one peer could exhaust every clock.
 LAMPORT_LEAD_MAX: Final = 2**40
 
-# -- one node ----------------------------------------------------------------------------------------------------------
+# -- per-node resources ------------------------------------------------------------------------------------------------
 
-#: Events that wait for a slow subscriber; then it misses the oldest.
+#: The maximum number of events queued for a slow subscriber. Beyond it, the oldest events are dropped.
 EVENT_QUEUE_MAX: Final = 4_096
-#: Requests of one kind under way to one peer; only one while half of ``SENDS_IN_FLIGHT_MAX`` is used.
+#: The maximum number of in-flight requests of one type to one peer. It drops to one while half of
+#: ``SENDS_IN_FLIGHT_MAX`` is in use.
 SENDS_IN_FLIGHT_PER_PEER_MAX: Final = 4
-#: Requests under way in all; each costs about 1 ms of CPU.
+#: The maximum total number of in-flight requests. Each costs about 1 ms of CPU time.
 SENDS_IN_FLIGHT_MAX: Final = 64
-#: Open channels, at 46 to 72 kB each.
+#: The maximum number of open channels. Each takes 46 to 72 kB.
 CHANNELS_MAX: Final = 128
-#: Calls of peers that are served at once, to gossip and to services of the application; further ones get
-#: RESOURCE_EXHAUSTED.
+#: The maximum number of concurrent inbound RPCs, for gossip and the application's services together. Further calls fail
+#: with RESOURCE_EXHAUSTED.
 INBOUND_RPCS_MAX: Final = 256

@@ -1,1 +1,1 @@
-"""Decides; no I/O, no clock, no randomness of its own, no asyncio, no protobuf."""
+"""The gossip protocol logic. It performs no I/O, has no clock or random source, and avoids asyncio and protobuf."""

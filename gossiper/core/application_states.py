@@ -1,23 +1,24 @@
 """Application states: the key-value pairs that every node publishes about itself.
 
-Keys that begin with a lower-case letter belong to the application. Those in capitals have a meaning that this library
-defines, most as Cassandra's ``ApplicationState`` does; the application may publish all but ``MANAGED_KEYS``.
+Keys that start with a lowercase letter belong to the application. Uppercase keys are defined by this library, mostly
+with the same meaning as in Cassandra's ``ApplicationState``. The application may publish any key not in
+``MANAGED_KEYS``.
 
-STATUS says where a node is in its life:
+STATUS describes the lifecycle stage of a node:
 
 ==============  ======================  ============================================================
 STATUS          value                   meaning
 ==============  ======================  ============================================================
-(none)          key absent              no member: a client, or a node that has just started
-BOOT            BOOT                    joining; not a member yet
-BOOT_REPLACE    BOOT_REPLACE,endpoint   joining in the place of another node
+(none)          key absent              not a member: a client, or a node that has just started
+BOOT            BOOT                    joining, and not a member yet
+BOOT_REPLACE    BOOT_REPLACE,endpoint   joining as the replacement of another node
 NORMAL          NORMAL                  a member
-LEAVING         LEAVING                 about to leave for good
-LEFT            LEFT,expire_ms          has left for good
-shutdown        shutdown,true           has stopped, and may start again
-hibernate       hibernate,true          only listens
-removing        removing,host_id        an operator is removing it
-removed         removed,host_id,exp_ms  an operator has removed it
+LEAVING         LEAVING                 about to leave permanently
+LEFT            LEFT,expire_ms          has left permanently
+shutdown        shutdown,true           has stopped, and may restart
+hibernate       hibernate,true          only receives gossip
+removing        removing,host_id        being removed by an operator
+removed         removed,host_id,exp_ms  removed by an operator
 ==============  ======================  ============================================================
 
 Source: Cassandra's ``VersionedValue`` and ``Gossiper`` (DEAD_STATES, SILENT_SHUTDOWN_STATES).
@@ -33,7 +34,7 @@ from typing import Final, NamedTuple
 
 
 class ApplicationState(StrEnum):
-    """Keys that this library defines."""
+    """The application state keys that this library defines. Most have the same meaning as in Cassandra."""
 
     STATUS = "STATUS"
     LOAD = "LOAD"
@@ -56,12 +57,12 @@ class ApplicationState(StrEnum):
     ORDER = "ORDER"
 
 
-#: The word in CAPABILITIES of a node that understands compact digests.
+#: The token in CAPABILITIES that advertises support for compact digests.
 COMPACT: Final = "compact"
 
-#: They prove who has said the others, see ``messages.Signatures``. Applications do not see them.
+#: The keys that authenticate the other values (see ``messages.Signatures``). They are hidden from applications.
 PROOF_KEYS: Final = frozenset({ApplicationState.CERTIFICATE, ApplicationState.SIGNATURE, ApplicationState.ORDER})
-#: Written by the gossiper only; the application may publish all others.
+#: The keys that only the gossiper may write. The application may publish all other keys.
 MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
     {
         ApplicationState.STATUS,
@@ -79,8 +80,8 @@ _USER_KEY: Final = re.compile(r"[a-z][a-zA-Z0-9._/-]*")
 _LIBRARY_KEY: Final = re.compile(r"[A-Z][A-Z0-9_]*")
 
 
-def is_key(key: str) -> bool:
-    """Whether ``key`` can be the key of an application state."""
+def is_valid_key(key: str) -> bool:
+    """Return True if ``key`` has the syntax of an application state key."""
     return (_USER_KEY.fullmatch(key) or _LIBRARY_KEY.fullmatch(key)) is not None
 
 
@@ -88,7 +89,7 @@ def is_key(key: str) -> bool:
 
 
 class Status(StrEnum):
-    """The first, comma-separated part of a STATUS value."""
+    """The lifecycle status of a node, which is the first comma-separated field of its STATUS value."""
 
     NONE = ""
     BOOT = "BOOT"
@@ -102,7 +103,7 @@ class Status(StrEnum):
     REMOVED = "removed"
 
 
-#: What a node may publish next within a generation.
+#: The statuses that may follow each status within a generation.
 TRANSITIONS: Final = MappingProxyType(
     {
         Status.NONE: frozenset(
@@ -119,55 +120,56 @@ TRANSITIONS: Final = MappingProxyType(
         Status.REMOVED: frozenset[Status](),
     }
 )
-#: A generation begins in one of these.
+#: The statuses in which a generation may start.
 INITIAL_STATUSES: Final = frozenset({Status.NONE, Status.BOOT, Status.BOOT_REPLACE, Status.NORMAL, Status.HIBERNATE})
-#: Never alive, and nobody gossips with it (Cassandra's DEAD_STATES).
+#: The statuses in which a node is never considered alive or chosen for gossip (Cassandra's DEAD_STATES).
 DEAD_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.LEFT, Status.HIBERNATE})
-#: The last word of a generation: nothing newer can come.
+#: The final statuses of a generation, after which it publishes nothing newer.
 STOPPED_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.LEFT, Status.SHUTDOWN})
-#: A node in one of these stops without announcing it (SILENT_SHUTDOWN_STATES).
+#: The statuses in which a node stops without a shutdown announcement (Cassandra's SILENT_SHUTDOWN_STATES).
 SILENT_STATUSES: Final = DEAD_STATUSES | {Status.BOOT, Status.BOOT_REPLACE, Status.NONE}
-#: No member any more; forgotten at the time that the value names.
+#: The statuses of a former member, which is forgotten at the expiry time in its STATUS value.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
-#: Is, or was, a member. From then on what REPLACES says holds.
+#: The statuses of a node that is or was a member. A node's REPLACES value only takes effect in these statuses.
 JOINED_STATUSES: Final = frozenset(
     {Status.NORMAL, Status.LEAVING, Status.LEFT, Status.SHUTDOWN, Status.REMOVING, Status.REMOVED}
 )
-#: Not a member yet; forgotten when it is silent for a while (Cassandra's fat clients and failed bootstraps).
+#: The statuses of a node that is not a member yet. It is forgotten after a period of silence, like Cassandra's fat
+#: clients and failed bootstraps.
 GUEST_STATUSES: Final = frozenset({Status.NONE, Status.BOOT, Status.BOOT_REPLACE})
 
-#: A node that left or was removed is remembered for three days (Cassandra's aVeryLongTime), so that everybody who was
-#: away for less hears of it.
+#: The time for which a node that left or was removed is remembered, so that every peer with a shorter outage learns of
+#: it. This is Cassandra's ``aVeryLongTime``.
 GONE_EXPIRE_SECONDS: Final = 3 * 86_400
-#: An expiry further ahead counts as this: a clock was wrong.
+#: The cap on how far ahead an expiry time may be. A later one must come from a wrong clock.
 GONE_EXPIRE_SECONDS_MAX: Final = 30 * 86_400
 
 
-def status_of(value: str | None) -> str:
-    """The status in a STATUS value; "" when there is none."""
+def parse_status(value: str | None) -> str:
+    """Return the status field of a STATUS value, or an empty string if there is none."""
     return value.partition(",")[0] if value else ""
 
 
-def may_follow(current: str, wanted: str) -> bool:
-    """Whether a node in status ``current`` may publish ``wanted``."""
-    return current in TRANSITIONS and wanted in TRANSITIONS[Status(current)]
+def can_transition(current: str, target: str) -> bool:
+    """Return True if a node may change its status from ``current`` to ``target``."""
+    return current in TRANSITIONS and target in TRANSITIONS[Status(current)]
 
 
-def left_value(wall_seconds: float) -> str:
-    """STATUS of a node that leaves for good now."""
+def format_left_status(wall_seconds: float) -> str:
+    """Return the STATUS value for a node that leaves permanently at ``wall_seconds``."""
     return f"{Status.LEFT},{round((wall_seconds + GONE_EXPIRE_SECONDS) * 1000)}"
 
 
-def removed_value(host_id: str, wall_seconds: float) -> str:
-    """STATUS of a node that an operator removes now."""
+def format_removed_status(host_id: str, wall_seconds: float) -> str:
+    """Return the STATUS value for a node that an operator removes at ``wall_seconds``."""
     return f"{Status.REMOVED},{host_id},{round((wall_seconds + GONE_EXPIRE_SECONDS) * 1000)}"
 
 
-def expire_ms_of(value: str, wall_seconds: float) -> int:
-    """When an endpoint with this STATUS is forgotten, in milliseconds since the epoch.
+def parse_expiry_ms(value: str, wall_seconds: float) -> int:
+    """Return when an endpoint with this STATUS value is forgotten, in milliseconds since the Unix epoch.
 
-    Without a usable time in the value it is three days from now. The caller must keep the result: computed again and
-    again it would never come (CASSANDRA-5216).
+    If the value contains no valid time, the result is three days from now. The caller must store the result, because an
+    expiry that is recomputed each time never arrives (CASSANDRA-5216).
     """
     last_part = value.rpartition(",")[2]
     if last_part.isascii() and last_part.isdigit() and len(last_part) < 19:
@@ -177,42 +179,42 @@ def expire_ms_of(value: str, wall_seconds: float) -> int:
 
 # -- REPLACES ----------------------------------------------------------------------------------------------------------
 
-#: Room for 21 nodes that replaced each other one after the other; the oldest are left out.
+#: The maximum size of REPLACES. It holds a chain of 21 replacements, beyond which the oldest entries are dropped.
 REPLACES_BYTES_MAX: Final = 1024
-#: Digits of a generation: it is below 2**62.
+#: The maximum number of digits in a generation, which keeps it below 2**62.
 _GENERATION_DIGITS_MAX: Final = 18
 
 
-class Replaced(NamedTuple):
-    """A node that was replaced: all generations of ``host_id`` up to ``generation``."""
+class ReplacedNode(NamedTuple):
+    """A node that was replaced, covering all generations of ``host_id`` up to ``generation``."""
 
     host_id: str
     generation: int
 
 
-def replaced_in(value: str | None) -> tuple[Replaced, ...]:
-    """The nodes that a REPLACES value names, newest first; other parts are ignored.
+def parse_replaces(value: str | None) -> tuple[ReplacedNode, ...]:
+    """Return the nodes listed in a REPLACES value, newest first. Malformed entries are ignored.
 
-    The form is ``host_id,generation;host_id,generation``. A node that replaces one that had replaced another names
-    both, for peers that have not heard of the first replacement.
+    The format is ``host_id,generation;host_id,generation``. If the replaced node had itself replaced another, both are
+    listed, for the benefit of peers that missed the first replacement.
     """
-    replaced = []
+    nodes = []
     for part in (value or "").split(";"):
         host_id, _, generation = part.partition(",")
         if host_id and generation.isascii() and generation.isdigit() and len(generation) <= _GENERATION_DIGITS_MAX:
-            replaced.append(Replaced(host_id, int(generation)))
-    return tuple(replaced)
+            nodes.append(ReplacedNode(host_id, int(generation)))
+    return tuple(nodes)
 
 
-def replaces_value(replaced: Iterable[Replaced]) -> str | None:
-    """The REPLACES value for ``replaced`` (newest first), each host id once; None when it is empty."""
+def format_replaces(nodes: Iterable[ReplacedNode]) -> str | None:
+    """Format nodes, given newest first, as a REPLACES value with one entry per host id. Return None if empty."""
     generations: dict[str, int] = {}
-    for host_id, generation in replaced:
+    for host_id, generation in nodes:
         generations[host_id] = max(generation, generations.get(host_id, 0))
     value = ""
     for host_id, generation in generations.items():
-        longer = f"{value};{host_id},{generation}" if value else f"{host_id},{generation}"
-        if value and len(longer.encode()) > REPLACES_BYTES_MAX:
+        extended_value = f"{value};{host_id},{generation}" if value else f"{host_id},{generation}"
+        if value and len(extended_value.encode()) > REPLACES_BYTES_MAX:
             break
-        value = longer
+        value = extended_value
     return value or None

@@ -1,7 +1,8 @@
-"""What goes into the engine and comes out of it, as plain values: no I/O happens here.
+"""The inputs and outputs of the engine, as plain values that perform no I/O.
 
-In go ``EngineEvent`` (a message came, a round is due, an operator wants something), out come ``Effect`` (send, write,
-notify), to be carried out in order. Subscribers get other events, those of ``events``, in the effect ``Notify``.
+An ``EngineEvent`` is an input, such as a received message, a due round or an operator's command. An ``Effect`` is an
+output, such as a message to send or a file to write, and effects must be executed in order. The events that subscribers
+receive are separate: they are defined in ``events`` and delivered through the ``Notify`` effect.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from gossiper.core.events import Event
 from gossiper.core.messages import Query, QueryAnswer, Reply, Request, UserEvent
 
-# -- events: time and network ------------------------------------------------------------------------------------------
+# -- events from timers and the network --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +23,7 @@ class RoundDue:
 
 @dataclass(frozen=True, slots=True)
 class TimerDue:
-    """The time that ``WakeAt`` asked for has come. One too many does no harm."""
+    """The time requested by a ``WakeAt`` effect has arrived. Spurious wakeups are harmless."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class RequestReceived:
 
 @dataclass(frozen=True, slots=True)
 class ReplyReceived:
-    """``peer`` answered a request of this node."""
+    """A peer replied to a request from this node."""
 
     peer: str
     request: Request
@@ -43,7 +44,7 @@ class ReplyReceived:
 
 @dataclass(frozen=True, slots=True)
 class SendFailed:
-    """``peer`` did not answer a request of this node."""
+    """A request from this node to ``peer`` failed or got no reply."""
 
     peer: str
     request: Request
@@ -52,49 +53,49 @@ class SendFailed:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionEnded:
-    """The connection to ``peer`` has ended, and this node did not close it. Perhaps its process has ended."""
+    """The connection to ``peer`` closed without this node closing it. The peer's process may have exited."""
 
     peer: str
 
 
 @dataclass(frozen=True, slots=True)
 class GenerationPersisted:
-    """The generation of a ``PersistGeneration`` is on disk."""
+    """The generation requested by ``PersistGeneration`` has been written to disk."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class GenerationNotPersisted:
-    """The generation of a ``PersistGeneration`` could not be written."""
+    """The generation requested by ``PersistGeneration`` could not be written to disk."""
 
     generation: int
     reason: str
 
 
-# -- events: what the application and operators want -------------------------------------------------------------------
+# -- commands from the application and operators -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Set application states of this node (None deletes). ``Published`` with the same ``ticket`` follows."""
+    """Set local application states, where None deletes a key. ``Published`` follows with the same ``ticket``."""
 
     values: Mapping[str, str | None]
     ticket: int
     expires_at_ms: int = 0
-    """Wall-clock milliseconds after which these values count as absent everywhere; 0: never."""
+    """The wall-clock time in milliseconds after which all nodes treat the values as absent, or 0 for never."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeStatus:
-    """Take another STATUS, such as NORMAL after BOOT."""
+    """Change the local STATUS, for example from BOOT to NORMAL."""
 
     status: str
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeHealth:
-    """Say whether the application can serve, and why not."""
+    """Publish whether the application can serve requests, and the reason if it cannot."""
 
     serving: bool
     reason: str = ""
@@ -102,7 +103,7 @@ class ChangeHealth:
 
 @dataclass(frozen=True, slots=True)
 class LeaveRequested:
-    """Leave the cluster for good. Afterwards ``peers_that_know`` says who has heard of it."""
+    """Leave the cluster permanently. ``GossipEngine.split_peers_by_ack`` then reports which peers know of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,14 +113,14 @@ class ShutdownRequested:
 
 @dataclass(frozen=True, slots=True)
 class EnableRequested:
-    """Gossip again after a shutdown, in a new generation that is on disk."""
+    """Resume gossip after a shutdown, in a new generation that is already persisted."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveRequested:
-    """Remove a dead node by its host id. ``order``: see ``AsyncGossiper.remove``."""
+    """Remove a dead node by its host id. ``order`` is the operator's signed authorization, which TLS requires."""
 
     host_id: str
     order: str = ""
@@ -127,7 +128,7 @@ class RemoveRequested:
 
 @dataclass(frozen=True, slots=True)
 class AssassinateRequested:
-    """Remove whatever is at an endpoint. While its heartbeat moves this needs ``force``."""
+    """Remove whichever node is at an endpoint. ``force`` is required if it is still sending heartbeats."""
 
     endpoint: str
     force: bool = False
@@ -136,7 +137,7 @@ class AssassinateRequested:
 
 @dataclass(frozen=True, slots=True)
 class SeedsChanged:
-    """Use other seeds."""
+    """Replace the list of seeds."""
 
     seeds: tuple[str, ...]
 
@@ -149,8 +150,8 @@ class Broadcast:
 
 
 @dataclass(frozen=True, slots=True)
-class AskAll:
-    """Send a query to the nodes that it names. ``Answered`` and ``QueryOver`` with the same ``ticket`` follow."""
+class SendQuery:
+    """Send a query to its target nodes. ``ResponseReceived`` and ``QueryFinished`` follow with the same ``ticket``."""
 
     query: Query
     ticket: int
@@ -158,7 +159,7 @@ class AskAll:
 
 @dataclass(frozen=True, slots=True)
 class AnswerQuery:
-    """Answer a query. Nothing happens when it is over or has been answered."""
+    """Respond to a query. This has no effect if the query has expired or already has a response."""
 
     query: Query
     payload: bytes
@@ -183,7 +184,7 @@ EngineEvent = (
     | AssassinateRequested
     | SeedsChanged
     | Broadcast
-    | AskAll
+    | SendQuery
     | AnswerQuery
 )
 
@@ -191,8 +192,8 @@ EngineEvent = (
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """Answer the request being handled."""
+class SendReply:
+    """Send ``reply`` in response to the request being handled."""
 
     reply: Reply
 
@@ -207,40 +208,40 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class WakeAt:
-    """Report ``TimerDue`` at this time of the monotonic clock. Earlier requests stay in force."""
+    """Report ``TimerDue`` at the given monotonic time. Earlier ``WakeAt`` effects remain scheduled."""
 
     monotonic: float
 
 
 @dataclass(frozen=True, slots=True)
 class Notify:
-    """Tell subscribers."""
+    """Deliver an event to subscribers."""
 
     event: Event
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The values of a Publish have this version."""
+    """The values of the ``Publish`` command with this ``ticket`` were published under ``version``."""
 
     ticket: int
     version: int
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
-    """An answer to the query of this ``ticket`` came."""
+class ResponseReceived:
+    """A response arrived for the query with this ``ticket``."""
 
     ticket: int
     answer: QueryAnswer
 
 
 @dataclass(frozen=True, slots=True)
-class QueryOver:
-    """All have answered, or the time is over. ``silent``: who did not answer, ordered."""
+class QueryFinished:
+    """All targets have responded, or the query timed out. ``unresponsive`` lists the missing targets, sorted."""
 
     ticket: int
-    silent: tuple[str, ...]
+    unresponsive: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,14 +253,14 @@ class PersistGeneration:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Stop this node at once, without announcing it: it was removed, or another node speaks in its name."""
+    """Stop this node immediately and without an announcement, because another node has its host id or address."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Add ``amount`` to a metric. Without a ``label`` it has none."""
+    """Add ``amount`` to a counter metric. An empty ``label`` means that the metric has no label."""
 
     name: str
     label: str = ""
@@ -269,10 +270,22 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class Warn:
-    """Log a warning, not too often for the same ``key``."""
+    """Log a warning. Warnings with the same ``key`` are rate-limited."""
 
     key: str
     text: str
 
 
-Effect = Answer | Send | WakeAt | Notify | Published | Answered | QueryOver | PersistGeneration | Stop | Count | Warn
+Effect = (
+    SendReply
+    | Send
+    | WakeAt
+    | Notify
+    | Published
+    | ResponseReceived
+    | QueryFinished
+    | PersistGeneration
+    | Stop
+    | Count
+    | Warn
+)

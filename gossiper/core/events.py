@@ -1,7 +1,7 @@
-"""Events: what subscribers are told when the cluster changes.
+"""The events that subscribers receive when the cluster changes.
 
-Events are immutable and come after the change is complete; those of one endpoint come in order. ``old`` and ``new`` are
-views of the endpoint before and after. ``UserEvent`` and ``Query`` are sent by applications.
+Events are immutable and are delivered after the change is complete. The events of one endpoint arrive in order. ``old``
+and ``new`` are views of the endpoint before and after the change. ``UserEvent`` and ``Query`` come from applications.
 """
 
 from __future__ import annotations
@@ -9,13 +9,26 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gossiper.core.application_states import ApplicationState, status_of
+from gossiper.core.application_states import ApplicationState, parse_status
 from gossiper.core.messages import Liveness, Query, UserEvent, VersionedValue
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointView:
-    """An immutable picture of one endpoint as this node sees it."""
+    """An immutable snapshot of one endpoint, as the local node sees it.
+
+    Attributes:
+        endpoint: The advertised ``host:port`` address.
+        generation: The number that identifies this run of the node, normally its start time in seconds since the Unix
+            epoch. It is 0 if the endpoint is only known from an earlier run of the local node.
+        heartbeat: The latest known heartbeat, which counts gossip intervals since the generation started.
+        states_version: The version up to which all application states are known.
+        interval_ms: The endpoint's gossip interval, in milliseconds.
+        liveness: The liveness of the endpoint according to the local node.
+        states: The application states by key, excluding deleted and expired values.
+        confirmed: Whether the endpoint has ever replied to this node, or was reported by the cluster when this node
+            started. An unconfirmed endpoint may have been fabricated by a peer, so it does not count as a member.
+    """
 
     endpoint: str
     generation: int
@@ -24,49 +37,54 @@ class EndpointView:
     interval_ms: int
     liveness: Liveness
     states: Mapping[str, VersionedValue]
-    """Without deleted and expired values."""
     confirmed: bool = True
-    """It has answered this node once, or the cluster named it when this node started. Else a peer may have invented it:
-    it has no say where members are counted."""
 
     def __repr__(self) -> str:
-        """Short, as members are printed in lists; ``states`` has the rest."""
+        """Return a short summary without ``states``, so that lists of members stay readable."""
         return f"<{self.endpoint} {self.liveness} {self.status or 'without status'}>"
 
     def get(self, key: str, default: str | None = None) -> str | None:
-        """The value of an application state."""
+        """Look up the value of an application state.
+
+        Args:
+            key: The key of the application state.
+            default: The value to return if the endpoint has not published ``key``.
+
+        Returns:
+            The published string, or ``default``.
+        """
         value = self.states.get(key)
         return default if value is None else value.value
 
     @property
     def status(self) -> str:
-        """The first part of STATUS; "" when there is none yet."""
-        return status_of(self.get(ApplicationState.STATUS))
+        """The first field of STATUS, or an empty string if the endpoint has not published a status."""
+        return parse_status(self.get(ApplicationState.STATUS))
 
     @property
     def host_id(self) -> str | None:
-        """The identity that a node keeps when its address changes."""
+        """The stable identity of the node, which survives address changes, or None if it is not known."""
         return self.get(ApplicationState.HOST_ID)
 
     @property
     def serving(self) -> bool:
-        """Whether it says that it can serve; true when it says nothing."""
+        """Whether the endpoint reports that it can serve requests. True if it has not reported its health."""
         return (self.get(ApplicationState.HEALTH) or "serving").partition(",")[0] == "serving"
 
     @property
     def health_reason(self) -> str:
-        """Why it does not serve; "" when it does, or did not say why."""
+        """The reason why the endpoint is not serving, or an empty string if it is serving or gave no reason."""
         return "" if self.serving else (self.get(ApplicationState.HEALTH) or "").partition(",")[2]
 
     @property
     def alive(self) -> bool:
-        """Whether it counts as alive; a suspect does."""
+        """Whether the endpoint is considered alive, which includes being suspected."""
         return self.liveness in {Liveness.ALIVE, Liveness.SUSPECT}
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointJoined:
-    """An endpoint that was not known before. EndpointAlive follows once it has answered an ECHO."""
+    """A previously unknown endpoint was discovered. ``EndpointAlive`` follows once it replies to a probe."""
 
     endpoint: str
     new: EndpointView
@@ -74,7 +92,7 @@ class EndpointJoined:
 
 @dataclass(frozen=True, slots=True)
 class EndpointAlive:
-    """It answered an ECHO and is alive from now on."""
+    """An endpoint replied to a probe and is now considered alive."""
 
     endpoint: str
     old: EndpointView
@@ -83,19 +101,23 @@ class EndpointAlive:
 
 @dataclass(frozen=True, slots=True)
 class EndpointDead:
-    """It was alive and is down now. ``reason`` is "convicted", "shutdown", or the status that ended it."""
+    """An endpoint that was alive is now considered down."""
 
     endpoint: str
     old: EndpointView
     new: EndpointView
     reason: str
+    """The cause, which is "convicted", "shutdown" or another status that ended the endpoint's membership."""
     observers: tuple[str, ...] = ()
-    """The monitors that agreed on a conviction; empty when this node decided alone."""
+    """The monitors that agreed on the conviction. It is empty if this node decided alone."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointSuspected:
-    """A monitor gets no answer from it. EndpointTrusted follows, or EndpointDead once enough monitors agree."""
+    """A monitor gets no reply from an endpoint.
+
+    ``EndpointTrusted`` follows if the suspicion is refuted, or ``EndpointDead`` if enough monitors agree.
+    """
 
     endpoint: str
     old: EndpointView
@@ -104,7 +126,7 @@ class EndpointSuspected:
 
 @dataclass(frozen=True, slots=True)
 class EndpointTrusted:
-    """It was suspected, and has given a new sign of life."""
+    """A suspected endpoint sent a newer heartbeat and is no longer suspected."""
 
     endpoint: str
     old: EndpointView
@@ -113,7 +135,7 @@ class EndpointTrusted:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRestarted:
-    """It began a new generation. EndpointAlive follows once it has answered an ECHO."""
+    """An endpoint started a new generation. ``EndpointAlive`` follows once it replies to a probe."""
 
     endpoint: str
     old: EndpointView
@@ -122,7 +144,7 @@ class EndpointRestarted:
 
 @dataclass(frozen=True, slots=True)
 class StateChanged:
-    """Application states changed; ``keys`` names them, STATUS first."""
+    """The application states of an endpoint changed. ``keys`` lists the changed keys, with STATUS first."""
 
     endpoint: str
     old: EndpointView
@@ -132,7 +154,7 @@ class StateChanged:
 
 @dataclass(frozen=True, slots=True)
 class EndpointLeft:
-    """It has left for good. EndpointForgotten follows after three days."""
+    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows after three days."""
 
     endpoint: str
     old: EndpointView
@@ -141,7 +163,7 @@ class EndpointLeft:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRemoved:
-    """An operator removed it, on the node with the host id ``removed_by``."""
+    """An operator removed an endpoint. ``removed_by`` is the host id of the node that ran the removal."""
 
     endpoint: str
     old: EndpointView
@@ -151,9 +173,10 @@ class EndpointRemoved:
 
 @dataclass(frozen=True, slots=True)
 class EndpointReplaced:
-    """``new`` (at ``endpoint``) has taken the place of ``old``, which is forgotten.
+    """The node ``new``, at ``endpoint``, has replaced the node ``old``, which is now forgotten.
 
-    Either the host id is now at another address, or the address has another host id, or a new node replaces a dead one.
+    This happens when a host id moves to a new address, when an address gets a new host id, or when a new node replaces
+    a dead one.
     """
 
     endpoint: str
@@ -163,7 +186,10 @@ class EndpointReplaced:
 
 @dataclass(frozen=True, slots=True)
 class EndpointForgotten:
-    """It is not known any more. ``reason`` is "expired" (it had left or was removed) or "silent" (it never joined)."""
+    """An endpoint was dropped from the local view.
+
+    ``reason`` is "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long.
+    """
 
     endpoint: str
     old: EndpointView
@@ -172,7 +198,7 @@ class EndpointForgotten:
 
 @dataclass(frozen=True, slots=True)
 class LocalStopped:
-    """This node had to stop: it was removed, or another node has its host id. No event follows."""
+    """The local node had to stop, for example because another node has its host id. No further events follow."""
 
     endpoint: str
     reason: str
@@ -180,7 +206,7 @@ class LocalStopped:
 
 @dataclass(frozen=True, slots=True)
 class EventsMissed:
-    """This subscriber was too slow: ``count`` events were dropped here. ``members()`` is always current."""
+    """The subscriber fell behind, and ``count`` events were dropped. Call ``members()`` to get the current state."""
 
     count: int
 

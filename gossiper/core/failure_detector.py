@@ -1,21 +1,21 @@
-"""How suspicious the silence of an endpoint is: phi, from the rhythm in which its signs of life used to arrive.
+"""The phi accrual failure detector, which rates an endpoint's silence against its past arrival intervals.
 
-phi = -log10 of the probability that the next sign of life comes later than now. At phi 8 a healthy endpoint is silent
-for that long once in 10^8 intervals, if the model of its rhythm is right. There are two models:
+Phi is -log10 of the probability that the next heartbeat arrives later than now. If the model is accurate, a healthy
+endpoint reaches phi 8 once in 10^8 intervals. There are two models:
 
-* ``ExponentialModel`` knows only the mean interval. It is Cassandra's, and right for heartbeats that arrive through
-  others, at random.
-* ``NormalModel`` also knows how much intervals vary. It is right for answers that are due in each interval.
+* ``ExponentialModel`` uses only the mean interval. It is Cassandra's model, and suits heartbeats that peers relay at
+  random times.
+* ``NormalModel`` also uses the variance of the intervals. It suits probe replies, which are due once per interval.
 
-This module only measures. Who is DOWN is decided by ``liveness.monitors`` and ``ClusterState.convict_silent``.
+This module only measures. ``liveness.monitors`` and ``ClusterState.convict_silent`` decide which endpoints are down.
 
-Silence counts from when an endpoint lived, not from when somebody told it: ``heartbeat_made`` finds out how old a
-heartbeat is when it arrives.
+Silence is measured from when a heartbeat was generated, not from when it was relayed. ``estimate_heartbeat_times``
+works out how old a heartbeat is on arrival.
 
-All functions work on many endpoints at once. ``rows`` are row numbers of the endpoint table.
+The functions are vectorized over many endpoints. ``slots`` are slot numbers in the endpoint table.
 
-Sources: Hayashibara et al., "The phi accrual failure detector" (2004); Cassandra's ``FailureDetector``
-(CASSANDRA-2597); Akka's ``PhiAccrualFailureDetector`` for the acceptable pause.
+Sources: Hayashibara et al., "The phi accrual failure detector" (2004), Cassandra's ``FailureDetector``
+(CASSANDRA-2597), and Akka's ``PhiAccrualFailureDetector`` for the acceptable pause.
 """
 
 from __future__ import annotations
@@ -28,28 +28,28 @@ from typing import Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from gossiper.core.messages import Int64Column, Mask, Rows
+from gossiper.core.messages import Int64Column, Mask, Slots
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 Seconds = NDArray[np.float64]
 
 _LN_10: Final = math.log(10.0)
-#: 1 / ln(10), 0.434: makes phi a decimal logarithm.
+#: The factor 1 / ln(10), about 0.434, which converts a natural logarithm to base 10.
 PHI_FACTOR: Final = 1.0 / _LN_10
-#: Above this, 10**-phi is no normal floating-point number any more.
+#: The phi above which 10**-phi is too close to floating-point underflow to compute directly.
 _PHI_EXACT_MAX: Final = 300.0
-#: Above this many deviations the error function is 0 in floating point.
+#: The number of standard deviations above which the complementary error function underflows.
 _DEVIATIONS_EXACT_MAX: Final = 37.0
-#: Heartbeats, a power of two, after which the start of an owner's clock is estimated anew.
+#: The number of heartbeats after which an owner's clock origin is estimated again. It must be a power of two.
 ORIGIN_HEARTBEATS: Final = 64
-#: The longest interval of a window, in units of its samples: sums of squares of 100,000 samples fit into 64 bits.
+#: The largest sample, in sample units. It is chosen so that the sum of 100,000 squared samples fits in 64 bits.
 _SAMPLE_MAX: Final = 1 << 20
 
 
 class ArrivalWindows:
-    """The last ``size`` intervals between arrivals, for each endpoint.
+    """A sliding window of the last ``size`` inter-arrival intervals for each endpoint.
 
-    The first interval is assumed. Intervals above the maximum are outages, not rhythm, and are not recorded.
+    Each window starts with an assumed first interval. Intervals above the maximum are outages and are not recorded.
     """
 
     def __init__(self, *, size: int, first_interval_seconds: float, interval_seconds_max: float) -> None:
@@ -57,154 +57,154 @@ class ArrivalWindows:
         self._first_seconds = first_interval_seconds
         self._max_seconds = interval_seconds_max
         self._unit_seconds = max(first_interval_seconds, interval_seconds_max) / _SAMPLE_MAX
-        """Samples are whole numbers of this unit, so that running sums are exact."""
+        """The unit of a sample. Samples are integer multiples of it, so that the running sums are exact."""
         self._samples = np.zeros((0, min(8, size)), dtype=np.int32)
-        """A ring per row; it is widened up to ``size`` when it is full, so that a short history takes little memory."""
-        self._recorded = np.zeros(0, dtype=np.int64)
+        """One ring buffer per slot. The buffers grow on demand up to ``size``, so short histories use little memory."""
+        self._total_counts = np.zeros(0, dtype=np.int64)
         self._sum = np.zeros(0, dtype=np.int64)
         self._sum_of_squares = np.zeros(0, dtype=np.int64)
-        self._last = np.zeros(0, dtype=np.float64)
+        self._last_arrivals = np.zeros(0, dtype=np.float64)
 
-    def report(self, rows: Rows, now: float) -> None:
-        """A sign of life of each of ``rows`` (no duplicates) arrived at ``now``."""
-        if not len(rows):
+    def report(self, slots: Slots, now: float) -> None:
+        """Record an arrival at time ``now`` for each of ``slots``, which must be unique."""
+        if not len(slots):
             return
-        self._reserve(rows)
-        interval = now - self._last[rows]
-        first = interval == np.inf
-        interval[first] = self._first_seconds
-        self._last[rows] = now
-        usable = first | (interval <= self._max_seconds)
-        self._record(rows[usable], interval[usable])
+        self._reserve(slots)
+        interval = now - self._last_arrivals[slots]
+        is_first = interval == np.inf
+        interval[is_first] = self._first_seconds
+        self._last_arrivals[slots] = now
+        is_usable = is_first | (interval <= self._max_seconds)
+        self._record(slots[is_usable], interval[is_usable])
 
-    def begin(self, rows: Rows) -> None:
-        """Forget the history of ``rows`` and assume the first interval: there is a rhythm before anything arrives."""
-        self.reset(rows)
-        self._record(rows, np.full(len(rows), self._first_seconds))
+    def seed(self, slots: Slots) -> None:
+        """Reset ``slots`` and record the assumed first interval, so that phi is defined before anything arrives."""
+        self.reset(slots)
+        self._record(slots, np.full(len(slots), self._first_seconds))
 
-    def reset(self, rows: Rows) -> None:
-        """Forget the history of ``rows``."""
-        self._reserve(rows)
-        self._recorded[rows] = self._sum[rows] = self._sum_of_squares[rows] = 0
-        self._samples[rows] = 0
-        self._last[rows] = -np.inf
+    def reset(self, slots: Slots) -> None:
+        """Clear the history of ``slots``."""
+        self._reserve(slots)
+        self._total_counts[slots] = self._sum[slots] = self._sum_of_squares[slots] = 0
+        self._samples[slots] = 0
+        self._last_arrivals[slots] = -np.inf
 
-    def sample_counts(self, rows: Rows) -> Int64Column:
-        """How many intervals are held for each row."""
-        self._reserve(rows)
-        counts: Int64Column = np.minimum(self._recorded[rows], self._size)
+    def sample_counts(self, slots: Slots) -> Int64Column:
+        """Return the number of intervals stored for each slot."""
+        self._reserve(slots)
+        counts: Int64Column = np.minimum(self._total_counts[slots], self._size)
         return counts
 
-    def means_seconds(self, rows: Rows) -> Seconds:
-        """The mean interval of each row; NaN where nothing arrived."""
-        counts = self.sample_counts(rows)
+    def means_seconds(self, slots: Slots) -> Seconds:
+        """Return the mean interval of each slot, or NaN for slots without samples."""
+        counts = self.sample_counts(slots)
         with np.errstate(invalid="ignore"):
-            means: Seconds = self._sum[rows] / counts * self._unit_seconds
+            means: Seconds = self._sum[slots] / counts * self._unit_seconds
         return means
 
-    def deviations_seconds(self, rows: Rows) -> Seconds:
-        """The standard deviation of the intervals of each row; NaN where nothing arrived."""
-        counts = self.sample_counts(rows)
+    def deviations_seconds(self, slots: Slots) -> Seconds:
+        """Return the standard deviation of each slot's intervals, or NaN for slots without samples."""
+        counts = self.sample_counts(slots)
         with np.errstate(invalid="ignore"):
-            means = self._sum[rows] / counts
-            # Rounding may leave a little less than 0 when all intervals are the same.
-            variances = np.maximum(self._sum_of_squares[rows] / counts - means * means, 0.0)
+            means = self._sum[slots] / counts
+            # Rounding can make the variance slightly negative when all intervals are equal.
+            variances = np.maximum(self._sum_of_squares[slots] / counts - means * means, 0.0)
         deviations: Seconds = np.sqrt(variances) * self._unit_seconds
         return deviations
 
-    def last_seconds(self, rows: Rows) -> Seconds:
-        """When something arrived last from each row; minus infinity: never."""
-        self._reserve(rows)
-        last: Seconds = self._last[rows]
-        return last
+    def last_arrivals(self, slots: Slots) -> Seconds:
+        """Return the time of the last arrival for each slot, or negative infinity if there was none."""
+        self._reserve(slots)
+        arrivals: Seconds = self._last_arrivals[slots]
+        return arrivals
 
-    def _record(self, rows: Rows, interval_seconds: Seconds) -> None:
-        if not len(rows):
+    def _record(self, slots: Slots, interval_seconds: Seconds) -> None:
+        if not len(slots):
             return
         sample = np.rint(interval_seconds / self._unit_seconds).astype(np.int64)
-        recorded = self._recorded[rows]
+        total_counts = self._total_counts[slots]
         width = self._samples.shape[1]
-        if width < self._size and int(recorded.max()) >= width:
+        if width < self._size and int(total_counts.max()) >= width:
             self._samples = np.pad(self._samples, ((0, 0), (0, min(width, self._size - width))))
             width = self._samples.shape[1]
-        place = recorded % width
-        # Places that were never written hold 0 and change no sum.
-        oldest = self._samples[rows, place].astype(np.int64)
-        self._samples[rows, place] = sample
-        self._sum[rows] += sample - oldest
-        self._sum_of_squares[rows] += sample * sample - oldest * oldest
-        self._recorded[rows] = recorded + 1
+        position = total_counts % width
+        # Positions that were never written hold 0, so they do not affect the sums.
+        oldest = self._samples[slots, position].astype(np.int64)
+        self._samples[slots, position] = sample
+        self._sum[slots] += sample - oldest
+        self._sum_of_squares[slots] += sample * sample - oldest * oldest
+        self._total_counts[slots] = total_counts + 1
 
-    def _reserve(self, rows: Rows) -> None:
-        missing = int(rows.max(initial=-1)) + 1 - len(self._recorded)
-        if missing <= 0:
+    def _reserve(self, slots: Slots) -> None:
+        missing_slots = int(slots.max(initial=-1)) + 1 - len(self._total_counts)
+        if missing_slots <= 0:
             return
-        more = max(missing, len(self._recorded))
-        self._samples = np.pad(self._samples, ((0, more), (0, 0)))
-        self._recorded = np.pad(self._recorded, (0, more))
-        self._sum = np.pad(self._sum, (0, more))
-        self._sum_of_squares = np.pad(self._sum_of_squares, (0, more))
-        self._last = np.pad(self._last, (0, more), constant_values=-np.inf)
+        extra_slots = max(missing_slots, len(self._total_counts))
+        self._samples = np.pad(self._samples, ((0, extra_slots), (0, 0)))
+        self._total_counts = np.pad(self._total_counts, (0, extra_slots))
+        self._sum = np.pad(self._sum, (0, extra_slots))
+        self._sum_of_squares = np.pad(self._sum_of_squares, (0, extra_slots))
+        self._last_arrivals = np.pad(self._last_arrivals, (0, extra_slots), constant_values=-np.inf)
 
 
 class ArrivalModel(Protocol):
-    """Turns silence into phi and back. NaN stands for rows from which nothing arrived."""
+    """A probability model that converts between silence and phi. Slots without samples yield NaN."""
 
-    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """Phi of each row after so much silence."""
+    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the phi of each slot after ``silence_seconds`` of silence."""
 
-    def silence_at(self, phi: float, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """The silence after which each row reaches ``phi``."""
+    def silence_at(self, phi: float, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the seconds of silence after which each slot reaches ``phi``."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExponentialModel:
-    """P(later than t) = exp(-t / mean). Phi 8 is reached after 18.4 mean intervals."""
+    """A model of exponentially distributed intervals, in which phi 8 is reached after 18.4 mean intervals."""
 
-    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """See :class:`ArrivalModel`."""
+    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the phi of each slot, using P(later than t) = exp(-t / mean)."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            phi: Seconds = silence_seconds / windows.means_seconds(rows) * PHI_FACTOR
+            phi: Seconds = silence_seconds / windows.means_seconds(slots) * PHI_FACTOR
         return phi
 
-    def silence_at(self, phi: float, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """See :class:`ArrivalModel`."""
-        return windows.means_seconds(rows) * (phi * _LN_10)
+    def silence_at(self, phi: float, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the seconds of silence after which each slot reaches ``phi``."""
+        return windows.means_seconds(slots) * (phi * _LN_10)
 
 
 @dataclass(frozen=True, slots=True)
 class NormalModel:
-    """Intervals are normally distributed. Phi 8 is reached 5.6 standard deviations after the mean and the pause."""
+    """A model of normally distributed intervals. Phi 8 is 5.6 standard deviations beyond the mean plus the pause."""
 
     acceptable_pause_seconds: float = 3.0
-    """A process may stand still for so long (garbage collection, a busy disk) without being suspected."""
+    """The time for which a process may pause, for example for garbage collection, without being suspected."""
     deviation_seconds_min: float = 0.05
-    """A rhythm that was regular by chance must not make a few milliseconds suspicious."""
+    """The minimum standard deviation, so that very regular arrivals do not make a tiny delay suspicious."""
 
-    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """See :class:`ArrivalModel`."""
-        expected = windows.means_seconds(rows) + self.acceptable_pause_seconds
-        deviations = (silence_seconds - expected) / self._deviations(windows, rows)
-        return np.array([_phi_at(z) for z in deviations.tolist()], dtype=np.float64)
+    def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the phi of each slot after ``silence_seconds`` of silence."""
+        expected = windows.means_seconds(slots) + self.acceptable_pause_seconds
+        deviations = (silence_seconds - expected) / self._clamped_deviations(windows, slots)
+        return np.array([_deviations_to_phi(z) for z in deviations.tolist()], dtype=np.float64)
 
-    def silence_at(self, phi: float, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        """See :class:`ArrivalModel`."""
-        expected = windows.means_seconds(rows) + self.acceptable_pause_seconds
-        return np.maximum(0.0, expected + _deviations_at(phi) * self._deviations(windows, rows))
+    def silence_at(self, phi: float, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        """Return the seconds of silence after which each slot reaches ``phi``."""
+        expected = windows.means_seconds(slots) + self.acceptable_pause_seconds
+        return np.maximum(0.0, expected + _phi_to_deviations(phi) * self._clamped_deviations(windows, slots))
 
-    def _deviations(self, windows: ArrivalWindows, rows: Rows) -> Seconds:
-        return np.maximum(windows.deviations_seconds(rows), self.deviation_seconds_min)
+    def _clamped_deviations(self, windows: ArrivalWindows, slots: Slots) -> Seconds:
+        return np.maximum(windows.deviations_seconds(slots), self.deviation_seconds_min)
 
 
-def _phi_at(deviations: float) -> float:
-    """-log10 of the probability that a normal variable is greater than so many deviations above its mean."""
+def _deviations_to_phi(deviations: float) -> float:
+    """Return -log10 of the probability that a standard normal variable exceeds ``deviations``."""
     if deviations <= _DEVIATIONS_EXACT_MAX or math.isnan(deviations):
-        return 0.0 - math.log10(math.erfc(deviations / math.sqrt(2.0)) / 2.0)  # never -0.0
+        return 0.0 - math.log10(math.erfc(deviations / math.sqrt(2.0)) / 2.0)  # Subtracting from 0.0 avoids -0.0.
     return (deviations**2 / 2.0 + math.log(deviations * math.sqrt(2.0 * math.pi))) * PHI_FACTOR
 
 
-def _deviations_at(phi: float) -> float:
-    """The inverse of :func:`_phi_at`, for a phi above 0."""
+def _phi_to_deviations(phi: float) -> float:
+    """Return the number of standard deviations for a positive ``phi``. This inverts :func:`_deviations_to_phi`."""
     if phi <= _PHI_EXACT_MAX:
         return -NormalDist().inv_cdf(min(10.0**-phi, 1.0 - 1e-16))
     square = 2.0 * phi * _LN_10
@@ -214,75 +214,75 @@ def _deviations_at(phi: float) -> float:
 
 
 class PhiAccrualFailureDetector:
-    """A threshold of phi, with the model and the rhythms that phi is computed from."""
+    """A failure detector that combines a phi threshold, an arrival model and the arrival history."""
 
     def __init__(self, *, threshold: float, model: ArrivalModel, windows: ArrivalWindows) -> None:
         self.threshold = threshold
         self.model = model
         self.windows = windows
 
-    def phi(self, rows: Rows, silence_seconds: Seconds) -> Seconds:
-        """Phi of each row after so much silence; NaN where nothing ever arrived."""
-        return self.model.phi(silence_seconds, self.windows, rows)
+    def phi(self, slots: Slots, silence_seconds: Seconds) -> Seconds:
+        """Return the phi of each slot after ``silence_seconds`` of silence, or NaN for slots without samples."""
+        return self.model.phi(silence_seconds, self.windows, slots)
 
-    def patience_seconds(self, rows: Rows) -> Seconds:
-        """The silence at which each row reaches the threshold; NaN where nothing ever arrived."""
-        return self.model.silence_at(self.threshold, self.windows, rows)
+    def timeout_seconds(self, slots: Slots) -> Seconds:
+        """Return the seconds of silence at which each slot reaches the threshold, or NaN for slots without samples."""
+        return self.model.silence_at(self.threshold, self.windows, slots)
 
 
 class OwnerClocks(Protocol):
-    """Columns from which the age of heartbeats is found out; the endpoint table has them."""
+    """The columns of the endpoint table that are used to estimate the age of heartbeats."""
 
     heartbeat: Int64Column
-    origin: Seconds
-    """When the owner's clock began, by the local clock: the least estimate from its latest heartbeats."""
-    origin_before: Seconds
-    """The least estimate from the heartbeats before those."""
+    clock_origin: Seconds
+    """The local time at which the owner's clock started, as the minimum estimate over its latest heartbeats."""
+    previous_clock_origin: Seconds
+    """The minimum estimate over the preceding window of heartbeats."""
 
     @property
     def interval_ms(self) -> Int64Column:
-        """Milliseconds from one heartbeat to the next."""
+        """The time between two heartbeats of each endpoint, in milliseconds."""
 
 
 def is_possible(generation: Int64Column, interval_ms: Int64Column, heartbeat: Int64Column, *, wall: float) -> Mask:
-    """Whether enough time has passed for heartbeats, give or take a day for wrong clocks.
+    """Return a mask of the heartbeats that can have been reached by now, allowing a day for clock skew.
 
-    A generation may be a day ahead, and has to have room for heartbeats even then: so it is two days.
+    A generation may itself be a day ahead and must still be able to send heartbeats, so the total margin is two days.
     """
-    # As floating-point numbers: a peer may send numbers whose product does not fit into 64 bits.
+    # Use floating point, because a peer may send numbers whose product overflows 64 bits.
     possible: Mask = 1.0 * heartbeat * interval_ms <= (wall + 2 * GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
     return possible
 
 
-def heartbeat_made(clocks: OwnerClocks, rows: Rows, heartbeats: Int64Column, arrival: float) -> Seconds:
-    """When newer heartbeats of ``rows`` were made, by the local clock; they arrive at ``arrival``.
+def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int64Column, arrival: float) -> Seconds:
+    """Return the local times at which newer heartbeats were generated, given that they arrived at ``arrival``.
 
-    A heartbeat counts the intervals since its generation began. So ``arrival - heartbeat * interval`` is when the
-    owner's clock began, plus the time that the message was on its way. The least of these over the last 64 to 128
-    heartbeats belongs to the quickest message, and tells how late the others are. No two clocks are compared, and drift
-    or a suspended machine is forgotten with the old heartbeats.
+    A heartbeat counts the intervals since its generation started. Therefore ``arrival - heartbeat * interval`` is the
+    origin of the owner's clock plus the transit time of the message. The minimum over the last 64 to 128 heartbeats
+    comes from the fastest message, and shows how delayed the others are. The clocks of two machines are never compared,
+    and the effect of drift or of a suspended machine ages out with the old heartbeats.
 
-    Without this, messages that are each held up longer than the one before keep a dead node alive (scylladb #8488).
+    Without this correction, a series of increasingly delayed messages keeps a dead node alive (scylladb #8488).
     """
-    counted = heartbeats * (clocks.interval_ms[rows] / 1000)
-    estimate = arrival - counted
-    # Whether a multiple of ORIGIN_HEARTBEATS lies between the two heartbeats.
-    anew = (heartbeats ^ clocks.heartbeat[rows]) >= ORIGIN_HEARTBEATS
-    before = np.where(anew, clocks.origin[rows], clocks.origin_before[rows])
-    origin = np.where(anew, estimate, np.minimum(clocks.origin[rows], estimate))
-    clocks.origin_before[rows] = before
-    clocks.origin[rows] = origin
-    made: Seconds = np.minimum(origin, before) + counted
-    return made
+    uptime_seconds = heartbeats * (clocks.interval_ms[slots] / 1000)
+    estimate = arrival - uptime_seconds
+    # A new window starts if a multiple of ORIGIN_HEARTBEATS lies between the old and the new heartbeat.
+    is_new_window = (heartbeats ^ clocks.heartbeat[slots]) >= ORIGIN_HEARTBEATS
+    previous_origin = np.where(is_new_window, clocks.clock_origin[slots], clocks.previous_clock_origin[slots])
+    origin = np.where(is_new_window, estimate, np.minimum(clocks.clock_origin[slots], estimate))
+    clocks.previous_clock_origin[slots] = previous_origin
+    clocks.clock_origin[slots] = origin
+    generated_at: Seconds = np.minimum(origin, previous_origin) + uptime_seconds
+    return generated_at
 
 
-def correct_clock(clocks: OwnerClocks, row: int, heartbeat: int, age_seconds: float, arrival: float) -> None:
-    """The owner itself answered: ``heartbeat`` was its newest, and had been due for ``age_seconds``.
+def correct_clock(clocks: OwnerClocks, slot: int, heartbeat: int, age_seconds: float, arrival: float) -> None:
+    """Correct the clock origin from a probe reply whose ``heartbeat`` had been due for ``age_seconds``.
 
-    That tells the start of its clock to within the time that the answer took.
+    A direct reply determines the origin of the owner's clock to within the transit time of the reply.
     """
-    interval = int(clocks.interval_ms[row]) / 1000
+    interval = int(clocks.interval_ms[slot]) / 1000
     latest = arrival - age_seconds - heartbeat * interval
     earliest = min(latest, arrival - (heartbeat + 1) * interval)
-    clocks.origin[row] = min(latest, max(earliest, float(clocks.origin[row])))
-    clocks.origin_before[row] = min(latest, max(earliest, float(clocks.origin_before[row])))
+    clocks.clock_origin[slot] = min(latest, max(earliest, float(clocks.clock_origin[slot])))
+    clocks.previous_clock_origin[slot] = min(latest, max(earliest, float(clocks.previous_clock_origin[slot])))

@@ -1,12 +1,13 @@
-"""The messages of gossip as plain values; ``proto/gossiper/v1/gossip.proto`` is their form on the wire.
+"""The gossip messages as plain Python values. ``proto/gossiper/v1/gossip.proto`` defines their wire format.
 
-An exchange of digests:
+A digest exchange has three steps:
 
-    A -- SYN   digests of all endpoints that A knows ---------> B
-    A <- ACK   what is newer at B, and what B wants from A ---- B
-    A -- ACK2  what B wants, if anything ----------------------> B
+    A -- SYN   digests of all endpoints that A knows -----------> B
+    A <- ACK   states that are newer at B, and B's requests ----- B
+    A -- ACK2  the states that B requested, if any -------------> B
 
-An ACK2 is also sent without an exchange, to tell news at once. ``wire.codec`` encodes, decodes and validates messages.
+An ACK2 is also sent outside an exchange, to push updates immediately. ``wire.codec`` encodes, decodes and validates
+messages.
 """
 
 from __future__ import annotations
@@ -22,30 +23,30 @@ from numpy.typing import NDArray
 
 from gossiper.core.versions import tick_of
 
-#: The version of the protocol that this code speaks.
+#: The version of the gossip protocol that this code implements.
 PROTOCOL_VERSION: Final = 1
-#: The generation of a sender that has not joined yet.
+#: The generation that a node uses during its shadow round, before it has joined.
 SHADOW_GENERATION: Final = 0
 
 # Columns have one entry per endpoint.
-Rows = NDArray[np.intp]
-"""Row numbers of the endpoint table."""
+Slots = NDArray[np.intp]
+"""An array of slot numbers in the endpoint table."""
 Mask = NDArray[np.bool_]
 Int64Column = NDArray[np.int64]
 Symbols = NDArray[np.uint8]
 
 
 class Liveness(StrEnum):
-    """How a node sees an endpoint."""
+    """The liveness of an endpoint, as seen by the local node."""
 
     UNKNOWN = "unknown"
-    """Others tell of it; it has not answered an ECHO in this generation yet."""
+    """The endpoint is known through gossip, but has not replied to a probe in this generation yet."""
     ALIVE = "alive"
-    """It answered an ECHO in this generation, and signs of life keep coming."""
+    """The endpoint replied to a probe in this generation and is still sending heartbeats."""
     DOWN = "down"
-    """It was silent for too long, or said itself that it stopped."""
+    """The endpoint was silent for too long, or announced that it stopped."""
     SUSPECT = "suspect"
-    """Some monitor gets no answer. It counts as alive until enough monitors agree that it is down."""
+    """A monitor gets no reply from the endpoint. It counts as alive until enough monitors agree that it is down."""
 
 
 #: The allowed changes of liveness, enforced by ``EndpointTable.set_liveness``. Every state can return to UNKNOWN, which
@@ -62,51 +63,58 @@ LIVENESS_TRANSITIONS: Final = MappingProxyType(
 
 @dataclass(frozen=True, slots=True)
 class VersionedValue:
-    """One application state of one endpoint. A deletion is a value, too."""
+    """One application state of an endpoint, together with its version.
+
+    Attributes:
+        version: The version under which the owner published the value. Versions increase within a generation.
+        value: The published string, which is empty for a tombstone.
+        deleted: Whether this is a tombstone, which records that the key was deleted.
+        expires_at_ms: The time, in milliseconds since the Unix epoch, after which all nodes treat the value as absent.
+            0 means that the value never expires.
+    """
 
     version: int
     value: str
     deleted: bool = False
     expires_at_ms: int = 0
-    """Wall-clock milliseconds after which the value counts as absent everywhere; 0: never."""
 
 
 class States(dict[str, VersionedValue]):
-    """Application states by key, as they were at one moment: for sets, JSON, pickle and other threads."""
+    """An immutable snapshot of application states by key. It is hashable, picklable, thread-safe and valid as JSON."""
 
     def __hash__(self) -> int:  # type: ignore[override]
-        """Nobody can change it."""
+        """Return a hash of the items, which is safe because they cannot change."""
         return hash(frozenset(self.items()))
 
     def __reduce__(self) -> tuple[type[States], tuple[dict[str, VersionedValue]]]:
-        """Filled at once when it is copied, as nothing can be added."""
+        """Pass all items to the constructor when copying or pickling, because they cannot be added later."""
         return States, (dict(self),)
 
-    def _refuse(self, *_: object, **__: object) -> NoReturn:
-        raise TypeError("what a member has published cannot be changed here; publish() changes the values of this node")
+    def _reject_mutation(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError("a member's application states are read-only; use publish() to change this node's own values")
 
-    __setitem__ = __delitem__ = __ior__ = _refuse
-    clear = pop = popitem = setdefault = update = _refuse
+    __setitem__ = __delitem__ = __ior__ = _reject_mutation
+    clear = pop = popitem = setdefault = update = _reject_mutation
 
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who sends a message."""
+    """The header that identifies the sender of a message."""
 
     cluster_name: str
     protocol_version: int
     endpoint: str
     generation: int
     host_id: str = ""
-    """As the certificate of the sender proves it; empty without TLS. It is not sent."""
+    """The host id from the sender's TLS certificate, or an empty string without TLS. It is not sent on the wire."""
 
 
-_NO_NUMBERS: Final = np.zeros(0, dtype=np.int64)
+_EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DigestColumns:
-    """Digests of many endpoints, as columns of the same length and order. Endpoints are canonical and unique."""
+    """The digests of many endpoints, stored as parallel columns. The endpoints are canonical and unique."""
 
     endpoints: tuple[str, ...]
     generations: Int64Column
@@ -114,11 +122,11 @@ class DigestColumns:
     states_versions: Int64Column
 
     def __len__(self) -> int:
-        """The number of endpoints."""
+        """Return the number of digests."""
         return len(self.endpoints)
 
     def __eq__(self, other: object) -> bool:
-        """Equal when every column is."""
+        """Return True if all columns are equal."""
         if not isinstance(other, DigestColumns):
             return NotImplemented
         return (
@@ -128,26 +136,26 @@ class DigestColumns:
             and bool(np.array_equal(self.states_versions, other.states_versions))
         )
 
-    __hash__ = None  # type: ignore[assignment]  # arrays cannot be hashed
+    __hash__ = None  # type: ignore[assignment]  # Arrays are not hashable.
 
     @classmethod
     def empty(cls) -> DigestColumns:
-        """No digests."""
-        return cls((), _NO_NUMBERS, _NO_NUMBERS, _NO_NUMBERS)
+        """Return an instance with no digests."""
+        return cls((), _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN)
 
     @classmethod
-    def from_rows(cls, rows: list[tuple[str, int, int, int]]) -> DigestColumns:
-        """From (endpoint, generation, heartbeat, states_version) tuples."""
-        numbers = np.array([row[1:] for row in rows], dtype=np.int64).reshape(-1, 3).T
-        return cls(tuple(row[0] for row in rows), *numbers)
+    def from_tuples(cls, digests: list[tuple[str, int, int, int]]) -> DigestColumns:
+        """Build the columns from (endpoint, generation, heartbeat, states_version) tuples."""
+        numbers = np.array([digest[1:] for digest in digests], dtype=np.int64).reshape(-1, 3).T
+        return cls(tuple(digest[0] for digest in digests), *numbers)
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointState:
-    """The values that an endpoint published in one generation after ``from_version``, as far as the sender knows it.
+    """A delta with the values that an endpoint published after ``from_version``, as far as the sender knows them.
 
-    A receiver that knows everything up to ``from_version`` knows everything up to ``states_version`` afterwards.
-    ``reset``: these are all values there are; others, up to ``states_version``, no longer exist.
+    A receiver that is complete up to ``from_version`` is complete up to ``states_version`` after merging the delta. If
+    ``reset`` is set, this is the full state, and any other value up to ``states_version`` has been deleted.
     """
 
     endpoint: str
@@ -158,51 +166,51 @@ class EndpointState:
     states_version: int
     values: tuple[tuple[str, VersionedValue], ...] = ()
     gc_version: int = 0
-    """The owner has dropped deletions up to this version."""
+    """The version up to which the owner has purged its tombstones."""
     reset: bool = False
 
     @property
     def latest_version(self) -> int:
-        """The newest version that is named here."""
+        """The highest version that appears anywhere in this state."""
         return max(self.states_version, self.gc_version, *(value.version for _, value in self.values), 0)
 
     @property
     def latest_tick(self) -> int:
-        """The tick of the newest version."""
+        """The tick in which ``latest_version`` was published."""
         return tick_of(self.latest_version)
 
     def get(self, key: str) -> str | None:
-        """The value of an application state; None when the message has none."""
+        """Return the value for ``key``, or None if it is absent or deleted."""
         return next((value.value for name, value in self.values if name == key and not value.deleted), None)
 
 
 class Signatures(Protocol):
-    """How members prove what they publish; without TLS they do not.
+    """The interface for signing and verifying published states. It is only used with TLS.
 
-    A signature is of the whole state of an endpoint: its generation, and every value with its version. It is one of
-    these values itself, so whoever passes them on passes on the proof. Heartbeats are not signed.
+    A signature covers the full state of an endpoint: its generation and every value with its version. The signature is
+    itself one of the values, so any peer that relays the state also relays the signature. Heartbeats are not signed.
     """
 
     @property
     def certificate(self) -> str:
-        """Of this node, as it is published; another one after a renewal."""
+        """The local certificate in its published form. It changes when the certificate is renewed."""
         ...
 
-    def sign(self, whole: EndpointState) -> EndpointState:
-        """``whole`` with the signature of this node."""
+    def sign(self, full_state: EndpointState) -> EndpointState:
+        """Return the full state with this node's signature added."""
         ...
 
-    def fault(self, whole: EndpointState) -> str:
-        """Why ``whole`` is not believed; "" when it was signed by its owner, or is a removal that an operator wants."""
+    def find_error(self, full_state: EndpointState) -> str:
+        """Return why a full state is invalid, or "" if its owner signed it or it is an authorized removal."""
         ...
 
 
-@dataclass(slots=True, eq=False)  # not frozen: making a frozen one takes three times as long
+@dataclass(slots=True, eq=False)  # Not frozen, because frozen instances take three times as long to create.
 class CompactDigests:
-    """The columns of a compact SYN, see ``exchange.compact``; fields as in the proto file, decoded.
+    """The decoded columns of a compact SYN. ``exchange.compact`` and the proto file describe the fields.
 
-    ``symbols`` has length ``count``; ``escapes`` has one entry per symbol 0; ``recent_index`` ascends strictly and is
-    below ``count``.
+    ``symbols`` has ``count`` entries, and ``escapes`` has one entry for each symbol that is 0. ``recent_index`` is
+    strictly ascending, and all its entries are below ``count``.
     """
 
     cut_ms: int
@@ -218,9 +226,9 @@ class CompactDigests:
     states_hash: int
 
 
-@dataclass(slots=True, eq=False)  # see CompactDigests
+@dataclass(slots=True, eq=False)  # Not frozen, for the same reason as CompactDigests.
 class CompactAnswer:
-    """The columns of a compact ACK. ``symbols`` has the length of the SYN's roster, or 0 when nothing is newer."""
+    """The decoded columns of a compact ACK. ``symbols`` is as long as the roster, or empty if nothing is newer."""
 
     symbols: Symbols
     escapes: Int64Column
@@ -228,14 +236,14 @@ class CompactAnswer:
     request_versions: Int64Column
     behind_heartbeats: Int64Column
     differs: bool = False
-    """More differs than the columns show."""
+    """Whether there are further differences that the columns cannot express."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestSyn:
-    """First leg: digests of everything that the sender knows, at its wall-clock time ``as_of_ms``.
+    """The first message of an exchange, with digests of all that the sender knows at wall-clock time ``as_of_ms``.
 
-    With ``compact``, ``digests`` holds only the endpoints that ``compact`` does not cover.
+    If ``compact`` is set, ``digests`` only lists the endpoints that ``compact`` does not cover.
     """
 
     sender: Sender
@@ -243,30 +251,30 @@ class GossipDigestSyn:
     digests: DigestColumns
     compact: CompactDigests | None = None
     context: object = field(default=None, compare=False)
-    """Kept by the sender to understand the ACK. It is not sent."""
+    """Data that the initiator keeps in order to interpret the ACK. It is not sent on the wire."""
     receiver: str = ""
-    """Host id of the node that is meant; empty: whoever is there. Any other node refuses the message."""
+    """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck:
-    """Second leg: what is newer at the receiver of the SYN, and what it wants."""
+    """The second message of an exchange, with the responder's newer states and its requests."""
 
     sender: Sender
     as_of_ms: int
     requests: DigestColumns
-    """Wanted: application states newer than ``states_version`` in that generation."""
+    """The digests of endpoints for which the responder requests everything newer than ``states_version``."""
     heartbeats: DigestColumns
-    """Endpoints of which only the heartbeat is newer here."""
+    """The digests of endpoints for which only the heartbeat is newer at the responder."""
     states: tuple[EndpointState, ...]
     deferred: int = 0
-    """How many more endpoint states did not fit."""
+    """The number of endpoint states that did not fit in the message."""
     compact: CompactAnswer | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
-    """``observer`` says: ``endpoint`` has not answered since its ``heartbeat`` in ``generation``."""
+    """A report by ``observer`` that ``endpoint`` has not replied since ``heartbeat`` in ``generation``."""
 
     endpoint: str
     generation: int
@@ -276,76 +284,108 @@ class Suspicion:
 
 @dataclass(frozen=True, slots=True)
 class UserEvent:
-    """The application on ``endpoint`` tells every node something."""
+    """A message that the application on one node broadcasts to all nodes.
+
+    Attributes:
+        endpoint: The endpoint of the node that sent the event.
+        name: The application-defined name of the event.
+        payload: The application-defined content of the event.
+        generation: The generation of the sender.
+        lamport_time: A logical timestamp, higher than that of every user event and query that the sender had seen.
+    """
 
     endpoint: str
     name: str
     payload: bytes = b""
     generation: int = 0
     lamport_time: int = 0
-    """Greater than that of every user event and query that ``endpoint`` had heard of before."""
 
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """The application on ``endpoint`` asks a question, which each node may answer once within the timeout."""
+    """A request that the application on one node sends to other nodes, each of which may respond once.
+
+    Attributes:
+        endpoint: The endpoint of the node that sent the query.
+        name: The application-defined name of the query.
+        payload: The application-defined content of the query.
+        timeout_ms: The time that nodes have to respond, in milliseconds.
+        endpoints: The endpoints to query. An empty tuple means all nodes.
+        where: A (key, value) filter. If set, only nodes that publish this application state are queried.
+        opinion_of: If set, the query goes to the gossiper instead of the application, and requests its ``Opinion`` of
+            this endpoint.
+        generation: The generation of the sender.
+        lamport_time: A logical timestamp, higher than that of every user event and query that the sender had seen.
+    """
 
     endpoint: str
     name: str
     payload: bytes = b""
     timeout_ms: int = 0
     endpoints: tuple[str, ...] = ()
-    """Who is asked; empty: everybody."""
     where: tuple[str, str] | None = None
-    """Only nodes that publish this application state, (key, value), are asked."""
     opinion_of: str = ""
-    """Not the application is asked, but the gossiper: what does it think of this endpoint?"""
     generation: int = 0
     lamport_time: int = 0
-    """See :class:`UserEvent`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opinion:
-    """How ``peer`` sees an endpoint, at the time of its answer."""
+    """A peer's view of one endpoint, at the time when the peer responded.
+
+    Attributes:
+        peer: The endpoint of the peer that was queried.
+        liveness: The liveness of the endpoint as the peer sees it, or None if the peer did not respond in time.
+        generation: The generation that the peer knows, or 0 if it knows the endpoint only from an earlier run or not at
+            all. If ``liveness`` is UNKNOWN and ``heartbeat`` is 0, the peer has forgotten the endpoint and rejects its
+            states up to this generation.
+        heartbeat: The latest heartbeat that the peer knows.
+        silence_seconds: The time since the last heartbeat or probe reply from any source, or None if there was none.
+        direct_silence_seconds: The time since the endpoint last replied to the peer directly, or None if it never did.
+        monitoring: Whether the peer is a monitor of the endpoint, so that its vote counts.
+        suspecting: Whether the peer suspects the endpoint because it gets no reply.
+    """
 
     peer: str
     liveness: Liveness | None = None
-    """None: the peer did not answer in time."""
     generation: int = 0
-    """0: it does not know the endpoint, or only from an earlier run. With liveness UNKNOWN and no heartbeat: it has
-    forgotten the endpoint, and refuses states up to this generation."""
     heartbeat: int = 0
     silence_seconds: float | None = None
-    """Since the last sign of life, whoever told it; None: there was none."""
     direct_silence_seconds: float | None = None
-    """Since the endpoint last answered the peer itself; None: it never did."""
     monitoring: bool = False
-    """The peer is a monitor of the endpoint: its vote counts."""
     suspecting: bool = False
-    """The peer gets no answer from the endpoint."""
 
     @property
     def answered(self) -> bool:
-        """Whether the peer answered the question."""
+        """Whether the peer responded to the query in time."""
         return self.liveness is not None
 
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """How ``peer`` sees all other members, at the time of its answer."""
+    """A peer's view of all other members, at the time when the peer responded."""
 
     peer: str
     not_alive: Mapping[str, Liveness] | None = None
-    """DOWN, UNKNOWN, or SUSPECT when the peer itself gets no answer from that member; it sees all others as alive.
-    None: the peer did not answer in time."""
-    left_out: int = 0
-    """How many more it does not see as alive, for which the answer had no room."""
+    """The members that the peer does not consider alive, or None if it did not respond in time.
+
+    SUSPECT means that the peer itself gets no reply from the member. Members that are not listed are alive.
+    """
+    omitted_count: int = 0
+    """The number of further members that are not alive but did not fit in the response."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueryAnswer:
-    """The answer of ``peer`` to the query with this generation and Lamport time."""
+    """One node's response to a query.
+
+    Attributes:
+        peer: The endpoint of the node that responded.
+        payload: The application-defined content of the response.
+        generation: The generation of the query. Together with ``lamport_time``, it identifies the query.
+        lamport_time: The Lamport time of the query.
+        opinion: The peer's opinion, if the query set ``opinion_of``.
+    """
 
     peer: str
     payload: bytes = b""
@@ -356,29 +396,29 @@ class QueryAnswer:
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck2:
-    """Third leg, and every message that tells news at once."""
+    """The third message of an exchange, which is also used to push updates outside an exchange."""
 
     sender: Sender
     states: tuple[EndpointState, ...]
     hops: int = 0
-    """0: meant for the receiver only. Else it is a rumour: who learns something from it passes it on."""
+    """The hop count of a rumour, which receivers forward if it is new to them. 0 marks a direct message."""
     suspicions: tuple[Suspicion, ...] = ()
     user_events: tuple[UserEvent | Query, ...] = ()
     answers: tuple[QueryAnswer, ...] = ()
     receiver: str = ""
-    """As in :class:`GossipDigestSyn`."""
+    """The host id of the intended receiver, as in :class:`GossipDigestSyn`."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck2Reply:
-    """How many of the endpoint states were news to the receiver."""
+    """The reply to an ACK2, with the number of endpoint states that were new to the receiver."""
 
-    news: int
+    updated_count: int
 
 
 @dataclass(frozen=True, slots=True)
 class EchoRequest:
-    """Asks the receiver for a sign of life in ``generation``."""
+    """A probe that checks whether the receiver is alive in ``generation``."""
 
     sender: Sender
     generation: int
@@ -386,17 +426,17 @@ class EchoRequest:
 
 @dataclass(frozen=True, slots=True)
 class EchoReply:
-    """The sign of life: the generation (in ``sender``) and heartbeat of the node that answers."""
+    """The reply to a probe, with the generation (in ``sender``) and heartbeat of the probed node."""
 
     sender: Sender
     heartbeat: int
     heartbeat_age_ms: int = 0
-    """For how long that heartbeat has been due, by the clock of its owner."""
+    """The time since the heartbeat became due, measured on its owner's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndirectEchoRequest:
-    """Asks the receiver to send an ECHO to ``endpoint``."""
+    """An indirect probe, which asks the receiver to probe ``endpoint`` on behalf of the sender."""
 
     sender: Sender
     endpoint: str
@@ -405,7 +445,7 @@ class IndirectEchoRequest:
 
 @dataclass(frozen=True, slots=True)
 class IndirectEchoReply:
-    """The ECHO will be sent; if it is answered, an ACK2 tells the new heartbeat."""
+    """The acknowledgment of an indirect probe. If the target replies, its heartbeat follows in an ACK2."""
 
     sender: Sender
 

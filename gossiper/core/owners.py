@@ -1,13 +1,13 @@
-"""Who owns a key: the live members that match a filter share 65,536 slots, and each key is in one slot.
+"""Key ownership: each key hashes to one of 65,536 buckets, which are shared by the live members that match a filter.
 
-Rendezvous hashing puts all members in an order for each slot, and the first one owns it. So the slots of a lost member
-go to the next in their order, a new member takes only slots in which it comes first, and all others stay where they
-are. Nodes that see the same members give the same answer, without asking each other. (Thaler and Ravishankar, "Using
-name-based mappings to increase hit rates", 1998.)
+Rendezvous hashing ranks all members for each bucket, and the first member owns it. The buckets of a lost member pass to
+the next in rank, a new member takes only the buckets in which it ranks first, and no other bucket moves. Nodes that see
+the same members compute the same owners without coordination. The source is Thaler and Ravishankar, "Using name-based
+mappings to increase hit rates" (1998).
 
-Each answer has an ``epoch``: the time of the answer, but not much later than this node was last in touch with most
-members. Others take over from a member after a longer silence than that, so what they say has a greater epoch than all
-that it can still say, if the clocks agree.
+Each result carries an ``epoch``. It is the current time, capped at shortly after this node was last in contact with a
+majority of members. Peers only take over from a member after a longer silence than that. If the clocks agree, their
+epochs are therefore higher than any epoch that the old owner can still issue.
 """
 
 from __future__ import annotations
@@ -26,83 +26,88 @@ from gossiper.core.events import EndpointView, Event, StateChanged
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 
-#: At 100 members, the share of each differs by 4 % from the others.
-SLOTS: Final = 1 << 16
-#: Slots that are worked out together: numpy takes as long for a few as for one.
-BLOCK: Final = 64
-#: The cluster has settled when nothing has changed in so many rounds (Cassandra's default), ...
+#: The number of hash buckets. With 100 members, their shares vary by about 4%.
+BUCKETS: Final = 1 << 16
+#: The number of buckets that are ranked together, because numpy takes as long for a few as for one.
+BUCKETS_PER_BLOCK: Final = 64
+#: The number of rounds without a change after which the cluster has settled. This is Cassandra's default.
 SETTLED_ROUNDS: Final = 3
-#: ... and at the latest after so many: a member that restarts all the time must not hold up a new one.
+#: The number of rounds after which the cluster counts as settled anyway, so a flapping member cannot block a new one.
 SETTLED_ROUNDS_MAX: Final = 30
-#: Filters that are kept ready.
+#: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
 
-#: The finalizer of splitmix64 (Steele, Lea and Flood, 2014).
-_MEMBER: Final = np.uint64(0x9E3779B97F4A7C15)
-_MIXING: Final = (
+#: The constants of the splitmix64 finalizer (Steele, Lea and Flood, 2014).
+_GOLDEN_GAMMA: Final = np.uint64(0x9E3779B97F4A7C15)
+_MIX_STEPS: Final = (
     (np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)),
     (np.uint64(27), np.uint64(0x94D049BB133111EB)),
 )
 _LAST_SHIFT: Final = np.uint64(31)
 
 Where = tuple[str, str]
-"""An application state: its key, and the value that it must have."""
+"""A filter on an application state, given as its key and the required value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """A member that is responsible for a key, as this node sees it."""
+    """A member that is responsible for a key, according to the local node.
+
+    Attributes:
+        member: A snapshot of the member.
+        epoch: A fencing token, in microseconds since the Unix epoch. A store that remembers the highest epoch can
+            reject writes from earlier owners.
+        is_local: Whether the member is the local node.
+    """
 
     member: EndpointView
     epoch: int
-    """Microseconds since 1970; a store that keeps the greatest can refuse the writes of earlier owners."""
     is_local: bool
-    """It is this node itself."""
 
     @property
     def endpoint(self) -> str:
-        """Of the member."""
+        """The endpoint of the owning member."""
         return self.member.endpoint
 
 
 class Candidates:
-    """Members that share the slots."""
+    """A fixed set of members that share the buckets, with a cache of their rankings."""
 
     def __init__(self, endpoints: Iterable[str]) -> None:
         self.endpoints = tuple(endpoints)
         digests = b"".join(xxh3_64_digest(endpoint.encode()) for endpoint in self.endpoints)
-        self._names = np.frombuffer(digests, dtype=">u8").astype(np.uint64)
-        self._block = lru_cache(SLOTS // BLOCK)(self._work_out)
+        self._hashes = np.frombuffer(digests, dtype=">u8").astype(np.uint64)
+        self._get_block = lru_cache(BUCKETS // BUCKETS_PER_BLOCK)(self._rank_block)
 
-    def owners(self, key: str, count: int) -> tuple[str, ...]:
-        """The first ``count`` members for a key."""
-        block, slot = divmod(xxh3_64_intdigest(key.encode()) % SLOTS, BLOCK)
-        return self._block(block, count)[slot]
+    def find_owners(self, key: str, count: int) -> tuple[str, ...]:
+        """Return the ``count`` highest-ranked endpoints for ``key``."""
+        block, offset = divmod(xxh3_64_intdigest(key.encode()) % BUCKETS, BUCKETS_PER_BLOCK)
+        return self._get_block(block, count)[offset]
 
-    def _work_out(self, block: int, count: int) -> list[tuple[str, ...]]:
-        slots = np.arange(block * BLOCK, (block + 1) * BLOCK, dtype=np.uint64)
-        order = np.argsort(_scores(slots[:, np.newaxis], self._names), axis=1)[:, ::-1][:, :count]
+    def _rank_block(self, block: int, count: int) -> list[tuple[str, ...]]:
+        buckets = np.arange(block * BUCKETS_PER_BLOCK, (block + 1) * BUCKETS_PER_BLOCK, dtype=np.uint64)
+        order = np.argsort(_compute_scores(buckets[:, np.newaxis], self._hashes), axis=1)[:, ::-1][:, :count]
         return [tuple(self.endpoints[member] for member in members) for members in order.tolist()]
 
 
 class Owners:
-    """The answers of one node. ``owners`` may be called in any thread, the rest is for the engine."""
+    """One node's view of key ownership. ``find_owners`` is thread-safe, and only the engine calls the other methods."""
 
     def __init__(self, state: ClusterState, pause_seconds: float) -> None:
-        """``pause_seconds``: nobody is held dead after a shorter silence."""
+        """Create the view. ``pause_seconds`` is the shortest silence after which a member can be marked down."""
         self._state = state
         self._pause_seconds = pause_seconds
-        self._settled = False
-        self._rounds = self._rounds_alike = 0
-        self._picture: tuple[int, bytes] = (0, b"")
+        self._is_settled = False
+        self._rounds = self._stable_rounds = 0
+        self._snapshot: tuple[int, bytes] = (0, b"")
         self._epoch_max = 0.0
-        """Seconds since 1970."""
-        self._last_digits = xxh3_64_intdigest(state.endpoint.encode()) % 1000
-        """Of each epoch, so that two nodes hardly ever give the same."""
+        """The highest epoch that this node may issue, in seconds since the Unix epoch."""
+        self._epoch_suffix = xxh3_64_intdigest(state.endpoint.encode()) % 1000
+        """The last three digits of every epoch from this node, so that two nodes rarely issue the same epoch."""
         self._candidates: dict[tuple[Where | None, bool], Candidates] = {}
-        """By filter. A change of the members puts a new dictionary in its place."""
+        """The cached candidates by filter. A membership change replaces the whole dict."""
 
-    def owners(
+    def find_owners(
         self,
         key: str,
         count: int,
@@ -113,58 +118,59 @@ class Owners:
         member: Callable[[str], EndpointView | None],
         wall_seconds: float,
     ) -> tuple[Owner, ...]:
-        """Up to ``count`` owners of a key, the first one first; none before the cluster has settled."""
-        if not self._settled:
+        """Return up to ``count`` owners of ``key`` in rank order, or none until the cluster has settled."""
+        if not self._is_settled:
             return ()
-        kept = self._candidates  # before ``members`` is read: what was read too early goes with the old dictionary
-        candidates = kept.get((where, serving))
+        # Read the cache before ``members``, so that an outdated result is stored in the dict that was discarded.
+        cache = self._candidates
+        candidates = cache.get((where, serving))
         if candidates is None:
-            if len(kept) >= FILTERS_MAX:
-                kept.clear()
-            candidates = Candidates(view.endpoint for view in members() if _matches(view, where, serving=serving))
-            kept[where, serving] = candidates
-        epoch = round(min(wall_seconds, self._epoch_max) * 1000) * 1000 + self._last_digits
-        local = self._state.endpoint
-        views = map(member, candidates.owners(key, count))
-        return tuple([Owner(view, epoch, view.endpoint == local) for view in views if view is not None])
+            if len(cache) >= FILTERS_MAX:
+                cache.clear()
+            candidates = Candidates(view.endpoint for view in members() if _is_candidate(view, where, serving=serving))
+            cache[where, serving] = candidates
+        epoch = round(min(wall_seconds, self._epoch_max) * 1000) * 1000 + self._epoch_suffix
+        local_endpoint = self._state.endpoint
+        views = map(member, candidates.find_owners(key, count))
+        return tuple([Owner(view, epoch, view.endpoint == local_endpoint) for view in views if view is not None])
 
-    def members_changed(self, events: Iterable[Event]) -> None:
-        """Work out anew what these events may have changed."""
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Invalidate the cached candidates if any of ``events`` can affect them."""
         for event in events:
-            filtered = {where[0] for where, _ in tuple(self._candidates) if where is not None}
-            keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *filtered}
+            filter_keys = {where[0] for where, _ in tuple(self._candidates) if where is not None}
+            keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *filter_keys}
             if not isinstance(event, StateChanged) or not keys.isdisjoint(event.keys):
                 self._candidates = {}
                 return
 
-    def round_begins(self) -> None:
-        """Once per gossip round: has the cluster settled, and is this node in touch with most members?"""
+    def start_round(self) -> None:
+        """Check whether the cluster has settled, and update the epoch cap. The engine calls this once per round."""
         table, now = self._state.table, self._state.now
-        if not self._settled:
-            picture = (table.incarnations, table.liveness.tobytes())
-            unknown = table.used & (table.generation > 0) & (table.liveness == LivenessCode.UNKNOWN)
+        if not self._is_settled:
+            snapshot = (table.membership_version, table.liveness.tobytes())
+            is_unknown = table.in_use & (table.generation > 0) & (table.liveness == LivenessCode.UNKNOWN)
             self._rounds += 1
-            self._rounds_alike = self._rounds_alike + 1 if picture == self._picture and not unknown.any() else 1
-            self._picture = picture
-            self._settled = self._rounds_alike >= SETTLED_ROUNDS or self._rounds >= SETTLED_ROUNDS_MAX
-        members = table.used & (table.generation > 0) & ~(table.guest | table.stopped | table.dead_status)
-        members[self._state.local_row] = False
-        lived = np.sort(np.maximum(table.made_at, table.answered_at)[members])[::-1]
-        # With this node it is more than half.
-        needed = (len(lived) + 1) // 2
-        silence_seconds = now.monotonic - float(lived[needed - 1]) if needed else 0.0
+            self._stable_rounds = self._stable_rounds + 1 if snapshot == self._snapshot and not is_unknown.any() else 1
+            self._snapshot = snapshot
+            self._is_settled = self._stable_rounds >= SETTLED_ROUNDS or self._rounds >= SETTLED_ROUNDS_MAX
+        members = table.in_use & (table.generation > 0) & ~(table.is_guest | table.is_stopped | table.has_dead_status)
+        members[self._state.local_slot] = False
+        last_contacts = np.sort(np.maximum(table.generated_at, table.replied_at)[members])[::-1]
+        # Together with this node, these members form a majority.
+        quorum_peers = (len(last_contacts) + 1) // 2
+        silence_seconds = now.monotonic - float(last_contacts[quorum_peers - 1]) if quorum_peers else 0.0
         self._epoch_max = max(0.0, now.wall - silence_seconds + self._pause_seconds)
 
 
-def _matches(view: EndpointView, where: Where | None, *, serving: bool) -> bool:
+def _is_candidate(view: EndpointView, where: Where | None, *, serving: bool) -> bool:
     is_member = view.alive and view.status == Status.NORMAL
     return is_member and (where is None or view.get(where[0]) == where[1]) and (view.serving or not serving)
 
 
-def _scores(slots: NDArray[np.uint64], names: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """The score of each member for each slot; the greatest comes first."""
-    mixed = slots + names * _MEMBER
-    for shift, factor in _MIXING:
+def _compute_scores(buckets: NDArray[np.uint64], hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Return the score of each member for each bucket. The highest score ranks first."""
+    mixed = buckets + hashes * _GOLDEN_GAMMA
+    for shift, factor in _MIX_STEPS:
         mixed ^= mixed >> shift
         mixed *= factor
     mixed ^= mixed >> _LAST_SHIFT

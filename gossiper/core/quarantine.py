@@ -1,12 +1,12 @@
-"""Two memories beside the table: endpoints that are gone for good, and peers of an earlier run.
+"""Records kept outside the endpoint table: quarantined endpoints and the saved peers of an earlier run.
 
-``Quarantine``: who was removed, replaced or forgotten must not come back through a peer that has not heard of it
-(CASSANDRA-2371, CASSANDRA-8260). A greater generation is a real restart and is let in.
+``Quarantine`` prevents a removed, replaced or forgotten node from being reintroduced by a peer with stale state
+(CASSANDRA-2371, CASSANDRA-8260). A higher generation is a real restart and is accepted.
 
-``SavedPeers``: when the whole cluster restarts and one member stays dead, no node has state of it any more, so nobody
-could replace or remove it (CASSANDRA-16213). Its host id and generation are still in the files of its peers. They are
-told to nodes that ask before they start, and to the operator's ``remove``. They are never gossiped, and make nobody
-alive.
+``SavedPeers`` covers a member that stays dead across a full cluster restart. No node has gossip state for it, so it
+could be neither replaced nor removed (CASSANDRA-16213). However, its peers still have its host id and generation on
+disk. These are provided to nodes in their shadow round and to the ``remove`` operation. They are never gossiped, and
+never cause an endpoint to be marked alive.
 """
 
 from __future__ import annotations
@@ -20,61 +20,61 @@ from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationSta
 from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.core.versions import version_of
 
-#: Endpoints in quarantine, at 100 bytes each; the oldest are dropped first.
+#: The maximum number of endpoints per kind of quarantine, at 100 bytes each. The oldest entries are evicted first.
 QUARANTINE_MAX: Final = 10_000
-FOR_EVER: Final = math.inf
+FOREVER: Final = math.inf
 
-#: ``SavedPeer.seen_seconds`` is in whole hours, so that the file is not written in every round.
+#: The granularity of ``SavedPeer.seen_seconds``. Whole hours avoid rewriting the file in every round.
 SEEN_GRANULARITY_SECONDS: Final = 3600
-#: The heartbeat in a state that no owner published; owners begin with 1.
-REMEMBERED_HEARTBEAT: Final = 0
+#: The heartbeat of a state that was not published by its owner. Real heartbeats start at 1.
+PLACEHOLDER_HEARTBEAT: Final = 0
 
 
 class Quarantine:
-    """Endpoints that are gone, with the last generation that is refused."""
+    """The endpoints that were dropped, each with the highest generation that is rejected."""
 
     def __init__(self) -> None:
-        self._for_ever: dict[str, int] = {}
-        self._for_a_while: dict[str, tuple[int, float]] = {}
-        """Generation, and the monotonic time until which it is refused."""
+        self._permanent: dict[str, int] = {}
+        self._temporary: dict[str, tuple[int, float]] = {}
+        """The rejected generation of each endpoint, and the monotonic time at which the entry expires."""
 
     def __len__(self) -> int:
-        """The number of endpoints."""
-        return len(self._for_ever) + len(self._for_a_while)
+        """Return the number of quarantine entries."""
+        return len(self._permanent) + len(self._temporary)
 
     def add(self, endpoint: str, generation: int, until: float) -> None:
-        """Refuse ``endpoint`` up to ``generation``, until a monotonic time or ``FOR_EVER``."""
-        if until == FOR_EVER:
-            self._for_ever[endpoint] = max(generation, self._for_ever.pop(endpoint, 0))
+        """Reject ``endpoint`` up to ``generation`` until the monotonic time ``until``, which may be ``FOREVER``."""
+        if until == FOREVER:
+            self._permanent[endpoint] = max(generation, self._permanent.pop(endpoint, 0))
         else:
-            self._for_a_while[endpoint] = (generation, until)
-        for endpoints in (self._for_ever, self._for_a_while):
+            self._temporary[endpoint] = (generation, until)
+        for endpoints in (self._permanent, self._temporary):
             if len(endpoints) > QUARANTINE_MAX:
                 endpoints.pop(next(iter(endpoints)))
 
-    def refuses(self, endpoint: str, generation: int, now: float) -> bool:
-        """Whether what peers say of this generation must be ignored."""
-        refused = self.last_refused(endpoint, now)
-        return refused is not None and generation <= refused
+    def is_rejected(self, endpoint: str, generation: int, now: float) -> bool:
+        """Return True if gossip about this generation of ``endpoint`` must be ignored."""
+        rejected_generation = self.last_rejected_generation(endpoint, now)
+        return rejected_generation is not None and generation <= rejected_generation
 
-    def refuses_for_ever(self, endpoint: str, generation: int) -> bool:
-        """Whether this generation can never come back."""
-        return generation <= self._for_ever.get(endpoint, -1)
+    def is_rejected_forever(self, endpoint: str, generation: int) -> bool:
+        """Return True if this generation of ``endpoint`` can never return."""
+        return generation <= self._permanent.get(endpoint, -1)
 
-    def last_refused(self, endpoint: str, now: float) -> int | None:
-        """The last generation that is refused; None when none is."""
-        generation, until = self._for_a_while.get(endpoint, (-1, now))
-        refused = max(self._for_ever.get(endpoint, -1), generation if now < until else -1)
-        return None if refused < 0 else refused
+    def last_rejected_generation(self, endpoint: str, now: float) -> int | None:
+        """Return the highest rejected generation of ``endpoint``, or None if it is not quarantined."""
+        generation, until = self._temporary.get(endpoint, (-1, now))
+        rejected_generation = max(self._permanent.get(endpoint, -1), generation if now < until else -1)
+        return None if rejected_generation < 0 else rejected_generation
 
-    def drop_past(self, now: float) -> None:
-        """Let in again whose time is over."""
-        self._for_a_while = {name: entry for name, entry in self._for_a_while.items() if entry[1] > now}
+    def drop_expired(self, now: float) -> None:
+        """Remove the temporary entries that have expired."""
+        self._temporary = {endpoint: entry for endpoint, entry in self._temporary.items() if entry[1] > now}
 
 
 @dataclass(frozen=True, slots=True)
 class SavedPeer:
-    """A peer as it was last known; values that it never published are empty."""
+    """The last known details of a peer. Values that it never published are empty strings."""
 
     endpoint: str
     host_id: str
@@ -82,75 +82,77 @@ class SavedPeer:
     rack: str
     generation: int
     seen_seconds: int = 0
-    """When this node last saw it as a member, by the wall clock, in whole hours; 0: not known."""
+    """The wall-clock time at which this node last saw the peer as a member, rounded down to the hour. 0 if unknown."""
 
 
-def seen_now(wall_seconds: float) -> int:
-    """``SavedPeer.seen_seconds`` of a peer that is a member now."""
+def round_seen_time(wall_seconds: float) -> int:
+    """Round a wall-clock time down to the granularity of ``SavedPeer.seen_seconds``."""
     return int(wall_seconds) // SEEN_GRANULARITY_SECONDS * SEEN_GRANULARITY_SECONDS
 
 
 class SavedPeers:
-    """Peers of an earlier run of which nobody has told anything in this run.
+    """The peers of an earlier run for which no gossip has been received in this run.
 
-    They are kept for three days after this node last saw them: as long as others remember a removal.
+    They are kept for three days after this node last saw them, which is as long as peers remember a removal.
     """
 
     def __init__(self) -> None:
         self._peers: dict[str, SavedPeer] = {}
         self._endpoints: dict[str, str] = {}
-        """By host id."""
+        """The endpoint of each saved peer, by host id."""
 
     def __len__(self) -> int:
-        """The number of peers."""
+        """Return the number of saved peers."""
         return len(self._peers)
 
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
-        """Take those that have a host id and a generation; of two with one host id the newer one."""
+        """Add the peers that have a host id and a generation. If two share a host id, keep the newer one."""
         for peer in peers:
-            known = self.with_host_id(peer.host_id)
-            if not peer.host_id or not peer.generation or (known and known.generation >= peer.generation):
+            existing = self.find_by_host_id(peer.host_id)
+            if not peer.host_id or not peer.generation or (existing and existing.generation >= peer.generation):
                 continue
-            if known:
-                self.drop(known.endpoint)
-            # A time in the future comes from a wrong clock.
+            if existing:
+                self.drop(existing.endpoint)
             self.drop(peer.endpoint)
             self._endpoints[peer.host_id] = peer.endpoint
+            # Clamp the time, because one in the future must come from a wrong clock.
             self._peers[peer.endpoint] = replace(peer, seen_seconds=min(peer.seen_seconds, int(wall_seconds)))
-        self.drop_past(wall_seconds)
+        self.drop_expired(wall_seconds)
 
     def drop(self, endpoint: str) -> None:
-        """Forget a peer, if it is saved."""
+        """Remove the saved peer at ``endpoint``, if there is one."""
         peer = self._peers.pop(endpoint, None)
         if peer is not None:
             del self._endpoints[peer.host_id]
 
-    def drop_past(self, wall_seconds: float) -> None:
-        """Forget those that were seen too long ago."""
-        past = [peer for peer in self._peers.values() if wall_seconds >= peer.seen_seconds + GONE_EXPIRE_SECONDS]
-        for peer in past:
+    def drop_expired(self, wall_seconds: float) -> None:
+        """Remove the peers that were last seen more than three days ago."""
+        expired_peers = [
+            peer for peer in self._peers.values() if wall_seconds >= peer.seen_seconds + GONE_EXPIRE_SECONDS
+        ]
+        for peer in expired_peers:
             self.drop(peer.endpoint)
 
-    def at(self, endpoint: str) -> SavedPeer | None:
-        """The peer that was at ``endpoint``."""
+    def get(self, endpoint: str) -> SavedPeer | None:
+        """Return the saved peer at ``endpoint``, or None."""
         return self._peers.get(endpoint)
 
-    def with_host_id(self, host_id: str) -> SavedPeer | None:
-        """The peer that had ``host_id``."""
+    def find_by_host_id(self, host_id: str) -> SavedPeer | None:
+        """Return the saved peer with ``host_id``, or None."""
         return self._peers.get(self._endpoints.get(host_id, ""))
 
     def all(self) -> list[SavedPeer]:
-        """All, ordered by endpoint."""
+        """Return all saved peers, sorted by endpoint."""
         return [peer for _, peer in sorted(self._peers.items())]
 
 
-def refused_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
-    """Tells the node at ``endpoint`` that it is refused up to ``generation``."""
-    return EndpointState(endpoint, generation, interval_ms, REMEMBERED_HEARTBEAT, 0, 0)
+def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
+    """Build a state that notifies the node at ``endpoint`` that it is rejected up to ``generation``."""
+    return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
 
 
-def saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
-    """Tells a node that is about to start of a saved peer."""
-    host_id = VersionedValue(version_of(REMEMBERED_HEARTBEAT, 1), peer.host_id)
+def build_saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
+    """Build a state that describes a saved peer to a node in its shadow round."""
+    host_id = VersionedValue(version_of(PLACEHOLDER_HEARTBEAT, 1), peer.host_id)
     values = ((str(ApplicationState.HOST_ID), host_id),)
-    return EndpointState(peer.endpoint, peer.generation, interval_ms, REMEMBERED_HEARTBEAT, 0, 0, values)
+    return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)

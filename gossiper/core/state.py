@@ -1,26 +1,26 @@
-"""ClusterState: what this node believes of every endpoint. Every change of that belief happens in this file.
+"""The local node's view of every endpoint. All changes to that view are made in this module.
 
-Rules that hold before and after every method:
+These invariants hold before and after every method:
 
-1. Nothing goes back. The generation of an endpoint only grows; within a generation its heartbeat, its
-   ``states_version`` and the version of each value only grow. Messages may be repeated or come in any order.
-2. Only the owner writes. Nothing here invents a value of another endpoint, and no message changes the row of this node.
-   What peers say of this node that it has not said itself, it refutes with its next generation (``identity.local``).
-3. No gaps. All values up to ``states_version`` are known. Values that come without the ones before them are taken, but
-   ``states_version`` stays, so that the next exchange of digests asks for the rest. STATUS and other values of the
-   library have to come complete: then the digests show the owner whatever it never said.
-4. Deleted values stay deleted. A key that is not known is only taken with a version above ``states_version``.
-5. ALIVE means that the endpoint itself answered an ECHO in its present generation. Answers of older ones do not count.
-6. A generation whose STATUS says that it stopped is never alive again. The endpoint comes back with a greater one.
-7. Only a heartbeat greater than the known one is a sign of life. Repeated and late messages are none.
-8. Liveness changes as ``LIVENESS_TRANSITIONS`` says. Events tell of it afterwards.
-9. What cannot be true changes nothing and is counted: a generation more than a day ahead of the clock, a heartbeat that
-   had no time to happen, anything that a stopped generation says after its last word.
-10. A host id belongs to one endpoint. Of two that have answered, the one with the greater (generation, endpoint) stays,
-    on every node. Who never answered takes nothing from anybody.
-11. Nodes that left or were removed are forgotten at the time in their STATUS, and that generation does not come back.
-12. With ``signatures``, values and generations of others are taken only as their owners signed them: whole, so that a
-    value waits for those before it.
+1. Counters never decrease. An endpoint's generation only grows. Within a generation, so do its heartbeat, its
+   ``states_version`` and the version of each value. Messages may be duplicated or reordered.
+2. Only the owner writes. This module never creates a value for another endpoint, and no message modifies the local
+   slot. The local node refutes false claims about itself by starting a new generation (see ``identity.local``).
+3. There are no gaps. All values up to ``states_version`` are known. A value that arrives ahead of its predecessors is
+   stored, but ``states_version`` does not advance, so the next digest exchange requests the rest. STATUS and the other
+   managed keys are only accepted without a gap, so that digests reveal to the owner anything that it never published.
+4. Deleted values stay deleted. An unknown key is only accepted with a version above ``states_version``.
+5. ALIVE means that the endpoint itself replied to a probe in its current generation. Older replies do not count.
+6. A generation whose STATUS says that it stopped never becomes alive again. The endpoint returns with a higher one.
+7. Only a heartbeat above the known one is evidence of liveness. Duplicated and late messages are not.
+8. Liveness only changes as ``LIVENESS_TRANSITIONS`` allows. Events are emitted after the change.
+9. Impossible input changes nothing and is counted. That covers a generation more than a day ahead of the clock, a
+   heartbeat that cannot have been reached yet, and anything published after a generation's final status.
+10. A host id belongs to one endpoint. If two claimants have replied to probes, the higher (generation, endpoint) pair
+    wins on every node. An endpoint that has never replied cannot take a host id from another.
+11. A node that left or was removed is forgotten at the time given in its STATUS, and that generation cannot return.
+12. With ``signatures``, the values and generations of peers are only accepted as their owners signed them. A signature
+    covers the full state, so a value is not accepted until all earlier values have arrived.
 
 Sources: Cassandra's ``Gossiper.applyStateLocally``, ``handleMajorStateChange``, ``markAlive``, ``convict``.
 """
@@ -42,9 +42,9 @@ from gossiper.core.application_states import (
     MANAGED_KEYS,
     ApplicationState,
     Status,
-    expire_ms_of,
-    replaced_in,
-    status_of,
+    parse_expiry_ms,
+    parse_replaces,
+    parse_status,
 )
 from gossiper.core.endpoints import Networks
 from gossiper.core.events import (
@@ -62,34 +62,40 @@ from gossiper.core.events import (
     Event,
     StateChanged,
 )
-from gossiper.core.failure_detector import PhiAccrualFailureDetector, correct_clock, heartbeat_made, is_possible
+from gossiper.core.failure_detector import (
+    PhiAccrualFailureDetector,
+    correct_clock,
+    estimate_heartbeat_times,
+    is_possible,
+)
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EndpointState,
     Int64Column,
     Liveness,
     Mask,
-    Rows,
     Sender,
     Signatures,
+    Slots,
     VersionedValue,
 )
-from gossiper.core.quarantine import FOR_EVER, REMEMBERED_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
+from gossiper.core.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
 from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
 from gossiper.core.versions import Now, next_tick
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX
 
-#: Intervals of silence until an endpoint without STATUS is forgotten; until one is that joins or has never answered;
-#: and how long it is then refused. Cassandra: 30 s, 300 s and 60 s.
+#: The number of silent intervals after which an endpoint is forgotten if it has no STATUS, or if it is joining or
+#: unconfirmed, and the number of intervals that it then spends in quarantine. Cassandra uses 30 s, 300 s and 60 s.
 GUEST_SILENCE_INTERVALS: Final = 30
 JOINING_SILENCE_INTERVALS: Final = 300
 QUARANTINE_INTERVALS: Final = 60
-#: After so many in one message the rest of it is not looked at: each costs 0.1 ms, and only a liar sends them.
+#: The number of bad signatures after which the rest of a message is no longer verified. Each check costs 0.1 ms, and
+#: only a malicious peer sends them.
 FORGERIES_PER_MESSAGE_MAX: Final = 16
 
 
 class ClusterState:
-    """The beliefs of one node about all endpoints, itself included."""
+    """One node's view of all endpoints in the cluster, including itself."""
 
     def __init__(
         self,
@@ -102,251 +108,264 @@ class ClusterState:
         networks: Networks | None = None,
         signatures: Signatures | None = None,
     ) -> None:
-        """``forget_seconds``: how long a member that is down is remembered; ``networks``: others are never taken."""
+        """Create a view that contains only the local endpoint.
+
+        Members that are down are forgotten after ``forget_seconds``. Endpoints outside ``networks`` are rejected.
+        """
         self.table = EndpointTable()
         self.detector = detector
-        """Follows the heartbeats in digests; its rows are those of the table."""
+        """The failure detector for gossiped heartbeats. It uses the same slots as the table."""
         self.endpoint, self.cluster_name = endpoint, cluster_name
         self._forget_seconds = forget_seconds
         self._networks = Networks() if networks is None else networks
         self.signatures = signatures
-        self.local_row = self.table.add(endpoint)
-        self.table.confirmed[self.local_row] = True
+        self.local_slot = self.table.add(endpoint)
+        self.table.is_confirmed[self.local_slot] = True
         self.quarantine = Quarantine()
-        self.saved = SavedPeers()
+        self.saved_peers = SavedPeers()
         self.now = now
-        """The time of the event being handled; set by the engine."""
+        """The time of the event being handled. The engine sets it."""
         self._wall_offset = now.wall - now.monotonic
         self.rejected: Counter[str] = Counter()
-        """Entries of messages that were ignored, by reason. The engine takes and clears them."""
-        self.forgery = ""
-        """The last one that was "forged", and why it is not believed."""
+        """The number of ignored message entries, by reason. The engine reads and resets these counts."""
+        self.last_forgery = ""
+        """The endpoint and verification error of the last entry that was rejected as forged."""
         self._host_ids: dict[str, str] = {}
-        """The endpoint of each host id."""
+        """The endpoint that owns each host id."""
         self._events: list[Event] = []
-        self._room = ENDPOINTS_MAX
-        """How many new endpoints the present message may name."""
+        self._new_endpoints_allowed = ENDPOINTS_MAX
+        """The number of new endpoints that the current message may still add."""
 
-        # What peers say of this node. ``identity.local`` reacts.
+        # Claims that peers make about this node. ``identity.local`` handles them.
         self.claims: list[EndpointState] = []
-        """States of this node that peers sent."""
-        self.outdone = False
-        """A peer knows more of this generation than this node has said, or refuses it."""
+        """The states of the local endpoint that were received from peers."""
+        self.needs_new_generation = False
+        """Whether a peer rejects the local generation, or knows more of it than this node has published."""
         self.host_id_winner: str | None = None
-        """Another endpoint that has this node's host id, answers, and started later."""
+        """The endpoint, if any, that has this node's host id, replies to probes and started later."""
 
     @property
     def latest_wall(self) -> float:
-        """The wall clock as if it had never been set back. What was possible before stays so."""
+        """The wall-clock time, ignoring backward jumps, so that input that was once valid stays valid."""
         self._wall_offset = max(self._wall_offset, self.now.wall - self.now.monotonic)
         return self.now.monotonic + self._wall_offset
 
-    def take_events(self) -> list[Event]:
-        """Events since the last call, in order."""
+    def drain_events(self) -> list[Event]:
+        """Return and clear the events emitted since the last call, in order."""
         events, self._events = self._events, []
         return events
 
     @property
     def sender(self) -> Sender:
-        """This node, as it introduces itself in every message."""
-        generation = int(self.table.generation[self.local_row])
+        """The header that identifies this node in every outgoing message."""
+        generation = int(self.table.generation[self.local_slot])
         return Sender(self.cluster_name, PROTOCOL_VERSION, self.endpoint, generation)
 
-    # -- this node ---------------------------------------------------------------------------------------------------
+    # -- the local node ----------------------------------------------------------------------------------------------
 
-    def begin_generation(self, generation: int, interval_ms: int) -> None:
-        """Begin a new generation of this node, without any values.
+    def start_generation(self, generation: int, interval_ms: int) -> None:
+        """Start a new local generation with no application states.
 
         Raises:
-            ValueError: the generation is not greater than the last one.
+            ValueError: If ``generation`` is not higher than the current one.
         """
-        table, row = self.table, self.local_row
-        if generation <= int(table.generation[row]):
-            raise ValueError(f"generation {generation} does not follow {int(table.generation[row])}")
-        table.begin_generation(row, generation, interval_ms, generation * 1000)
-        table.heartbeat[row] = 1
-        table.gc_version[row] = 0
-        table.set_liveness(row, LivenessCode.ALIVE)
-        table.knows_local_version[:] = 0
-        table.set_states(row, {}, self.now.wall_ms)
+        table, slot = self.table, self.local_slot
+        if generation <= int(table.generation[slot]):
+            raise ValueError(f"generation must be higher than {int(table.generation[slot])}, got {generation}")
+        table.start_generation(slot, generation, interval_ms, generation * 1000)
+        table.heartbeat[slot] = 1
+        table.gc_version[slot] = 0
+        table.set_liveness(slot, LivenessCode.ALIVE)
+        table.acked_local_version[:] = 0
+        table.set_states(slot, {}, self.now.wall_ms)
 
     def tick(self, elapsed_seconds: float) -> None:
-        """Advance this node's heartbeat, ``elapsed_seconds`` after its generation began."""
-        table, row = self.table, self.local_row
-        table.heartbeat[row] = next_tick(int(table.heartbeat[row]), elapsed_seconds, int(table.interval_ms[row]) / 1000)
+        """Advance the local heartbeat, given that the generation started ``elapsed_seconds`` ago."""
+        table, slot = self.table, self.local_slot
+        table.heartbeat[slot] = next_tick(
+            int(table.heartbeat[slot]), elapsed_seconds, int(table.interval_ms[slot]) / 1000
+        )
 
     def publish(self, values: Mapping[str, str | None], version: int, expiries_ms: Mapping[str, int]) -> None:
-        """Set values of this node (None deletes), all with the same version. ``expiries_ms``: of those that expire."""
-        table, row = self.table, self.local_row
-        if version <= int(table.states_version[row]):
-            raise ValueError(f"version {version} does not follow {int(table.states_version[row])}")
-        old = self._view_told(row)
-        states = dict(table.states[row])
+        """Set local values under one version. None deletes a key, and ``expiries_ms`` holds optional expiry times."""
+        table, slot = self.table, self.local_slot
+        if version <= int(table.states_version[slot]):
+            raise ValueError(f"version must be higher than {int(table.states_version[slot])}, got {version}")
+        old = self._get_notified_view(slot)
+        states = dict(table.states[slot])
         for key, text in values.items():
             expiry_ms = 0 if text is None else expiries_ms.get(key, 0)
             states[key] = VersionedValue(version, text or "", text is None, expiry_ms)
-        table.advance_states_version(row, version)
-        self._change_states(row, states, old)
+        table.advance_states_version(slot, version)
+        self._change_states(slot, states, old)
         if self.signatures is not None:
-            whole = self.signatures.sign(table.endpoint_state(row, 0))
-            table.set_states(row, dict(whole.values), self.now.wall_ms)
+            full_state = self.signatures.sign(table.build_state(slot, 0))
+            table.set_states(slot, dict(full_state.values), self.now.wall_ms)
         self._apply_replacements()
 
     def has_new_certificate(self) -> bool:
-        """Whether this node has another certificate than the one that it has published."""
-        published = self.table.states[self.local_row].get(ApplicationState.CERTIFICATE)
+        """Return True if the local certificate differs from the published one."""
+        published = self.table.states[self.local_slot].get(ApplicationState.CERTIFICATE)
         return published is not None and self.signatures is not None and published.value != self.signatures.certificate
 
-    def drop_deletions(self, up_to_version: int) -> None:
-        """Drop old deletions of this node. A peer that knows less than that gets the whole state."""
-        table, row = self.table, self.local_row
-        states = table.states[row]
-        old = {key for key, value in states.items() if value.deleted and value.version <= up_to_version}
-        if old:
-            table.gc_version[row] = max(states[key].version for key in old)
-            kept = {key: value for key, value in states.items() if key not in old}
-            self._change_states(row, kept, self._view_told(row))
+    def purge_tombstones(self, up_to_version: int) -> None:
+        """Purge local tombstones up to ``up_to_version``. Peers that are further behind receive the full state."""
+        table, slot = self.table, self.local_slot
+        states = table.states[slot]
+        purged_keys = {key for key, value in states.items() if value.deleted and value.version <= up_to_version}
+        if purged_keys:
+            table.gc_version[slot] = max(states[key].version for key in purged_keys)
+            remaining_states = {key: value for key, value in states.items() if key not in purged_keys}
+            self._change_states(slot, remaining_states, self._get_notified_view(slot))
 
     def claim_host_id(self) -> None:
-        """This node has its host id, until another one wins it."""
-        host_id = self.host_id_at(self.local_row)
+        """Register this node as the owner of its host id, until another endpoint wins it."""
+        host_id = self.get_host_id(self.local_slot)
         if host_id is not None:
             self._host_ids[host_id] = self.endpoint
 
-    def heard_of_local(self, peer: str, generation: int, states_version: int) -> None:
-        """``peer`` has shown that it knows this node up to a version of a generation."""
-        table, row = self.table, self.table.row(peer)
-        if generation != int(table.generation[self.local_row]):
+    def record_peer_knowledge(self, peer: str, generation: int, states_version: int) -> None:
+        """Record that ``peer`` knows the local state up to ``states_version`` in ``generation``."""
+        table, slot = self.table, self.table.find_slot(peer)
+        if generation != int(table.generation[self.local_slot]):
             return
-        self.outdone |= states_version > int(table.states_version[self.local_row])
-        if row is not None:
-            table.knows_local_version[row] = max(int(table.knows_local_version[row]), states_version)
+        self.needs_new_generation |= states_version > int(table.states_version[self.local_slot])
+        if slot is not None:
+            table.acked_local_version[slot] = max(int(table.acked_local_version[slot]), states_version)
 
-    # -- what peers say ----------------------------------------------------------------------------------------------
+    # -- updates from peers ------------------------------------------------------------------------------------------
 
-    def apply(self, states: Iterable[EndpointState], sender: str, *, asked: bool = True) -> int:
-        """Take what ``sender`` says of endpoints; return for how many it was news (more than a heartbeat).
+    def apply(self, states: Iterable[EndpointState], sender: str, *, solicited: bool = True) -> int:
+        """Merge endpoint states that were received from ``sender``.
 
-        ``asked``: this node has chosen to ask ``sender``. Who speaks unasked cannot fill the table.
+        ``solicited`` is True if this node requested the states. Unsolicited messages may only add a limited number of
+        unconfirmed endpoints, so that they cannot fill the table.
 
-        Joining nodes come last and older generations first, so that listeners hear of the owners of data before those
-        who take over from them (CASSANDRA-17676, CASSANDRA-18292).
+        Older generations are applied first and joining nodes last, so that listeners learn of the current owners of
+        data before the nodes that take over from them (CASSANDRA-17676, CASSANDRA-18292).
+
+        Returns:
+            The number of endpoints for which more than the heartbeat changed.
         """
         table = self.table
-        strangers = table.used & ~table.confirmed
-        if not asked and np.count_nonzero(strangers) >= STRANGERS_MAX:
-            # Those that do not answer make room for nodes that want to join.
-            for row in (strangers & (table.liveness == LivenessCode.DOWN) & ~table.dead_status).nonzero()[0].tolist():
-                self._forget(row, "silent", self.now.monotonic + QUARANTINE_INTERVALS)
-            strangers = table.used & ~table.confirmed
-        self._room = ENDPOINTS_MAX - len(table)
-        if not asked:
-            self._room = min(self._room, STRANGERS_MAX - int(np.count_nonzero(strangers)))
-        return sum(self._apply_one(state, sender) for state in sorted(states, key=_apply_order))
+        unconfirmed = table.in_use & ~table.is_confirmed
+        if not solicited and np.count_nonzero(unconfirmed) >= STRANGERS_MAX:
+            # Evict unconfirmed endpoints that do not reply, to make room for nodes that want to join.
+            for slot in (
+                (unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status).nonzero()[0].tolist()
+            ):
+                self._forget(slot, "silent", self.now.monotonic + QUARANTINE_INTERVALS)
+            unconfirmed = table.in_use & ~table.is_confirmed
+        self._new_endpoints_allowed = ENDPOINTS_MAX - len(table)
+        if not solicited:
+            self._new_endpoints_allowed = min(
+                self._new_endpoints_allowed, STRANGERS_MAX - int(np.count_nonzero(unconfirmed))
+            )
+        return sum(self._apply_one(state, sender) for state in sorted(states, key=_apply_sort_key))
 
-    def take_heartbeats(self, rows: Rows, heartbeats: Int64Column, sender: str) -> None:
-        """Advance heartbeats within the present generations of ``rows`` (no duplicates); older ones are ignored."""
-        if not len(rows):
+    def apply_heartbeats(self, slots: Slots, heartbeats: Int64Column, sender: str) -> None:
+        """Advance the heartbeats of ``slots``, which must be unique. Stale heartbeats are ignored."""
+        if not len(slots):
             return
         table = self.table
-        newer = (heartbeats > table.heartbeat[rows]) & ~table.stopped[rows]
-        own = rows == self.local_row
-        self.outdone |= bool((newer & own).any())
-        possible = is_possible(table.generation[rows], table.interval_ms[rows], heartbeats, wall=self.latest_wall)
-        impossible = int(np.count_nonzero(newer & ~own & ~possible))
-        if impossible:
-            self.rejected["invalid_heartbeat"] += impossible
-        taken = newer & ~own & possible
-        self._take_signs_of_life(rows[taken], heartbeats[taken], self.table.row(sender))
+        is_newer = (heartbeats > table.heartbeat[slots]) & ~table.is_stopped[slots]
+        is_local = slots == self.local_slot
+        self.needs_new_generation |= bool((is_newer & is_local).any())
+        is_plausible = is_possible(table.generation[slots], table.interval_ms[slots], heartbeats, wall=self.latest_wall)
+        invalid_count = int(np.count_nonzero(is_newer & ~is_local & ~is_plausible))
+        if invalid_count:
+            self.rejected["invalid_heartbeat"] += invalid_count
+        accepted = is_newer & ~is_local & is_plausible
+        self._record_heartbeats(slots[accepted], heartbeats[accepted], self.table.find_slot(sender))
 
     def _apply_one(self, state: EndpointState, sender: str) -> bool:
-        reason = self._reason_to_refuse(state)
+        reason = self._find_rejection_reason(state)
         if reason is not None:
             self.rejected[reason] += 1
             return False
-        if self.signatures is not None and not self._is_proven(state, self.signatures):
+        if self.signatures is not None and not self._is_authentic(state, self.signatures):
             return False
         if state.endpoint == self.endpoint:
-            self._hear_of_local(state)
+            self._record_claim(state)
             return False
         table = self.table
-        row, sender_row = table.row(state.endpoint), table.row(sender)
-        if row is None:
-            return self._join(state, sender_row)
-        known = int(table.generation[row])
-        if state.generation > known:
-            self._restart(row, state, sender_row)
+        slot, sender_slot = table.find_slot(state.endpoint), table.find_slot(sender)
+        if slot is None:
+            return self._add_endpoint(state, sender_slot)
+        known_generation = int(table.generation[slot])
+        if state.generation > known_generation:
+            self._apply_restart(slot, state, sender_slot)
             return True
-        return state.generation == known and self._merge(row, state, sender_row)
+        return state.generation == known_generation and self._merge(slot, state, sender_slot)
 
-    def _hear_of_local(self, state: EndpointState) -> None:
-        """A peer tells this node of itself."""
+    def _record_claim(self, state: EndpointState) -> None:
+        """Record a peer's claim about the local node, and note whether it must be refuted."""
         self.claims.append(state)
-        if state.generation == int(self.table.generation[self.local_row]):
-            # Without a heartbeat it says that this generation is refused.
-            self.outdone |= state.heartbeat == REMEMBERED_HEARTBEAT
-            self.outdone |= state.heartbeat > int(self.table.heartbeat[self.local_row])
-            self.outdone |= state.latest_version > int(self.table.states_version[self.local_row])
+        if state.generation == int(self.table.generation[self.local_slot]):
+            # A state without a heartbeat is a notice that the peer rejects this generation.
+            self.needs_new_generation |= state.heartbeat == PLACEHOLDER_HEARTBEAT
+            self.needs_new_generation |= state.heartbeat > int(self.table.heartbeat[self.local_slot])
+            self.needs_new_generation |= state.latest_version > int(self.table.states_version[self.local_slot])
 
-    def _reason_to_refuse(self, state: EndpointState) -> str | None:
+    def _find_rejection_reason(self, state: EndpointState) -> str | None:
         now = self.now
         if state.generation > self.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
             return "invalid_generation"
         if state.endpoint == self.endpoint:
             return None
         numbers = np.array([state.generation, state.interval_ms, state.heartbeat])
-        if state.heartbeat <= REMEMBERED_HEARTBEAT or not is_possible(*numbers, wall=self.latest_wall):
+        if state.heartbeat <= PLACEHOLDER_HEARTBEAT or not is_possible(*numbers, wall=self.latest_wall):
             return "invalid_heartbeat"
-        if self.quarantine.refuses(state.endpoint, state.generation, now.monotonic):
+        if self.quarantine.is_rejected(state.endpoint, state.generation, now.monotonic):
             return "quarantined"
         status = state.get(ApplicationState.STATUS) or ""
-        if status_of(status) in GONE_STATUSES and expire_ms_of(status, now.wall) <= now.wall_ms:
+        if parse_status(status) in GONE_STATUSES and parse_expiry_ms(status, now.wall) <= now.wall_ms:
             return "expired"
         return None
 
-    def _is_proven(self, state: EndpointState, signatures: Signatures) -> bool:
-        """Whether ``state`` tells no more than a heartbeat, or all values are as somebody has signed them who may."""
-        row = self.table.row(state.endpoint)
-        generation = 0 if row is None else int(self.table.generation[row])
+    def _is_authentic(self, state: EndpointState, signatures: Signatures) -> bool:
+        """Return True if ``state`` carries only a heartbeat, or the merged state has a valid signature."""
+        slot = self.table.find_slot(state.endpoint)
+        generation = 0 if slot is None else int(self.table.generation[slot])
         values: dict[str, VersionedValue] = {}
-        known = 0
-        if row is not None and state.generation == generation:
-            values, known = self.table.states[row], int(self.table.states_version[row])
-        if state.generation < generation or (known and state.latest_version <= known):
+        known_version = 0
+        if slot is not None and state.generation == generation:
+            values, known_version = self.table.states[slot], int(self.table.states_version[slot])
+        if state.generation < generation or (known_version and state.latest_version <= known_version):
             return True
-        if state.from_version > known:
-            return False  # it has overtaken others; the next exchange of digests brings them all
+        if state.from_version > known_version:
+            return False  # This delta overtook earlier ones. The next digest exchange fetches them all.
         if self.rejected["forged"] < FORGERIES_PER_MESSAGE_MAX:
-            fault = signatures.fault(whole_after(values, known, state))
-            if not fault:
+            error = signatures.find_error(merge_delta(values, known_version, state))
+            if not error:
                 return True
-            self.forgery = f"{state.endpoint}: {fault}"
+            self.last_forgery = f"{state.endpoint}: {error}"
         self.rejected["forged"] += 1
         return False
 
-    def may_know(self, endpoint: str) -> bool:
-        """Whether an endpoint is where members may be. Others are not stored, and so nothing is sent to them."""
+    def is_allowed(self, endpoint: str) -> bool:
+        """Return True if the endpoint is known or in an allowed network. Others are never stored or contacted."""
         return endpoint in self.table or endpoint in self._networks
 
-    def _join(self, state: EndpointState, sender_row: int | None) -> bool:
-        if not self.may_know(state.endpoint):
+    def _add_endpoint(self, state: EndpointState, sender_slot: int | None) -> bool:
+        if not self.is_allowed(state.endpoint):
             self.rejected["not_allowed"] += 1
             return False
-        if self._room <= 0:
+        if self._new_endpoints_allowed <= 0:
             self.rejected["too_many_endpoints"] += 1
             return False
-        self._room -= 1
-        row = self.table.add(state.endpoint)
-        self._install(row, state, sender_row)
-        self._events.append(EndpointJoined(state.endpoint, self.view(row)))
-        self._tell_gone(row, None)
+        self._new_endpoints_allowed -= 1
+        slot = self.table.add(state.endpoint)
+        self._install(slot, state, sender_slot)
+        self._events.append(EndpointJoined(state.endpoint, self.get_view(slot)))
+        self._notify_departure(slot, None)
         self._apply_identity(state.endpoint)
         return True
 
-    def _restart(self, row: int, state: EndpointState, sender_row: int | None) -> None:
-        old = self.view(row)
-        self._install(row, state, sender_row)
-        new = self.view(row)
+    def _apply_restart(self, slot: int, state: EndpointState, sender_slot: int | None) -> None:
+        old = self.get_view(slot)
+        self._install(slot, state, sender_slot)
+        new = self.get_view(slot)
         if old.generation == 0:
             self._events.append(EndpointJoined(state.endpoint, new))
         elif old.host_id is not None and new.host_id is not None and old.host_id != new.host_id:
@@ -355,77 +374,77 @@ class ClusterState:
             self._events.append(EndpointRestarted(state.endpoint, old, new))
         if old.alive and new.liveness is Liveness.DOWN:
             self._events.append(EndpointDead(state.endpoint, old, new, new.status))
-        self._tell_gone(row, old)
+        self._notify_departure(slot, old)
         self._apply_identity(state.endpoint)
 
-    def _install(self, row: int, state: EndpointState, sender_row: int | None) -> None:
-        """Begin a generation with what is known of it, which may be a part."""
+    def _install(self, slot: int, state: EndpointState, sender_slot: int | None) -> None:
+        """Initialize a slot for a new generation from ``state``, which may be a partial state."""
         table = self.table
-        self._release_host_id(row)
-        self.saved.drop(state.endpoint)
-        self.detector.windows.reset(_one(row))
-        table.begin_generation(row, state.generation, state.interval_ms, _began_ms(state, self.now))
-        table.heartbeat[row] = state.heartbeat
-        whole = whole_after({}, 0, state)
-        if whole.states_version:
-            table.advance_states_version(row, whole.states_version)
-        table.gc_version[row] = state.gc_version
-        table.echo_wanted[row] = False
-        table.echo_generation[row] = 0
-        table.known_since[row] = self.now.monotonic
-        table.set_states(row, dict(whole.values), self.now.wall_ms)
-        dead = table.stopped[row] or table.dead_status[row]
-        table.set_liveness(row, LivenessCode.DOWN if dead else LivenessCode.UNKNOWN)
-        if not table.stopped[row]:
-            self._take_signs_of_life(_one(row), np.array([state.heartbeat]), sender_row)
+        self._release_host_id(slot)
+        self.saved_peers.drop(state.endpoint)
+        self.detector.windows.reset(_as_slots(slot))
+        table.start_generation(slot, state.generation, state.interval_ms, _compute_started_ms(state, self.now))
+        table.heartbeat[slot] = state.heartbeat
+        full_state = merge_delta({}, 0, state)
+        if full_state.states_version:
+            table.advance_states_version(slot, full_state.states_version)
+        table.gc_version[slot] = state.gc_version
+        table.needs_probe[slot] = False
+        table.probe_generation[slot] = 0
+        table.known_since[slot] = self.now.monotonic
+        table.set_states(slot, dict(full_state.values), self.now.wall_ms)
+        is_dead = table.is_stopped[slot] or table.has_dead_status[slot]
+        table.set_liveness(slot, LivenessCode.DOWN if is_dead else LivenessCode.UNKNOWN)
+        if not table.is_stopped[slot]:
+            self._record_heartbeats(_as_slots(slot), np.array([state.heartbeat]), sender_slot)
 
-    def _merge(self, row: int, state: EndpointState, sender_row: int | None) -> bool:
-        """Take a newer heartbeat and newer values of the present generation."""
+    def _merge(self, slot: int, state: EndpointState, sender_slot: int | None) -> bool:
+        """Merge a delta for the current generation, and return True if any value changed."""
         table = self.table
-        if table.stopped[row] and state.latest_tick > int(table.heartbeat[row]):
+        if table.is_stopped[slot] and state.latest_tick > int(table.heartbeat[slot]):
             self.rejected["after_last_words"] += 1
             return False
-        if state.heartbeat > int(table.heartbeat[row]) and not table.stopped[row]:
-            self._take_signs_of_life(_one(row), np.array([state.heartbeat]), sender_row)
-        old_states, known = table.states[row], int(table.states_version[row])
-        whole = whole_after(old_states, known, state)
-        told = dict(whole.values)
-        old = self._view_told(row)
-        if known < whole.states_version:
-            table.advance_states_version(row, whole.states_version)
-        table.gc_version[row] = max(int(table.gc_version[row]), state.gc_version)
-        states = told
-        collected = int(table.gc_version[row])
-        if collected <= int(table.states_version[row]):
-            # The owner has dropped these deletions, and everything up to there is known (rule 4).
-            states = {key: v for key, v in states.items() if not (v.deleted and v.version <= collected)}
+        if state.heartbeat > int(table.heartbeat[slot]) and not table.is_stopped[slot]:
+            self._record_heartbeats(_as_slots(slot), np.array([state.heartbeat]), sender_slot)
+        old_states, known_version = table.states[slot], int(table.states_version[slot])
+        full_state = merge_delta(old_states, known_version, state)
+        merged_states = dict(full_state.values)
+        old = self._get_notified_view(slot)
+        if known_version < full_state.states_version:
+            table.advance_states_version(slot, full_state.states_version)
+        table.gc_version[slot] = max(int(table.gc_version[slot]), state.gc_version)
+        states = merged_states
+        gc_version = int(table.gc_version[slot])
+        if gc_version <= int(table.states_version[slot]):
+            # The owner has purged these tombstones, and everything up to that version is known (invariant 4).
+            states = {key: v for key, v in states.items() if not (v.deleted and v.version <= gc_version)}
         if states != old_states:
-            self._change_states(row, states, old)
-        if told == old_states:
+            self._change_states(slot, states, old)
+        if merged_states == old_states:
             return False
-        if table.stopped[row] or table.dead_status[row]:
-            self.mark_dead(row, self.view(row).status)
-        self._tell_gone(row, old)
+        if table.is_stopped[slot] or table.has_dead_status[slot]:
+            self.mark_dead(slot, self.get_view(slot).status)
+        self._notify_departure(slot, old)
         self._apply_identity(state.endpoint)
         return True
 
-    def _view_told(self, row: int) -> EndpointView:
-        """An endpoint as subscribers know it: with values that have expired, while nobody was told."""
-        return self.view(row, wall_ms=min(self.now.wall_ms, int(self.table.value_expiry_ms[row]) - 1))
+    def _get_notified_view(self, slot: int) -> EndpointView:
+        """Return the view that subscribers last saw, which includes values whose expiry was not yet reported."""
+        return self.get_view(slot, wall_ms=min(self.now.wall_ms, int(self.table.value_expiry_ms[slot]) - 1))
 
-    def _change_states(self, row: int, states: dict[str, VersionedValue], old: EndpointView) -> None:
-        """Replace the application states of a row. Tell subscribers, who know it as ``old``, what they see change."""
-        self.table.set_states(row, states, self.now.wall_ms)
-        new = self.view(row)
+    def _change_states(self, slot: int, states: dict[str, VersionedValue], old: EndpointView) -> None:
+        """Replace the application states of a slot, and emit ``StateChanged`` for keys that differ from ``old``."""
+        self.table.set_states(slot, states, self.now.wall_ms)
+        new = self.get_view(slot)
         keys = [key for key in old.states.keys() | new.states.keys() if old.states.get(key) != new.states.get(key)]
         if keys:
-            self._events.append(StateChanged(new.endpoint, old, new, _ordered(keys)))
+            self._events.append(StateChanged(new.endpoint, old, new, _sort_keys(keys)))
 
-    def _tell_gone(self, row: int, old: EndpointView | None) -> None:
-        """Tell that an endpoint has left or was removed, if ``old`` had not."""
-        if self.table.expire_ms[row] == NO_EXPIRY or (old is not None and old.status in GONE_STATUSES):
+    def _notify_departure(self, slot: int, old: EndpointView | None) -> None:
+        """Emit an event if the endpoint has left or was removed, unless ``old`` already shows that."""
+        if self.table.expire_ms[slot] == NO_EXPIRY or (old is not None and old.status in GONE_STATUSES):
             return
-        new = self.view(row)
+        new = self.get_view(slot)
         removed_by = new.get(ApplicationState.REMOVED_BY)
         if removed_by is None:
             self._events.append(EndpointLeft(new.endpoint, old or new, new))
@@ -434,312 +453,327 @@ class ClusterState:
 
     # -- host ids and replacements -----------------------------------------------------------------------------------
 
-    def host_id_at(self, row: int) -> str | None:
-        """The host id of a row; None when it has published none."""
-        value = self.table.states[row].get(ApplicationState.HOST_ID)
+    def get_host_id(self, slot: int) -> str | None:
+        """Return the host id of a slot, or None if the endpoint has not published one."""
+        value = self.table.states[slot].get(ApplicationState.HOST_ID)
         return None if value is None or value.deleted else value.value
 
-    def endpoint_of(self, host_id: str) -> str | None:
-        """The endpoint that has a host id."""
+    def find_endpoint(self, host_id: str) -> str | None:
+        """Return the endpoint that owns ``host_id``, or None if there is none."""
         endpoint = self._host_ids.get(host_id)
-        row = None if endpoint is None else self.table.row(endpoint)
-        return endpoint if row is not None and self.host_id_at(row) == host_id else None
+        slot = None if endpoint is None else self.table.find_slot(endpoint)
+        return endpoint if slot is not None and self.get_host_id(slot) == host_id else None
 
-    def full_host_id(self, beginning: str) -> str:
-        """The known host id that begins so; ``beginning`` itself when there is none.
+    def expand_host_id(self, prefix: str) -> str:
+        """Return the known host id that starts with ``prefix``, or ``prefix`` itself if none does.
 
         Raises:
-            ValueError: there are several.
+            ValueError: If several host ids match.
         """
-        known = {*self._host_ids, *(peer.host_id for peer in self.saved.all())}
-        if beginning in known:
-            return beginning
-        host_ids = sorted(host_id for host_id in known if host_id.lower().startswith(beginning.lower()))
+        known_host_ids = {*self._host_ids, *(peer.host_id for peer in self.saved_peers.all())}
+        if prefix in known_host_ids:
+            return prefix
+        host_ids = sorted(host_id for host_id in known_host_ids if host_id.lower().startswith(prefix.lower()))
         if len(host_ids) > 1:
             raise ValueError(
-                f"{len(host_ids)} host ids begin with {beginning!r}, for example {host_ids[0]}; write more"
+                f"host id prefix {prefix!r} is ambiguous: it matches {len(host_ids)} host ids, such as "
+                f"{host_ids[0]}; use a longer prefix"
             )
-        return host_ids[0] if host_ids else beginning
+        return host_ids[0] if host_ids else prefix
 
     def _apply_identity(self, endpoint: str) -> None:
-        """After a change of ``endpoint``: settle who has its host id, and forget nodes that were replaced."""
-        row = self.table.row(endpoint)
-        host_id = None if row is None else self.host_id_at(row)
-        if row is not None and host_id is not None:
-            self._apply_host_id(host_id, row)
+        """Resolve host id conflicts after a change to ``endpoint``, and drop nodes that were replaced."""
+        slot = self.table.find_slot(endpoint)
+        host_id = None if slot is None else self.get_host_id(slot)
+        if slot is not None and host_id is not None:
+            self._apply_host_id(host_id, slot)
         self._apply_replacements()
 
-    def _apply_host_id(self, host_id: str, row: int) -> None:
+    def _apply_host_id(self, host_id: str, slot: int) -> None:
         table = self.table
-        self._forget_saved(host_id, int(table.generation[row]))
-        other = self.endpoint_of(host_id)
-        other_row = None if other is None else table.row(other)
-        if other_row is None or other_row == row:
-            self._host_ids[host_id] = table.endpoint(row)
+        self._forget_saved(host_id, int(table.generation[slot]))
+        other = self.find_endpoint(host_id)
+        other_slot = None if other is None else table.find_slot(other)
+        if other_slot is None or other_slot == slot:
+            self._host_ids[host_id] = table.get_endpoint(slot)
             return
 
-        def order(one: int) -> tuple[bool, int, str]:
-            return bool(table.liveness[one] != LivenessCode.DOWN), int(table.generation[one]), table.endpoint(one)
+        def rank(candidate: int) -> tuple[bool, int, str]:
+            return (
+                bool(table.liveness[candidate] != LivenessCode.DOWN),
+                int(table.generation[candidate]),
+                table.get_endpoint(candidate),
+            )
 
-        loser, winner = sorted((row, other_row), key=order)
-        if table.liveness[winner] == LivenessCode.UNKNOWN and winner != self.local_row:
-            # It may be invented; see ``echo_answered``. An address that this node has left is not.
+        loser, winner = sorted((slot, other_slot), key=rank)
+        if table.liveness[winner] == LivenessCode.UNKNOWN and winner != self.local_slot:
+            # The winner may be fabricated, so wait for its probe reply. The local node needs no such proof to win
+            # against one of its former addresses.
             if table.liveness[loser] != LivenessCode.UNKNOWN:
-                self._host_ids[host_id] = table.endpoint(loser)
+                self._host_ids[host_id] = table.get_endpoint(loser)
             return
-        if loser == self.local_row:
-            self.host_id_winner = table.endpoint(winner)
+        if loser == self.local_slot:
+            self.host_id_winner = table.get_endpoint(winner)
             return
-        self._host_ids[host_id] = table.endpoint(winner)
+        self._host_ids[host_id] = table.get_endpoint(winner)
         self._replace(loser, winner)
 
     def _apply_replacements(self) -> None:
-        """Forget dead nodes that a member says it replaces."""
-        for row in self.table.replaces.nonzero()[0].tolist():
-            if not self.table.used[row] or self.view(row).status not in JOINED_STATUSES:
+        """Drop dead nodes that a member lists in its REPLACES value."""
+        for slot in self.table.has_replaces.nonzero()[0].tolist():
+            if not self.table.in_use[slot] or self.get_view(slot).status not in JOINED_STATUSES:
                 continue
-            for host_id, generation in replaced_in(self.view(row).get(ApplicationState.REPLACES)):
+            for host_id, generation in parse_replaces(self.get_view(slot).get(ApplicationState.REPLACES)):
                 self._forget_saved(host_id, generation)
-                old = self.endpoint_of(host_id)
-                old_row = None if old is None else self.table.row(old)
-                if old_row is None or old_row in (row, self.local_row):
+                old = self.find_endpoint(host_id)
+                old_slot = None if old is None else self.table.find_slot(old)
+                if old_slot is None or old_slot in (slot, self.local_slot):
                     continue
-                # This node made sure at its start that the one it replaces is dead.
-                is_dead = self.table.liveness[old_row] == LivenessCode.DOWN or row == self.local_row
-                if is_dead and int(self.table.generation[old_row]) <= generation:
-                    self._replace(old_row, row)
+                # If the local node is the replacement, it verified at startup that the old node is dead.
+                is_dead = self.table.liveness[old_slot] == LivenessCode.DOWN or slot == self.local_slot
+                if is_dead and int(self.table.generation[old_slot]) <= generation:
+                    self._replace(old_slot, slot)
 
-    def _replace(self, old_row: int, new_row: int) -> None:
-        old, new = self.view(old_row), self.view(new_row)
-        self.quarantine.add(old.endpoint, old.generation, FOR_EVER)
-        self._drop(old_row)
+    def _replace(self, old_slot: int, new_slot: int) -> None:
+        old, new = self.get_view(old_slot), self.get_view(new_slot)
+        self.quarantine.add(old.endpoint, old.generation, FOREVER)
+        self._drop(old_slot)
         self._events.append(EndpointReplaced(new.endpoint, old, new))
 
     def _forget_saved(self, host_id: str, generation: int) -> None:
-        """The saved peer with ``host_id`` was replaced or has moved. No event: nobody was told of it in this run."""
-        peer = self.saved.with_host_id(host_id)
-        row = None if peer is None else self.table.row(peer.endpoint)
-        if peer is not None and row is not None and peer.generation <= generation:
-            self._drop(row)
+        """Drop a saved peer that was replaced or has moved. Subscribers never saw it, so no event is emitted."""
+        peer = self.saved_peers.find_by_host_id(host_id)
+        slot = None if peer is None else self.table.find_slot(peer.endpoint)
+        if peer is not None and slot is not None and peer.generation <= generation:
+            self._drop(slot)
 
-    def _release_host_id(self, row: int) -> None:
-        host_id = self.host_id_at(row)
-        if host_id is not None and self._host_ids.get(host_id) == self.table.endpoint(row):
+    def _release_host_id(self, slot: int) -> None:
+        host_id = self.get_host_id(slot)
+        if host_id is not None and self._host_ids.get(host_id) == self.table.get_endpoint(slot):
             del self._host_ids[host_id]
 
-    # -- remembering and forgetting ----------------------------------------------------------------------------------
+    # -- restoring and forgetting endpoints --------------------------------------------------------------------------
 
-    def remember(self, host_ids: Mapping[str, str], peers: Iterable[SavedPeer] = ()) -> None:
-        """Take endpoints of an earlier run, with their host ids, and what else is saved of them.
+    def restore_peers(self, host_ids: Mapping[str, str], peers: Iterable[SavedPeer] = ()) -> None:
+        """Add the endpoints of an earlier run, with their host ids and any other saved details.
 
-        They are DOWN, in generation 0, which is in no digest.
+        They start as DOWN in generation 0, which never appears in a digest.
         """
-        others = [peer for peer in peers if peer.endpoint not in self.table and self.may_know(peer.endpoint)]
-        self.saved.add((peer for peer in others if peer.host_id not in self._host_ids), self.now.wall)
-        for endpoint, host_id in {**{peer.endpoint: peer.host_id for peer in others}, **host_ids}.items():
-            if endpoint not in self.table and self.may_know(endpoint):
-                row = self.table.add(endpoint)
-                self.table.confirmed[row] = True
-                self.table.states[row] = {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}
-                self.table.set_liveness(row, LivenessCode.DOWN)
-                self.table.known_since[row] = self.now.monotonic
+        new_peers = [peer for peer in peers if peer.endpoint not in self.table and self.is_allowed(peer.endpoint)]
+        self.saved_peers.add((peer for peer in new_peers if peer.host_id not in self._host_ids), self.now.wall)
+        for endpoint, host_id in {**{peer.endpoint: peer.host_id for peer in new_peers}, **host_ids}.items():
+            if endpoint not in self.table and self.is_allowed(endpoint):
+                slot = self.table.add(endpoint)
+                self.table.is_confirmed[slot] = True
+                self.table.states[slot] = {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}
+                self.table.set_liveness(slot, LivenessCode.DOWN)
+                self.table.known_since[slot] = self.now.monotonic
 
-    def forget_past(self) -> None:
-        """Forget endpoints whose time is over, and tell of values that have expired. Once per round."""
+    def remove_expired(self) -> None:
+        """Forget expired and silent endpoints, and report expired values. The engine calls this once per round."""
         table, now = self.table, self.now
-        for row in (table.expire_ms <= now.wall_ms).nonzero()[0].tolist():
-            if row != self.local_row:
-                self._forget(row, "expired", FOR_EVER)
+        for slot in (table.expire_ms <= now.wall_ms).nonzero()[0].tolist():
+            if slot != self.local_slot:
+                self._forget(slot, "expired", FOREVER)
         self._forget_silent()
-        for row in (table.value_expiry_ms <= now.wall_ms).nonzero()[0].tolist():
-            self._change_states(row, table.states[row], self._view_told(row))
-        self.quarantine.drop_past(now.monotonic)
-        self.saved.drop_past(now.wall)
+        for slot in (table.value_expiry_ms <= now.wall_ms).nonzero()[0].tolist():
+            self._change_states(slot, table.states[slot], self._get_notified_view(slot))
+        self.quarantine.drop_expired(now.monotonic)
+        self.saved_peers.drop_expired(now.wall)
 
     def _forget_silent(self) -> None:
-        """Forget endpoints that are down: members after ``forget_seconds``, all others after some silence."""
+        """Forget endpoints that are down: members after ``forget_seconds``, and all others after a shorter timeout."""
         table, now = self.table, self.now.monotonic
         address_only = table.generation == 0
-        # No peer ever sent its whole state: the row came from a late message about a forgotten endpoint.
-        fragment = table.states_version == 0
-        # The last heartbeat tells when an endpoint was alive. So all forget it at the same time, also those that have
-        # heard of it only lately; else new nodes would hand on the memory of the dead for ever.
+        # No peer ever sent the full state, so the slot came from a late message about a forgotten endpoint.
+        is_partial = table.states_version == 0
+        # The last heartbeat dates when the endpoint was last alive, so all nodes forget it at the same time, even those
+        # that learned of it recently. Otherwise new nodes would keep passing on dead endpoints forever.
         alive_until = table.generation + table.heartbeat * (table.interval_ms / 1000)
-        past = (self.now.wall - alive_until > self._forget_seconds) & (table.expire_ms == NO_EXPIRY)
-        # Whoever has answered this node was alive then, whatever the clocks said when its generation began.
-        answered = table.answered_at > NEVER
-        past &= ~answered | (now - np.maximum(table.answered_at, table.made_at) > self._forget_seconds)
-        is_down = table.used & (table.liveness == LivenessCode.DOWN)
-        # Perhaps somebody has invented it.
-        stranger = ~table.confirmed & ~table.dead_status
-        for row in (is_down & (table.guest | address_only | fragment | past | stranger)).nonzero()[0].tolist():
-            interval = max(int(table.interval_ms[self.local_row]), int(table.interval_ms[row])) / 1000
-            joining = (table.guest | stranger)[row] and ApplicationState.STATUS in table.states[row]
-            patience = interval * (JOINING_SILENCE_INTERVALS if joining else GUEST_SILENCE_INTERVALS)
-            silence = now - max(float(table.heard_at[row]), float(table.known_since[row]))
-            if silence > (min(GONE_EXPIRE_SECONDS, self._forget_seconds) if address_only[row] else patience):
-                self._forget(row, "silent", now + QUARANTINE_INTERVALS * interval)
+        is_overdue = (self.now.wall - alive_until > self._forget_seconds) & (table.expire_ms == NO_EXPIRY)
+        # A probe reply proves that the endpoint was alive then, even if its clock was wrong when it started.
+        has_replied = table.replied_at > NEVER
+        is_overdue &= ~has_replied | (now - np.maximum(table.replied_at, table.generated_at) > self._forget_seconds)
+        is_down = table.in_use & (table.liveness == LivenessCode.DOWN)
+        # An unconfirmed endpoint may have been fabricated by a peer.
+        unconfirmed = ~table.is_confirmed & ~table.has_dead_status
+        for slot in (
+            (is_down & (table.is_guest | address_only | is_partial | is_overdue | unconfirmed)).nonzero()[0].tolist()
+        ):
+            interval = max(int(table.interval_ms[self.local_slot]), int(table.interval_ms[slot])) / 1000
+            is_joining = (table.is_guest | unconfirmed)[slot] and ApplicationState.STATUS in table.states[slot]
+            timeout_seconds = interval * (JOINING_SILENCE_INTERVALS if is_joining else GUEST_SILENCE_INTERVALS)
+            silence_seconds = now - max(float(table.received_at[slot]), float(table.known_since[slot]))
+            if silence_seconds > (
+                min(GONE_EXPIRE_SECONDS, self._forget_seconds) if address_only[slot] else timeout_seconds
+            ):
+                self._forget(slot, "silent", now + QUARANTINE_INTERVALS * interval)
 
-    def _forget(self, row: int, reason: str, refused_until: float) -> None:
-        old = self.view(row)
-        self.quarantine.add(old.endpoint, old.generation, refused_until)
-        self._drop(row)
+    def _forget(self, slot: int, reason: str, quarantined_until: float) -> None:
+        old = self.get_view(slot)
+        self.quarantine.add(old.endpoint, old.generation, quarantined_until)
+        self._drop(slot)
         if old.generation:
             self._events.append(EndpointForgotten(old.endpoint, old, reason))
 
-    def _drop(self, row: int) -> None:
-        endpoint = self.table.endpoint(row)
-        self.saved.drop(endpoint)
-        self._release_host_id(row)
-        self.detector.windows.reset(_one(row))
+    def _drop(self, slot: int) -> None:
+        endpoint = self.table.get_endpoint(slot)
+        self.saved_peers.drop(endpoint)
+        self._release_host_id(slot)
+        self.detector.windows.reset(_as_slots(slot))
         self.table.remove(endpoint)
 
     # -- liveness ----------------------------------------------------------------------------------------------------
 
-    def _take_signs_of_life(self, rows: Rows, heartbeats: Int64Column, sender_row: int | None) -> None:
-        """Newer heartbeats of ``rows`` (no duplicates) arrived. Endpoints that are not alive are sent an ECHO."""
-        if not len(rows):
+    def _record_heartbeats(self, slots: Slots, heartbeats: Int64Column, sender_slot: int | None) -> None:
+        """Record newer heartbeats for ``slots``, which must be unique, and flag those not alive for a probe."""
+        if not len(slots):
             return
         table, now = self.table, self.now.monotonic
-        table.made_at[rows] = heartbeat_made(table, rows, heartbeats, now)
-        table.heartbeat[rows] = heartbeats
-        table.heard_at[rows] = now
-        peer = NO_PEER if sender_row is None else sender_row
-        table.heard_from[rows] = np.where(rows == peer, NO_PEER, peer)
-        self.detector.windows.report(rows, now)
-        table.echo_wanted[rows] = (table.liveness[rows] != LivenessCode.ALIVE) & ~table.dead_status[rows]
+        table.generated_at[slots] = estimate_heartbeat_times(table, slots, heartbeats, now)
+        table.heartbeat[slots] = heartbeats
+        table.received_at[slots] = now
+        peer = NO_PEER if sender_slot is None else sender_slot
+        table.received_from[slots] = np.where(slots == peer, NO_PEER, peer)
+        self.detector.windows.report(slots, now)
+        table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.has_dead_status[slots]
 
-    def echo_candidates(self) -> Rows:
-        """Endpoints that gave a sign of life while they were not alive, and were not sent an ECHO in this round."""
+    def probe_candidates(self) -> Slots:
+        """Return the slots that are flagged for a probe and have not been probed in this round."""
         table = self.table
-        wanted = table.echo_wanted & ~table.echo_tried & (table.echo_generation == 0)
-        wanted &= ~table.stopped & ~table.dead_status
-        return np.flatnonzero(wanted)
+        is_candidate = table.needs_probe & ~table.probed_this_round & (table.probe_generation == 0)
+        is_candidate &= ~table.is_stopped & ~table.has_dead_status
+        return np.flatnonzero(is_candidate)
 
-    def echo_sent(self, row: int) -> None:
-        """An ECHO to the present generation of a row is under way."""
-        self.table.echo_generation[row] = self.table.generation[row]
-        self.table.echo_tried[row] = True
+    def mark_probe_sent(self, slot: int) -> None:
+        """Record that a probe of the slot's current generation is in flight."""
+        self.table.probe_generation[slot] = self.table.generation[slot]
+        self.table.probed_this_round[slot] = True
 
-    def echo_failed(self, row: int, generation: int) -> None:
-        """It was not answered. It is sent again in the next round, or if it is down, with the next sign of life."""
-        if int(self.table.echo_generation[row]) == generation:
-            self.table.echo_generation[row] = 0
-            # Late news of a dead endpoint is no reason to call it for ever.
-            self.table.echo_wanted[row] &= self.table.liveness[row] != LivenessCode.DOWN
+    def handle_probe_failure(self, slot: int, generation: int) -> None:
+        """Record a failed probe. It is retried next round or, if the endpoint is down, after its next heartbeat."""
+        if int(self.table.probe_generation[slot]) == generation:
+            self.table.probe_generation[slot] = 0
+            # One late heartbeat from a dead endpoint must not make this node probe it forever.
+            self.table.needs_probe[slot] &= self.table.liveness[slot] != LivenessCode.DOWN
 
-    def echo_answered(self, row: int, generation: int, heartbeat: int, age_seconds: float = 0.0) -> None:
-        """The endpoint itself answered in ``generation``; its ``heartbeat`` had been due for ``age_seconds``."""
+    def handle_probe_reply(self, slot: int, generation: int, heartbeat: int, age_seconds: float = 0.0) -> None:
+        """Apply a probe reply from ``generation``, whose ``heartbeat`` had been due for ``age_seconds``."""
         table = self.table
-        table.echo_generation[row] = 0
-        if generation != int(table.generation[row]) or table.stopped[row] or table.dead_status[row]:
+        table.probe_generation[slot] = 0
+        if generation != int(table.generation[slot]) or table.is_stopped[slot] or table.has_dead_status[slot]:
             return
-        if is_possible(table.generation[row], table.interval_ms[row], np.array(heartbeat), wall=self.latest_wall):
-            correct_clock(table, row, heartbeat, age_seconds, self.now.monotonic)
-            if heartbeat > int(table.heartbeat[row]):
-                self._take_signs_of_life(_one(row), np.array([heartbeat]), row)
-        table.answered_at[row] = self.now.monotonic
-        table.confirmed[row] = True
-        table.echo_wanted[row] = False
-        if table.liveness[row] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
-            return  # ``monitors`` decides about suspects
-        self._change_liveness(row, LivenessCode.ALIVE, EndpointAlive)
-        self._apply_identity(table.endpoint(row))
+        if is_possible(table.generation[slot], table.interval_ms[slot], np.array(heartbeat), wall=self.latest_wall):
+            correct_clock(table, slot, heartbeat, age_seconds, self.now.monotonic)
+            if heartbeat > int(table.heartbeat[slot]):
+                self._record_heartbeats(_as_slots(slot), np.array([heartbeat]), slot)
+        table.replied_at[slot] = self.now.monotonic
+        table.is_confirmed[slot] = True
+        table.needs_probe[slot] = False
+        if table.liveness[slot] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
+            return  # The ``monitors`` module decides when a suspicion is cleared.
+        self._change_liveness(slot, LivenessCode.ALIVE, EndpointAlive)
+        self._apply_identity(table.get_endpoint(slot))
 
-    def suspect(self, row: int) -> None:
-        """Some monitor gets no answer from a live endpoint."""
-        if self.table.liveness[row] == LivenessCode.ALIVE:
-            self._change_liveness(row, LivenessCode.SUSPECT, EndpointSuspected)
+    def mark_suspect(self, slot: int) -> None:
+        """Mark a live endpoint as suspect because a monitor gets no reply from it."""
+        if self.table.liveness[slot] == LivenessCode.ALIVE:
+            self._change_liveness(slot, LivenessCode.SUSPECT, EndpointSuspected)
 
-    def trust(self, row: int) -> None:
-        """A suspect has given a new sign of life."""
-        if self.table.liveness[row] == LivenessCode.SUSPECT:
-            self.table.echo_wanted[row] = False
-            self._change_liveness(row, LivenessCode.ALIVE, EndpointTrusted)
+    def clear_suspicion(self, slot: int) -> None:
+        """Mark a suspect as alive again because a newer heartbeat refuted the suspicion."""
+        if self.table.liveness[slot] == LivenessCode.SUSPECT:
+            self.table.needs_probe[slot] = False
+            self._change_liveness(slot, LivenessCode.ALIVE, EndpointTrusted)
 
     def _change_liveness(
-        self, row: int, code: int, event: type[EndpointAlive | EndpointSuspected | EndpointTrusted]
+        self, slot: int, code: int, event: type[EndpointAlive | EndpointSuspected | EndpointTrusted]
     ) -> None:
-        old = self.view(row)
-        self.table.set_liveness(row, code)
-        self._events.append(event(old.endpoint, old, self.view(row)))
+        old = self.get_view(slot)
+        self.table.set_liveness(slot, code)
+        self._events.append(event(old.endpoint, old, self.get_view(slot)))
 
-    def mark_dead(self, row: int, reason: str, observers: tuple[str, ...] = ()) -> None:
-        """An endpoint was convicted, or said itself that it stopped."""
-        old = self.view(row)
-        self.table.set_liveness(row, LivenessCode.DOWN)
-        self.table.echo_wanted[row] = False
+    def mark_dead(self, slot: int, reason: str, observers: tuple[str, ...] = ()) -> None:
+        """Mark an endpoint as down because it was convicted or announced that it stopped."""
+        old = self.get_view(slot)
+        self.table.set_liveness(slot, LivenessCode.DOWN)
+        self.table.needs_probe[slot] = False
         if old.alive:
-            self._events.append(EndpointDead(old.endpoint, old, self.view(row), reason, observers))
+            self._events.append(EndpointDead(old.endpoint, old, self.get_view(slot), reason, observers))
         self._apply_replacements()
 
     def convict_silent(self, *, only_unknown: bool = False, seconds_min: float = 0.0) -> None:
-        """Mark endpoints dead whose heartbeats have been missing for too long, and for ``seconds_min`` at least.
+        """Convict endpoints whose silence exceeds the phi threshold and has lasted at least ``seconds_min``.
 
-        ``only_unknown``: only those that never answered an ECHO; monitors decide about the others.
+        With ``only_unknown``, only endpoints that have not replied to a probe yet are considered. The monitors decide
+        about the others.
         """
         table = self.table
-        watched: Mask = table.liveness == LivenessCode.UNKNOWN if only_unknown else table.liveness != LivenessCode.DOWN
-        rows = (watched & table.used).nonzero()[0]
-        rows = rows[rows != self.local_row]
-        silence = self.now.monotonic - table.silent_since()[rows]
-        convicted = (silence > self.detector.patience_seconds(rows)) & (silence >= seconds_min)
-        for row in rows[convicted].tolist():
-            if table.used[row]:  # else the last one took it along: they had one host id
-                endpoint = table.endpoint(row)
-                self.mark_dead(row, "convicted")
+        eligible: Mask = table.liveness == LivenessCode.UNKNOWN if only_unknown else table.liveness != LivenessCode.DOWN
+        slots = (eligible & table.in_use).nonzero()[0]
+        slots = slots[slots != self.local_slot]
+        silence_seconds = self.now.monotonic - table.silent_since()[slots]
+        convicted = (silence_seconds > self.detector.timeout_seconds(slots)) & (silence_seconds >= seconds_min)
+        for slot in slots[convicted].tolist():
+            if table.in_use[slot]:  # An earlier conviction may have dropped this slot in a host id conflict.
+                endpoint = table.get_endpoint(slot)
+                self.mark_dead(slot, "convicted")
                 self._apply_identity(endpoint)
 
     # -- views -------------------------------------------------------------------------------------------------------
 
-    def view(self, row: int, *, wall_ms: int | None = None) -> EndpointView:
-        """An immutable picture of an endpoint, without values that are deleted or had expired at ``wall_ms`` (now)."""
-        return self.table.view(row, self.now.wall_ms if wall_ms is None else wall_ms)
+    def get_view(self, slot: int, *, wall_ms: int | None = None) -> EndpointView:
+        """Return an immutable snapshot of an endpoint as of ``wall_ms``, which defaults to the current time."""
+        return self.table.get_view(slot, self.now.wall_ms if wall_ms is None else wall_ms)
 
-    def live_rows(self) -> Rows:
-        """Live endpoints without this node."""
+    def live_slots(self) -> Slots:
+        """Return the slots of all peers that are ALIVE, excluding the local node."""
         live = self.table.liveness == LivenessCode.ALIVE
-        live[self.local_row] = False
+        live[self.local_slot] = False
         return np.flatnonzero(live)
 
-    def unreachable_rows(self) -> Rows:
-        """Endpoints that are down and may come back."""
+    def unreachable_slots(self) -> Slots:
+        """Return the slots of endpoints that are down but may come back."""
         table = self.table
-        return np.flatnonzero(table.used & (table.liveness == LivenessCode.DOWN) & ~table.dead_status)
+        return np.flatnonzero(table.in_use & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status)
 
 
-def _apply_order(state: EndpointState) -> tuple[bool, int, str]:
-    joining = status_of(state.get(ApplicationState.STATUS)) in {Status.BOOT, Status.BOOT_REPLACE}
-    return joining, state.generation, state.endpoint
+def _apply_sort_key(state: EndpointState) -> tuple[bool, int, str]:
+    is_joining = parse_status(state.get(ApplicationState.STATUS)) in {Status.BOOT, Status.BOOT_REPLACE}
+    return is_joining, state.generation, state.endpoint
 
 
-def whole_after(values: dict[str, VersionedValue], known: int, state: EndpointState) -> EndpointState:
-    """All that is known after ``state`` by who knew ``values`` before, among them all up to ``known``."""
-    complete = max(known, state.states_version) if state.from_version <= known else known
-    if state.reset and known < complete:
-        named = {key for key, _ in state.values}
-        values = {key: value for key, value in values.items() if key in named or value.version > complete}
-    told = {
+def merge_delta(values: dict[str, VersionedValue], known_version: int, state: EndpointState) -> EndpointState:
+    """Merge the delta ``state`` into ``values``, which are complete up to ``known_version``. Return the full state."""
+    complete_version = (
+        max(known_version, state.states_version) if state.from_version <= known_version else known_version
+    )
+    if state.reset and known_version < complete_version:
+        delta_keys = {key for key, _ in state.values}
+        values = {key: value for key, value in values.items() if key in delta_keys or value.version > complete_version}
+    new_values = {
         key: value
         for key, value in state.values
-        if value.version > known
-        and (value.version <= complete or key not in MANAGED_KEYS)
+        if value.version > known_version
+        and (value.version <= complete_version or key not in MANAGED_KEYS)
         and (key not in values or value.version > values[key].version)
     }
-    return replace(state, from_version=0, states_version=complete, values=tuple({**values, **told}.items()))
+    return replace(
+        state, from_version=0, states_version=complete_version, values=tuple({**values, **new_values}.items())
+    )
 
 
-def _began_ms(state: EndpointState, now: Now) -> int:
-    """When the generation was made. For a removal: the time in STATUS minus three days."""
+def _compute_started_ms(state: EndpointState, now: Now) -> int:
+    """Return when the generation was created. For a removal, that is three days before the expiry in STATUS."""
     if state.get(ApplicationState.REMOVED_BY) is None:
         return state.generation * 1000
-    expire_ms = expire_ms_of(state.get(ApplicationState.STATUS) or "", now.wall)
+    expire_ms = parse_expiry_ms(state.get(ApplicationState.STATUS) or "", now.wall)
     return max(state.generation * 1000, expire_ms - GONE_EXPIRE_SECONDS * 1000)
 
 
-def _ordered(keys: Iterable[str]) -> tuple[str, ...]:
+def _sort_keys(keys: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(keys, key=lambda key: (key != ApplicationState.STATUS, key)))
 
 
-def _one(row: int) -> Rows:
-    return np.array([row], dtype=np.intp)
+def _as_slots(slot: int) -> Slots:
+    return np.array([slot], dtype=np.intp)

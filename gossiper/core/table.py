@@ -1,7 +1,7 @@
-"""EndpointTable: what this node knows, with one row per endpoint and one numpy column per number.
+"""The endpoint table, which stores one slot per known endpoint and one numpy column per numeric field.
 
-The table stores and looks up; what a message changes is decided in ``state``. An endpoint keeps its row number as long
-as it is known; later the row is used for another one.
+The table only stores and retrieves data. The ``state`` module decides how a message changes it. An endpoint keeps its
+slot for as long as it is known, after which the slot is reused for another endpoint.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from gossiper.core.application_states import (
     PROOF_KEYS,
     STOPPED_STATUSES,
     ApplicationState,
-    expire_ms_of,
-    status_of,
+    parse_expiry_ms,
+    parse_status,
 )
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import (
@@ -30,18 +30,18 @@ from gossiper.core.messages import (
     DigestColumns,
     EndpointState,
     Liveness,
-    Rows,
+    Slots,
     States,
     VersionedValue,
 )
 from gossiper.limits import STATES_BYTES_MAX, STATES_PER_MESSAGE_MAX
 
-_ROWS_INITIAL: Final = 16
+_SLOTS_INITIAL: Final = 16
 NEVER: Final = -np.inf
 NO_EXPIRY: Final = np.iinfo(np.int64).max
-#: ``heard_from`` of an endpoint that told of itself, or of one never heard of.
+#: The ``received_from`` value of a heartbeat that came from the endpoint itself, or that has not been received yet.
 NO_PEER: Final = -1
-#: What protobuf adds to a value and to an endpoint state, generously.
+#: Generous estimates of the protobuf encoding overhead for one value and for one endpoint state.
 _VALUE_OVERHEAD_BYTES: Final = 24
 _STATE_OVERHEAD_BYTES: Final = 64
 
@@ -49,7 +49,7 @@ _Number = TypeVar("_Number", bound=np.generic)
 
 
 class LivenessCode:
-    """``Liveness`` as numbers in a column."""
+    """The integer codes that represent ``Liveness`` in a column."""
 
     UNKNOWN: Final = 0
     ALIVE: Final = 1
@@ -57,7 +57,7 @@ class LivenessCode:
     SUSPECT: Final = 3
 
 
-#: By code.
+#: The ``Liveness`` members, indexed by ``LivenessCode``.
 LIVENESS: Final = (Liveness.UNKNOWN, Liveness.ALIVE, Liveness.DOWN, Liveness.SUSPECT)
 
 
@@ -65,205 +65,211 @@ class LivenessTransitionError(RuntimeError):
     """A change of liveness is not listed in ``LIVENESS_TRANSITIONS``. This is a bug: no input can cause it."""
 
 
-def _column(kind: type[_Number], default: float) -> NDArray[_Number]:
-    return np.full(_ROWS_INITIAL, default, dtype=kind)
+def _new_column(dtype: type[_Number], default: float) -> NDArray[_Number]:
+    return np.full(_SLOTS_INITIAL, default, dtype=dtype)
 
 
 class EndpointTable:
-    """Columns have an entry for every row; rows that are not ``used`` hold defaults."""
+    """Column-oriented storage for the state of all known endpoints.
+
+    Every column has one entry per slot. Slots that are not ``in_use`` hold each column's default value.
+    """
 
     def __init__(self) -> None:  # noqa: PLR0915 - one statement per column
-        self.used = _column(np.bool_, default=False)
+        self.in_use = _new_column(np.bool_, default=False)
 
-        # What the endpoint says of itself.
-        self.generation = _column(np.int64, 0)
-        """0: only its address is known, from an earlier run."""
-        self.interval_ms = _column(np.int64, 0)
-        self.heartbeat = _column(np.int64, 0)
-        self.states_version = _column(np.int64, 0)
+        # Fields that the endpoint publishes about itself.
+        self.generation = _new_column(np.int64, 0)
+        """The current generation, or 0 if only the address is known from an earlier run."""
+        self.interval_ms = _new_column(np.int64, 0)
+        self.heartbeat = _new_column(np.int64, 0)
+        self.states_version = _new_column(np.int64, 0)
         """All application states up to this version are known."""
-        self.gc_version = _column(np.int64, 0)
-        """The owner has dropped deletions up to this version."""
+        self.gc_version = _new_column(np.int64, 0)
+        """The version up to which the owner has purged its tombstones."""
 
-        # What follows from its application states; see ``set_states``.
-        self.dead_status = _column(np.bool_, default=False)
-        """In ``DEAD_STATUSES``: it said so itself. Whether it seems to be down is in ``liveness``."""
-        self.stopped = _column(np.bool_, default=False)
-        """In ``STOPPED_STATUSES``: nothing newer can come from this generation."""
-        self.guest = _column(np.bool_, default=False)
-        """In ``GUEST_STATUSES``: not a member yet."""
-        self.replaces = _column(np.bool_, default=False)
-        """It has published REPLACES."""
-        self.speaks_compact = _column(np.bool_, default=False)
-        self.hides_values = _column(np.bool_, default=False)
-        """Some values are deleted, will expire, or are of no use to applications."""
-        self.expire_ms = _column(np.int64, NO_EXPIRY)
-        """When an endpoint that has left or was removed is forgotten, by the wall clock."""
-        self.value_expiry_ms = _column(np.int64, NO_EXPIRY)
-        """When the next of its values expires."""
+        # Fields that ``set_states`` derives from the application states.
+        self.has_dead_status = _new_column(np.bool_, default=False)
+        """Whether the published status is in ``DEAD_STATUSES``. Detected failures are in ``liveness`` instead."""
+        self.is_stopped = _new_column(np.bool_, default=False)
+        """Whether the status is in ``STOPPED_STATUSES``, which means that this generation publishes nothing newer."""
+        self.is_guest = _new_column(np.bool_, default=False)
+        """Whether the status is in ``GUEST_STATUSES``, which means that the endpoint is not a member yet."""
+        self.has_replaces = _new_column(np.bool_, default=False)
+        """Whether the endpoint has published REPLACES."""
+        self.supports_compact = _new_column(np.bool_, default=False)
+        self.has_hidden_values = _new_column(np.bool_, default=False)
+        """Whether views must filter the values, because some are deleted, will expire or are internal."""
+        self.expire_ms = _new_column(np.int64, NO_EXPIRY)
+        """The wall-clock time at which an endpoint that left or was removed is forgotten."""
+        self.value_expiry_ms = _new_column(np.int64, NO_EXPIRY)
+        """The wall-clock time at which the endpoint's next value expires."""
 
-        # Whether it lives. Times are in seconds of the local monotonic clock.
-        self._liveness = _column(np.int8, LivenessCode.UNKNOWN)
+        # Failure detection. Times are in seconds on the local monotonic clock.
+        self._liveness = _new_column(np.int8, LivenessCode.UNKNOWN)
         self._liveness.setflags(write=False)
-        self.known_since = _column(np.float64, NEVER)
-        """When this generation was first heard of."""
-        self.heard_at = _column(np.float64, NEVER)
-        """When its newest heartbeat arrived."""
-        self.heard_from = _column(np.intp, NO_PEER)
-        """The row of the peer that told it."""
-        self.made_at = _column(np.float64, NEVER)
-        """When its newest heartbeat was made; see ``failure_detector.heartbeat_made``."""
-        self.origin = _column(np.float64, np.inf)
-        self.origin_before = _column(np.float64, np.inf)
-        """When the owner's clock began; see ``failure_detector.OwnerClocks``."""
-        self.answered_at = _column(np.float64, NEVER)
-        """When it last answered an ECHO of this node."""
-        self.confirmed = _column(np.bool_, default=False)
-        """See ``EndpointView.confirmed``."""
-        self.echo_wanted = _column(np.bool_, default=False)
-        """It gave a sign of life while it was not alive, so it is sent an ECHO."""
-        self.echo_generation = _column(np.int64, 0)
-        """The generation that was asked by the ECHO under way; 0: none is."""
-        self.echo_tried = _column(np.bool_, default=False)
-        """An ECHO was sent to it since the last round began."""
+        self.known_since = _new_column(np.float64, NEVER)
+        """The time at which this node first learned of the current generation."""
+        self.received_at = _new_column(np.float64, NEVER)
+        """The time at which the latest heartbeat arrived."""
+        self.received_from = _new_column(np.intp, NO_PEER)
+        """The slot of the peer that relayed the latest heartbeat."""
+        self.generated_at = _new_column(np.float64, NEVER)
+        """The estimated time at which the owner generated the latest heartbeat."""
+        self.clock_origin = _new_column(np.float64, np.inf)
+        self.previous_clock_origin = _new_column(np.float64, np.inf)
+        """Estimates of when the owner's clock started, as described in ``failure_detector.OwnerClocks``."""
+        self.replied_at = _new_column(np.float64, NEVER)
+        """The time at which the endpoint last replied to a probe from this node."""
+        self.is_confirmed = _new_column(np.bool_, default=False)
+        """Whether the endpoint is known to exist, as described in ``EndpointView.confirmed``."""
+        self.needs_probe = _new_column(np.bool_, default=False)
+        """Whether a heartbeat arrived while the endpoint was not alive, so that it must be probed."""
+        self.probe_generation = _new_column(np.int64, 0)
+        """The generation addressed by the probe in flight, or 0 if no probe is in flight."""
+        self.probed_this_round = _new_column(np.bool_, default=False)
+        """Whether the endpoint has been probed since the current round started."""
 
-        self.knows_local_version = _column(np.int64, 0)
-        """The greatest states_version of this node that the endpoint has shown to know."""
+        self.acked_local_version = _new_column(np.int64, 0)
+        """The highest ``states_version`` of this node that the endpoint is known to have received."""
 
-        # What was known some time ago; see ``exchange.roster`` and ``exchange.compact``.
-        self.began_ms = _column(np.int64, 0)
-        """When others could first hear of this generation, by the wall clock."""
-        self.past_generation = _column(np.int64, 0)
-        """The generation before this one; the next three columns are of that one."""
-        self.past_interval_ms = _column(np.int64, 0)
-        self.past_began_ms = _column(np.int64, 0)
-        self.past_version = _column(np.int64, 0)
-        self.version_1 = _column(np.int64, 0)
-        """The states_version before the present one; ``version_2`` is the one before that."""
-        self.version_2 = _column(np.int64, 0)
-        self.version_3 = _column(np.int64, 0)
+        # History, which ``exchange.roster`` and ``exchange.compact`` use to reconstruct an earlier view.
+        self.started_ms = _new_column(np.int64, 0)
+        """The earliest wall-clock time at which peers could have learned of this generation."""
+        self.previous_generation = _new_column(np.int64, 0)
+        """The generation before the current one. The next three columns describe that generation."""
+        self.previous_interval_ms = _new_column(np.int64, 0)
+        self.previous_started_ms = _new_column(np.int64, 0)
+        self.previous_states_version = _new_column(np.int64, 0)
+        self.older_version_1 = _new_column(np.int64, 0)
+        """The ``states_version`` before the current one. The next two columns go one and two steps further back."""
+        self.older_version_2 = _new_column(np.int64, 0)
+        self.older_version_3 = _new_column(np.int64, 0)
 
-        self.name_high = _column(np.int64, 0)
-        """xxh3_128 of the endpoint, as two numbers."""
-        self.name_low = _column(np.int64, 0)
+        self.hash_high = _new_column(np.int64, 0)
+        """The upper half of the endpoint's xxh3_128 hash. ``hash_low`` holds the lower half."""
+        self.hash_low = _new_column(np.int64, 0)
 
         self._defaults = {name: column[0] for name, column in vars(self).items()}
         self.states: list[dict[str, VersionedValue]] = []
-        """Application states by row. They are replaced, never changed in place, so that views may keep them."""
-        self.incarnations = 0
-        """Increases whenever it changes who is known in which generation, or until when."""
+        """The application states of each slot. Views share these dicts, so they are replaced and never mutated."""
+        self.membership_version = 0
+        """A counter that increases whenever the set of endpoints, a generation or an expiry time changes."""
         self._index: dict[str, int] = {}
         self._endpoints: list[str | None] = []
-        self._free: list[int] = []
-        self._used_rows: Rows | None = None
-        self._used_endpoints: tuple[str, ...] = ()
+        self._free_slots: list[int] = []
+        self._cached_slots: Slots | None = None
+        self._cached_endpoints: tuple[str, ...] = ()
 
-    # -- endpoints and rows ------------------------------------------------------------------------------------------
+    # -- endpoints and slots -----------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """The number of endpoints."""
+        """Return the number of known endpoints."""
         return len(self._index)
 
     def __contains__(self, endpoint: object) -> bool:
-        """Whether the endpoint is known."""
+        """Return True if the endpoint is known."""
         return endpoint in self._index
 
     @property
     def capacity(self) -> int:
         """The length of every column."""
-        return len(self.used)
+        return len(self.in_use)
 
     @property
     def liveness(self) -> NDArray[np.int8]:
         """The ``LivenessCode`` of each slot. The array is read-only; use ``set_liveness`` to change an entry."""
         return self._liveness
 
-    def row(self, endpoint: str) -> int | None:
-        """The row of an endpoint; None when it is not known."""
+    def find_slot(self, endpoint: str) -> int | None:
+        """Return the slot of an endpoint, or None if the endpoint is unknown."""
         return self._index.get(endpoint)
 
-    def endpoint(self, row: int) -> str:
-        """The endpoint in a row that is used."""
-        endpoint = self._endpoints[row]
+    def get_endpoint(self, slot: int) -> str:
+        """Return the endpoint that occupies a slot, which must be in use."""
+        endpoint = self._endpoints[slot]
         if endpoint is None:
-            raise KeyError(row)
+            raise KeyError(slot)
         return endpoint
 
-    def index_of(self, endpoints: tuple[str, ...]) -> Rows:
-        """The rows of many endpoints; -1 for those that are not known."""
+    def find_slots(self, endpoints: tuple[str, ...]) -> Slots:
+        """Return the slot of each endpoint, with -1 for unknown endpoints."""
         get = self._index.get
         return np.fromiter((get(endpoint, -1) for endpoint in endpoints), dtype=np.intp, count=len(endpoints))
 
-    def neighbours(self, row: int, among: Rows, count: int) -> Rows:
-        """The ``count`` endpoints of ``among`` that are nearest to ``row`` in a circle, half of them on either side.
+    def find_neighbors(self, slot: int, candidates: Slots, count: int) -> Slots:
+        """Return the ``count`` slots in ``candidates`` that are nearest to ``slot`` on the ring, half on each side.
 
-        In the circle, endpoints stand in the order of the hashes of their names.
+        The ring orders endpoints by the hash of their address.
         """
-        distance = (self.name_high[among] - self.name_high[row]).view(np.uint64)
-        circle = among[np.argsort(distance)]
-        circle = circle[circle != row]
-        after = min(count // 2, len(circle))
-        before = min(count, len(circle)) - after
-        return np.concatenate((circle[:after], circle[len(circle) - before :]))
+        distance = (self.hash_high[candidates] - self.hash_high[slot]).view(np.uint64)
+        ring = candidates[np.argsort(distance)]
+        ring = ring[ring != slot]
+        successor_count = min(count // 2, len(ring))
+        predecessor_count = min(count, len(ring)) - successor_count
+        return np.concatenate((ring[:successor_count], ring[len(ring) - predecessor_count :]))
 
-    def rows(self) -> Rows:
-        """All rows that are used, ascending. Do not change the array."""
-        if self._used_rows is None:
-            self._used_rows = np.flatnonzero(self.used)
-            self._used_endpoints = tuple(self.endpoint(int(row)) for row in self._used_rows)
-        return self._used_rows
+    def used_slots(self) -> Slots:
+        """Return all slots in use, in ascending order. The array is cached, so callers must not modify it."""
+        if self._cached_slots is None:
+            self._cached_slots = np.flatnonzero(self.in_use)
+            self._cached_endpoints = tuple(self.get_endpoint(int(slot)) for slot in self._cached_slots)
+        return self._cached_slots
 
     def add(self, endpoint: str) -> int:
-        """Give a new endpoint a row, with defaults in all columns.
+        """Allocate a slot for a new endpoint, with default values in all columns.
+
+        Returns:
+            The allocated slot.
 
         Raises:
-            ValueError: the endpoint is known already.
+            ValueError: If the endpoint is already in the table.
         """
         if endpoint in self._index:
-            raise ValueError(f"{endpoint} is known already")
-        if self._free:
-            row = heapq.heappop(self._free)
-            self._endpoints[row] = endpoint
+            raise ValueError(f"cannot add {endpoint}: it is already in the endpoint table")
+        if self._free_slots:
+            slot = heapq.heappop(self._free_slots)
+            self._endpoints[slot] = endpoint
         else:
-            row = len(self._endpoints)
-            if row == self.capacity:
+            slot = len(self._endpoints)
+            if slot == self.capacity:
                 for name, default in self._defaults.items():
                     column = getattr(self, name)
                     setattr(self, name, np.concatenate((column, np.full_like(column, default))))
                 self._liveness.setflags(write=False)
             self._endpoints.append(endpoint)
             self.states.append({})
-        self._index[endpoint] = row
-        self.used[row] = True
-        self.name_high[row], self.name_low[row] = np.frombuffer(xxh3_128_digest(endpoint.encode()), dtype=">i8")
-        self._membership_changed()
-        return row
+        self._index[endpoint] = slot
+        self.in_use[slot] = True
+        self.hash_high[slot], self.hash_low[slot] = np.frombuffer(xxh3_128_digest(endpoint.encode()), dtype=">i8")
+        self._bump_membership_version()
+        return slot
 
     def remove(self, endpoint: str) -> None:
-        """Forget an endpoint.
+        """Remove an endpoint and free its slot.
 
         Raises:
-            KeyError: the endpoint is not known.
+            KeyError: If the endpoint is unknown.
         """
-        row = self._index[endpoint]
-        self.set_liveness(row, LivenessCode.UNKNOWN)
+        slot = self._index[endpoint]
+        self.set_liveness(slot, LivenessCode.UNKNOWN)
         del self._index[endpoint]
-        self._endpoints[row] = None
-        self.states[row] = {}
+        self._endpoints[slot] = None
+        self.states[slot] = {}
         for name, default in self._defaults.items():
             if name != "_liveness":
-                getattr(self, name)[row] = default
-        self.heard_from[self.heard_from == row] = NO_PEER
-        heapq.heappush(self._free, row)
-        self._membership_changed()
+                getattr(self, name)[slot] = default
+        self.received_from[self.received_from == slot] = NO_PEER
+        heapq.heappush(self._free_slots, slot)
+        self._bump_membership_version()
 
-    def _membership_changed(self) -> None:
-        self.incarnations += 1
-        self._used_rows = None
+    def _bump_membership_version(self) -> None:
+        self.membership_version += 1
+        self._cached_slots = None
 
-    # -- changes of one row ------------------------------------------------------------------------------------------
+    # -- changes of one slot -----------------------------------------------------------------------------------------
 
-    def set_liveness(self, row: int, code: int) -> None:
+    def set_liveness(self, slot: int, code: int) -> None:
         """Change the liveness of a slot. This is the only method that writes the column.
 
         Setting the current value again is not a transition and has no effect.
@@ -271,144 +277,151 @@ class EndpointTable:
         Raises:
             LivenessTransitionError: If ``LIVENESS_TRANSITIONS`` does not list the transition.
         """
-        old, new = LIVENESS[self._liveness[row]], LIVENESS[code]
+        old, new = LIVENESS[self._liveness[slot]], LIVENESS[code]
         if new is old:
             return
         if new not in LIVENESS_TRANSITIONS[old]:
             raise LivenessTransitionError(
-                f"invalid liveness transition for {self._endpoints[row]}: {old} -> {new}; "
+                f"invalid liveness transition for {self._endpoints[slot]}: {old} -> {new}; "
                 f"expected one of: {', '.join(sorted(LIVENESS_TRANSITIONS[old]))}"
             )
         self._liveness.setflags(write=True)
-        self._liveness[row] = code
+        self._liveness[slot] = code
         self._liveness.setflags(write=False)
 
-    def begin_generation(self, row: int, generation: int, interval_ms: int, began_ms: int) -> None:
-        """Begin a greater generation, of which no application state is known yet."""
-        if self.generation[row]:
-            self.past_generation[row] = self.generation[row]
-            self.past_interval_ms[row] = self.interval_ms[row]
-            self.past_began_ms[row] = self.began_ms[row]
-            self.past_version[row] = self.states_version[row]
-        self.generation[row] = generation
-        self.interval_ms[row] = interval_ms
-        self.began_ms[row] = began_ms
-        self.states_version[row] = self.version_1[row] = self.version_2[row] = self.version_3[row] = 0
-        self.made_at[row] = self.answered_at[row] = NEVER
-        self.origin[row] = self.origin_before[row] = np.inf
-        self.knows_local_version[row] = 0
-        self._membership_changed()
+    def start_generation(self, slot: int, generation: int, interval_ms: int, started_ms: int) -> None:
+        """Switch a slot to a higher generation, for which no application state is known yet."""
+        if self.generation[slot]:
+            self.previous_generation[slot] = self.generation[slot]
+            self.previous_interval_ms[slot] = self.interval_ms[slot]
+            self.previous_started_ms[slot] = self.started_ms[slot]
+            self.previous_states_version[slot] = self.states_version[slot]
+        self.generation[slot] = generation
+        self.interval_ms[slot] = interval_ms
+        self.started_ms[slot] = started_ms
+        self.states_version[slot] = self.older_version_1[slot] = self.older_version_2[slot] = self.older_version_3[
+            slot
+        ] = 0
+        self.generated_at[slot] = self.replied_at[slot] = NEVER
+        self.clock_origin[slot] = self.previous_clock_origin[slot] = np.inf
+        self.acked_local_version[slot] = 0
+        self._bump_membership_version()
 
-    def advance_states_version(self, row: int, version: int) -> None:
-        """Take a greater states_version, and remember the last ones."""
-        self.version_3[row] = self.version_2[row]
-        self.version_2[row] = self.version_1[row]
-        self.version_1[row] = self.states_version[row]
-        self.states_version[row] = version
+    def advance_states_version(self, slot: int, version: int) -> None:
+        """Set a higher ``states_version`` and record the previous one in the history columns."""
+        self.older_version_3[slot] = self.older_version_2[slot]
+        self.older_version_2[slot] = self.older_version_1[slot]
+        self.older_version_1[slot] = self.states_version[slot]
+        self.states_version[slot] = version
 
-    def set_states(self, row: int, states: dict[str, VersionedValue], wall_ms: int) -> None:
-        """Replace the application states of a row, and all columns that follow from them."""
-        status_before = self.states[row].get(ApplicationState.STATUS)
-        self.states[row] = states
+    def set_states(self, slot: int, states: dict[str, VersionedValue], wall_ms: int) -> None:
+        """Replace the application states of a slot and update the columns derived from them."""
+        old_status = self.states[slot].get(ApplicationState.STATUS)
+        self.states[slot] = states
         value = states.get(ApplicationState.STATUS)
         text = "" if value is None or value.deleted else value.value
-        status = status_of(text)
-        self.dead_status[row] = status in DEAD_STATUSES
-        self.stopped[row] = status in STOPPED_STATUSES
-        self.guest[row] = status in GUEST_STATUSES
-        self.replaces[row] = ApplicationState.REPLACES in states
+        status = parse_status(text)
+        self.has_dead_status[slot] = status in DEAD_STATUSES
+        self.is_stopped[slot] = status in STOPPED_STATUSES
+        self.is_guest[slot] = status in GUEST_STATUSES
+        self.has_replaces[slot] = ApplicationState.REPLACES in states
         capabilities = states.get(ApplicationState.CAPABILITIES)
-        self.speaks_compact[row] = capabilities is not None and COMPACT in capabilities.value.split(",")
-        if value != status_before:
-            expire_ms = expire_ms_of(text, wall_ms / 1000) if status in GONE_STATUSES else NO_EXPIRY
-            self.incarnations += expire_ms != self.expire_ms[row]
-            self.expire_ms[row] = expire_ms
-        hidden = [value for value in states.values() if value.deleted or value.expires_at_ms]
-        self.hides_values[row] = bool(hidden) or ApplicationState.SIGNATURE in states
-        expiries = (value.expires_at_ms for value in hidden if value.expires_at_ms > wall_ms)
-        self.value_expiry_ms[row] = min(expiries, default=NO_EXPIRY)
+        self.supports_compact[slot] = capabilities is not None and COMPACT in capabilities.value.split(",")
+        if value != old_status:
+            expire_ms = parse_expiry_ms(text, wall_ms / 1000) if status in GONE_STATUSES else NO_EXPIRY
+            self.membership_version += expire_ms != self.expire_ms[slot]
+            self.expire_ms[slot] = expire_ms
+        hidden_values = [value for value in states.values() if value.deleted or value.expires_at_ms]
+        self.has_hidden_values[slot] = bool(hidden_values) or ApplicationState.SIGNATURE in states
+        expiries = (value.expires_at_ms for value in hidden_values if value.expires_at_ms > wall_ms)
+        self.value_expiry_ms[slot] = min(expiries, default=NO_EXPIRY)
 
-    def view(self, row: int, wall_ms: int) -> EndpointView:
-        """An immutable picture of a row, without values that are deleted or had expired at ``wall_ms``."""
-        states = self.states[row]
-        if self.hides_values[row]:
+    def get_view(self, slot: int, wall_ms: int) -> EndpointView:
+        """Return an immutable snapshot of a slot, omitting values that are deleted or expired as of ``wall_ms``."""
+        states = self.states[slot]
+        if self.has_hidden_values[slot]:
             states = {
                 key: v
                 for key, v in states.items()
                 if not (v.deleted or 0 < v.expires_at_ms <= wall_ms or key in PROOF_KEYS)
             }
         return EndpointView(
-            endpoint=self.endpoint(row),
-            generation=int(self.generation[row]),
-            heartbeat=int(self.heartbeat[row]),
-            states_version=int(self.states_version[row]),
-            interval_ms=int(self.interval_ms[row]),
-            liveness=LIVENESS[self.liveness[row]],
+            endpoint=self.get_endpoint(slot),
+            generation=int(self.generation[slot]),
+            heartbeat=int(self.heartbeat[slot]),
+            states_version=int(self.states_version[slot]),
+            interval_ms=int(self.interval_ms[slot]),
+            liveness=LIVENESS[self.liveness[slot]],
             states=States(states),
-            confirmed=bool(self.confirmed[row]),
+            confirmed=bool(self.is_confirmed[slot]),
         )
 
-    # -- what is told to others --------------------------------------------------------------------------------------
+    # -- outgoing messages -------------------------------------------------------------------------------------------
 
-    def digests(self, rows: Rows | None = None) -> DigestColumns:
-        """Digests of some rows; by default of all, without endpoints of which only the address is known."""
-        if rows is None:
-            rows, names = self.rows(), self._used_endpoints
-            heard_of = self.generation[rows] > 0
-            if heard_of.all():
-                return DigestColumns(names, self.generation[rows], self.heartbeat[rows], self.states_version[rows])
-            rows = rows[heard_of]
-        names = tuple(self.endpoint(row) for row in rows.tolist())
-        return DigestColumns(names, self.generation[rows], self.heartbeat[rows], self.states_version[rows])
+    def build_digests(self, slots: Slots | None = None) -> DigestColumns:
+        """Build digests for ``slots``, or by default for every endpoint whose generation is known."""
+        if slots is None:
+            slots, endpoints = self.used_slots(), self._cached_endpoints
+            has_generation = self.generation[slots] > 0
+            if has_generation.all():
+                return DigestColumns(
+                    endpoints, self.generation[slots], self.heartbeat[slots], self.states_version[slots]
+                )
+            slots = slots[has_generation]
+        endpoints = tuple(self.get_endpoint(slot) for slot in slots.tolist())
+        return DigestColumns(endpoints, self.generation[slots], self.heartbeat[slots], self.states_version[slots])
 
-    def endpoint_state(self, row: int, from_version: int) -> EndpointState:
-        """All application states of a row above ``from_version``, ordered by (version, key).
+    def build_state(self, slot: int, from_version: int) -> EndpointState:
+        """Return the application states of a slot that are newer than ``from_version``, sorted by version and key.
 
-        When the owner has dropped deletions above ``from_version``, a part could not say what was deleted. Then it is
-        the whole state, marked ``reset``.
+        If the owner has purged tombstones newer than ``from_version``, a delta cannot convey those deletions. The
+        result is then the full state, with ``reset`` set.
         """
-        reset = from_version < int(self.gc_version[row])
+        reset = from_version < int(self.gc_version[slot])
         start = 0 if reset else from_version
-        values = [(key, value) for key, value in self.states[row].items() if value.version > start]
+        values = [(key, value) for key, value in self.states[slot].items() if value.version > start]
         values.sort(key=lambda pair: (pair[1].version, pair[0]))
         return EndpointState(
-            endpoint=self.endpoint(row),
-            generation=int(self.generation[row]),
-            interval_ms=int(self.interval_ms[row]),
-            heartbeat=int(self.heartbeat[row]),
+            endpoint=self.get_endpoint(slot),
+            generation=int(self.generation[slot]),
+            interval_ms=int(self.interval_ms[slot]),
+            heartbeat=int(self.heartbeat[slot]),
             from_version=start,
-            states_version=int(self.states_version[row]),
+            states_version=int(self.states_version[slot]),
             values=tuple(values),
-            gc_version=int(self.gc_version[row]),
+            gc_version=int(self.gc_version[slot]),
             reset=reset,
         )
 
-    def endpoint_states(
-        self, wanted: list[tuple[int, int]], bytes_max: int = STATES_BYTES_MAX
+    def build_states(
+        self, requests: list[tuple[int, int]], bytes_max: int = STATES_BYTES_MAX
     ) -> tuple[tuple[EndpointState, ...], int]:
-        """States for (row, from_version) pairs that fit into one message, at least one; and how many did not fit.
+        """Build as many of the requested (slot, from_version) states as fit in one message, but at least one.
 
-        Those are not lost: the digests still differ, so the next exchange asks again.
+        Deferred states are not lost. The digests still differ, so the next exchange requests them again.
+
+        Returns:
+            The states that fit, and the number of states that were deferred.
         """
         states: list[EndpointState] = []
-        left_bytes = bytes_max
-        for row, from_version in wanted[: STATES_PER_MESSAGE_MAX - 1]:  # an answer may add a refusal
-            state = self.endpoint_state(row, from_version)
-            left_bytes -= _STATE_OVERHEAD_BYTES + len(state.endpoint)
+        remaining_bytes = bytes_max
+        for slot, from_version in requests[: STATES_PER_MESSAGE_MAX - 1]:  # An ACK may add one rejection notice.
+            state = self.build_state(slot, from_version)
+            remaining_bytes -= _STATE_OVERHEAD_BYTES + len(state.endpoint)
             for key, value in state.values:
-                left_bytes -= _VALUE_OVERHEAD_BYTES + len(key.encode()) + len(value.value.encode())
-            if left_bytes < 0 and states:
+                remaining_bytes -= _VALUE_OVERHEAD_BYTES + len(key.encode()) + len(value.value.encode())
+            if remaining_bytes < 0 and states:
                 break
             states.append(state)
-        return tuple(states), len(wanted) - len(states)
+        return tuple(states), len(requests) - len(states)
 
     # -- silence -----------------------------------------------------------------------------------------------------
 
     def silent_since(self) -> NDArray[np.float64]:
-        """Since when each row is silent, by its heartbeats alone; NEVER: there was no sign of life.
+        """Return the time at which each slot fell silent, or ``NEVER`` if it has sent no heartbeat or probe reply.
 
-        A heartbeat holds until the next one was due, or until it arrived when that was sooner.
+        A heartbeat counts as evidence of liveness until the next one was due or until it arrived, whichever is earlier.
         """
-        next_due = self.made_at + self.interval_ms / 1000
-        since: NDArray[np.float64] = np.maximum(np.minimum(next_due, self.heard_at), self.answered_at)
+        next_due = self.generated_at + self.interval_ms / 1000
+        since: NDArray[np.float64] = np.maximum(np.minimum(next_due, self.received_at), self.replied_at)
         return since

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from compact_pairs import exchange, first_syn, pair, roster, state, tell
+from compact_pairs import run_exchange, build_first_syn, make_pair, get_roster, make_state, push_states
 
 from gossiper import limits
 from gossiper.core.messages import GossipDigestAck, GossipDigestSyn
@@ -24,10 +24,10 @@ def rows(header: str) -> list[list[str]]:
 
 
 def test_the_example_is_what_two_nodes_say() -> None:
-    one, other = pair(4)
-    tell(one, [state(2, heartbeat=1002, values=[("x", "1")], tick=1001)])
-    tell(other, [state(3, heartbeat=1003)])
-    result = exchange(one, other)
+    one, other = make_pair(4)
+    push_states(one, [make_state(2, heartbeat=1002, values=[("x", "1")], tick=1001)])
+    push_states(other, [make_state(3, heartbeat=1003)])
+    result = run_exchange(one, other)
     assert result.kind == "compact"
     assert result.forms == ["sync", "ackc", "ack2"]
     example = DOCUMENT.partition("## An example")[2].partition("\n## ")[0]
@@ -40,13 +40,13 @@ def test_the_example_is_what_two_nodes_say() -> None:
     assert sizes is not None
     ack = re.search(r"The ACK has (\d+):", example)
     assert ack is not None
-    plain = first_syn(one, plain=True)
+    plain = build_first_syn(one, plain=True)
     assert [int(sizes[1]), int(ack[1])] == result.sizes[:2]
     assert int(sizes[2]) == len(codec.encode(plain))
     order = re.search(r"the roster is ((?:`[\d.]+`,?\s*)+)", example)
     assert order is not None
     names = [f"{name}:7000" for name in re.findall(r"`([\d.]+)`", order[1])]
-    assert names == [one.state.table.endpoint(int(row)) for row in roster(one).rows]
+    assert names == [one.state.table.get_endpoint(int(row)) for row in get_roster(one).slots]
 
 
 def test_every_field_of_a_syn_is_explained() -> None:
@@ -60,10 +60,10 @@ def test_every_field_of_a_syn_is_explained() -> None:
 @pytest.mark.parametrize("form", ["compact", "plain"])
 def test_ten_thousand_endpoints(form: str) -> None:
     """The sizes that the document names, and room for ten times as much."""
-    one, other = pair(10_000, ages=lambda number: 996 - number * 7 % 5 - number * 11 % 3)
-    tell(other, [state(number, heartbeat=999) for number in range(50)])
-    syn = None if form == "compact" else first_syn(one, plain=True)
-    result = exchange(one, other, syn=syn)
+    one, other = make_pair(10_000, ages=lambda number: 996 - number * 7 % 5 - number * 11 % 3)
+    push_states(other, [make_state(number, heartbeat=999) for number in range(50)])
+    syn = None if form == "compact" else build_first_syn(one, plain=True)
+    result = run_exchange(one, other, syn=syn)
     assert result.kind == form
     first, second = result.messages[:2]
     assert isinstance(first, GossipDigestSyn)

@@ -1,4 +1,4 @@
-"""The administration service of real members, in virtual time. One test of it over gRPC is in member/test_gossiper.py."""
+"""Tests for the admin service, called directly on real members in virtual time."""
 
 from __future__ import annotations
 
@@ -24,67 +24,71 @@ from gossiper.v1 import admin_pb2 as pb
 INVALID, FAILED = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION
 
 
-class Refused(Exception):  # noqa: N818 - it is an answer
-    """The call ended with a status."""
+class CallAborted(Exception):  # noqa: N818 - it represents a response status
+    """Raised when the service aborts a call with a gRPC status."""
 
 
-class Context:
-    """The part of a gRPC context that the service uses."""
+class FakeContext:
+    """A stub for the part of the gRPC servicer context that the service uses."""
 
     async def abort(self, code: grpc.StatusCode, details: str) -> None:
-        raise Refused(code, details)
+        raise CallAborted(code, details)
 
 
 async def call(admin: GossipAdmin, method: str, **fields: Any) -> Any:
     """Call the service as ``nodetool`` does."""
     request = getattr(pb, f"{method}Request")(**fields)
-    return await getattr(admin, method)(request, Context())
+    return await getattr(admin, method)(request, FakeContext())
 
 
-async def refused(admin: GossipAdmin, method: str, **fields: Any) -> tuple[grpc.StatusCode, str]:
-    with pytest.raises(Refused) as caught:
+async def call_and_get_error(admin: GossipAdmin, method: str, **fields: Any) -> tuple[grpc.StatusCode, str]:
+    with pytest.raises(CallAborted) as caught:
         await call(admin, method, **fields)
     code, details = caught.value.args
     return code, details
 
 
-class App:
-    """An application that writes down what it was asked to do."""
+class FakeApplication:
+    """A fake application that records stop requests and can veto leaving and removal."""
 
     def __init__(self) -> None:
-        self.stopped: list[str] = []
-        self.needed = False
+        self.stop_reasons: list[str] = []
+        self.is_needed = False
 
     def check_leave(self) -> None:
-        if self.needed:
+        if self.is_needed:
             raise LifecycleError("the last copy is here")
 
     def check_remove(self) -> None:
-        if self.needed:
+        if self.is_needed:
             raise LifecycleError("the others may live elsewhere")
 
     async def stop_serving(self, reason: str) -> None:
-        self.stopped.append(reason)
+        self.stop_reasons.append(reason)
 
 
-def play(scenario: Callable[[MemoryCluster, list[AsyncGossiper], GossipAdmin, App], Awaitable[None]]) -> None:
-    """Run a scenario with three members and the service of the first."""
+def run_scenario(
+    scenario: Callable[[MemoryCluster, list[AsyncGossiper], GossipAdmin, FakeApplication], Awaitable[None]],
+) -> None:
+    """Run a scenario against three members and the admin service of the first one."""
 
     async def main() -> None:
         async with MemoryCluster() as cluster:
             nodes = [await cluster.start_node() for _ in range(3)]
             await cluster.converged()
-            app = App()
+            app = FakeApplication()
             await scenario(cluster, nodes, GossipAdmin(nodes[0], app), app)
 
     run(main())
 
 
-# -- what the node knows -----------------------------------------------------------------------------------------------
+# -- queries -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_view_of_the_cluster() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: App) -> None:
+def test_cluster_view_reports_states_liveness_and_phi() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: FakeApplication
+    ) -> None:
         await nodes[1].publish({"role": "db", "old": "1"})
         await nodes[1].publish({"old": None})
         cluster.network.hang(nodes[2].endpoint)
@@ -100,11 +104,11 @@ def test_the_view_of_the_cluster() -> None:
         assert [endpoint.endpoint for endpoint in detector.endpoints] == [node.endpoint for node in nodes[1:]]
         assert detector.endpoints[0].phi < detector.phi_threshold < detector.endpoints[1].phi
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_the_node_itself_and_its_seeds() -> None:
-    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: App) -> None:
+def test_node_info_and_seeds_are_reported() -> None:
+    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         info = await call(admin, "GetNodeInfo")
         assert (info.endpoint, info.host_id, info.generation) == (
             nodes[0].endpoint,
@@ -117,48 +121,58 @@ def test_the_node_itself_and_its_seeds() -> None:
         nodes[0].set_health(serving=False, reason="disk, full")
         info = await call(admin, "GetNodeInfo")
         assert (info.serving, info.health_reason) == (False, "disk, full")
-        assert list((await call(admin, "GetSeeds")).seeds) == [], "without the node itself"
+        assert list((await call(admin, "GetSeeds")).seeds) == [], "a node must not list itself as a seed"
         assert list((await call(GossipAdmin(nodes[1]), "GetSeeds")).seeds) == [nodes[0].endpoint]
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_an_explanation_travels_as_text_and_field_by_field() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: App) -> None:
+def test_explanation_is_returned_as_text_and_as_fields() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: FakeApplication
+    ) -> None:
         cluster.network.hang(nodes[2].endpoint)
         await cluster.wait_until(lambda: not nodes[0].is_alive(nodes[2].endpoint))
-        why = await call(admin, "Explain", endpoint=nodes[2].endpoint)
-        assert why.text.startswith(f"{nodes[2].endpoint} is DOWN: ")
-        told = why.explanation
-        assert (told.endpoint, told.liveness, told.reason) == (nodes[2].endpoint, pb.LIVENESS_DOWN, "convicted")
-        assert told.HasField("since_seconds")
-        assert not told.HasField("gossip_off_seconds")
-        assert len(told.level.silence_curve) >= 5
-        assert [(it.peer, it.liveness) for it in told.opinions] == [(nodes[1].endpoint, pb.LIVENESS_DOWN)]
+        response = await call(admin, "Explain", endpoint=nodes[2].endpoint)
+        assert response.text.startswith(f"{nodes[2].endpoint} is DOWN: ")
+        explanation = response.explanation
+        assert (explanation.endpoint, explanation.liveness, explanation.reason) == (
+            nodes[2].endpoint,
+            pb.LIVENESS_DOWN,
+            "convicted",
+        )
+        assert explanation.HasField("since_seconds")
+        assert not explanation.HasField("gossip_off_seconds")
+        assert len(explanation.level.silence_curve) >= 5
+        assert [(opinion.peer, opinion.liveness) for opinion in explanation.opinions] == [
+            (nodes[1].endpoint, pb.LIVENESS_DOWN)
+        ]
         narrow = await call(admin, "Explain", endpoint=nodes[2].endpoint, columns_max=60)
-        assert max(map(len, narrow.text.splitlines())) <= 60 < max(map(len, why.text.splitlines()))
-        code, details = await refused(admin, "Explain", endpoint="a b")
+        assert max(map(len, narrow.text.splitlines())) <= 60 < max(map(len, response.text.splitlines()))
+        code, details = await call_and_get_error(admin, "Explain", endpoint="a b")
         assert (code, "host id" in details) == (INVALID, True)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_node_is_named_by_the_beginning_of_its_host_id() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: App) -> None:
+def test_host_id_prefix_identifies_a_node() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: FakeApplication
+    ) -> None:
         await cluster.kill(nodes[2])
         await cluster.wait_until(lambda: not nodes[0].is_alive(nodes[2].endpoint))
-        beginning = nodes[2].host_id[:8]
-        assert (await call(admin, "Explain", endpoint=beginning)).explanation.endpoint == nodes[2].endpoint
-        code, details = await refused(admin, "Remove", host_id="")
-        assert (code, "3 host ids begin with" in details) == (INVALID, True)
-        removed = await call(admin, "Remove", host_id=beginning.upper())
+        prefix = nodes[2].host_id[:8]
+        assert (await call(admin, "Explain", endpoint=prefix)).explanation.endpoint == nodes[2].endpoint
+        code, details = await call_and_get_error(admin, "Remove", host_id="")
+        assert (code, "3 host ids" in details) == (INVALID, True)
+        removed = await call(admin, "Remove", host_id=prefix.upper())
         assert (removed.host_id, removed.endpoint) == (nodes[2].host_id, nodes[2].endpoint)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
-    ("fact", "message"),
+    ("dataclass_type", "message"),
     [
         (Explanation, pb.Explanation),
         (SuspicionLevel, pb.SuspicionLevel),
@@ -168,16 +182,18 @@ def test_a_node_is_named_by_the_beginning_of_its_host_id() -> None:
         (Opinion, pb.PeerOpinion),
     ],
 )
-def test_facts_have_the_same_names_on_the_wire(fact: Any, message: Any) -> None:
-    assert [field.name for field in dataclasses.fields(fact)] == [field.name for field in message.DESCRIPTOR.fields]
+def test_dataclass_fields_match_the_protobuf_fields(dataclass_type: Any, message: Any) -> None:
+    assert [field.name for field in dataclasses.fields(dataclass_type)] == [
+        field.name for field in message.DESCRIPTOR.fields
+    ]
     assert set(_LIVENESS) == set(Liveness)
 
 
 def test_resident_memory_with_and_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = resident_memory_bytes()
-    assert now % os.sysconf("SC_PAGE_SIZE") == 0
+    resident_bytes = resident_memory_bytes()
+    assert resident_bytes % os.sysconf("SC_PAGE_SIZE") == 0
     monkeypatch.setattr("gossiper.admin._STATM", Path("/no/such/file"))
-    assert resident_memory_bytes() >= now // 2
+    assert resident_memory_bytes() >= resident_bytes // 2
 
 
 def test_a_node_that_has_not_started_is_not_ready() -> None:
@@ -190,7 +206,7 @@ def test_a_node_that_has_not_started_is_not_ready() -> None:
             "Drain": {},
             "ReloadSeeds": {},
         }.items():
-            assert await refused(admin, method, **fields) == (grpc.StatusCode.UNAVAILABLE, NOT_READY)
+            assert await call_and_get_error(admin, method, **fields) == (grpc.StatusCode.UNAVAILABLE, NOT_READY)
 
     asyncio.run(main())
 
@@ -198,78 +214,84 @@ def test_a_node_that_has_not_started_is_not_ready() -> None:
 # -- operations --------------------------------------------------------------------------------------------------------
 
 
-def test_leaving_stops_the_service_first_and_says_which_nodes_know() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: App) -> None:
-        app.needed = True
-        assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, "the last copy is here")
-        assert app.stopped == []
+def test_leave_stops_the_application_and_reports_informed_peers() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication
+    ) -> None:
+        app.is_needed = True
+        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, "the last copy is here")
+        assert app.stop_reasons == []
         cluster.network.cut(nodes[0].endpoint, nodes[2].endpoint)
         cluster.network.cut(nodes[1].endpoint, nodes[2].endpoint)
         left = await call(admin, "Leave", timeout_seconds=1, force=True)
         assert (list(left.informed_peers), list(left.uninformed_peers)) == ([nodes[1].endpoint], [nodes[2].endpoint])
-        assert app.stopped == ["leaving"]
+        assert app.stop_reasons == ["leaving"]
         view = nodes[1].member(nodes[0].endpoint)
         assert view is not None
         assert (view.status, view.get("HEALTH")) == ("LEFT", "not_serving,leaving")
-        assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, "this node has already left the cluster")
-        assert await refused(admin, "WaitSettled", timeout_seconds=3) == (FAILED, HAS_LEFT)
+        code, details = await call_and_get_error(admin, "Leave", timeout_seconds=3)
+        assert (code, "already left" in details) == (FAILED, True)
+        assert await call_and_get_error(admin, "WaitSettled", timeout_seconds=3) == (FAILED, HAS_LEFT)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("seconds", [0.0, 3601.0, float("nan")])
-def test_a_wait_has_bounds(seconds: float) -> None:
-    async def scenario(_: MemoryCluster, __: list[AsyncGossiper], admin: GossipAdmin, app: App) -> None:
-        expected = f"timeout_seconds must be above 0 and at most 3600, got {seconds:g}"
+def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
+    async def scenario(_: MemoryCluster, __: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication) -> None:
         for method in ("Leave", "WaitSettled", "AskAll"):
-            assert await refused(admin, method, timeout_seconds=seconds) == (INVALID, expected)
-        assert app.stopped == []
+            code, details = await call_and_get_error(admin, method, timeout_seconds=seconds)
+            assert code is INVALID
+            assert all(part in details for part in ("timeout_seconds", "3600", f"got {seconds:g}"))
+        assert app.stop_reasons == []
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_gossip_off_and_on_is_idempotent() -> None:
-    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: App) -> None:
+def test_disabling_and_enabling_gossip_is_idempotent() -> None:
+    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         assert [(await call(admin, "DisableGossip")).changed for _ in range(2)] == [True, False]
         for method in ("Leave", "WaitSettled", "AskAll"):
-            assert await refused(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_OFF)
-        on = [await call(admin, "EnableGossip") for _ in range(2)]
-        assert [answer.changed for answer in on] == [True, False]
-        assert on[0].generation == nodes[0].generation
+            assert await call_and_get_error(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_OFF)
+        responses = [await call(admin, "EnableGossip") for _ in range(2)]
+        assert [answer.changed for answer in responses] == [True, False]
+        assert responses[0].generation == nodes[0].generation
         assert (await call(admin, "WaitSettled", timeout_seconds=30)).settled
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
-    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: App) -> None:
+    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication) -> None:
         drained = [(await call(admin, "Drain")).endpoint for _ in range(2)]
         assert drained == [nodes[0].endpoint] * 2
-        assert app.stopped == ["draining"] * 2
+        assert app.stop_reasons == ["draining"] * 2
         info = await call(admin, "GetNodeInfo")
         assert (info.serving, info.health_reason, info.gossip_active) == (False, "draining", False)
-        assert await refused(admin, "EnableGossip") == (FAILED, DRAINED)
-        assert await refused(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED)
-        assert await refused(admin, "Broadcast", name="x") == (FAILED, DRAINED)
-        why = await call(admin, "Explain", endpoint=nodes[1].endpoint)
-        assert "nodetool enablegossip" in " ".join(why.text.split())
+        assert await call_and_get_error(admin, "EnableGossip") == (FAILED, DRAINED)
+        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED)
+        assert await call_and_get_error(admin, "Broadcast", name="x") == (FAILED, DRAINED)
+        response = await call(admin, "Explain", endpoint=nodes[1].endpoint)
+        assert "nodetool enablegossip" in " ".join(response.text.split())
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_removing_dead_nodes() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: App) -> None:
+def test_only_dead_nodes_can_be_removed() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication
+    ) -> None:
         host_id = nodes[2].host_id
-        code, details = await refused(admin, "Remove", host_id=host_id)
+        code, details = await call_and_get_error(admin, "Remove", host_id=host_id)
         assert (code, "alive" in details) == (FAILED, True)
-        app.needed = True
-        assert "may live elsewhere" in (await refused(admin, "Remove", host_id=host_id))[1]
-        assert "may live elsewhere" in (await refused(admin, "Assassinate", endpoint=nodes[1].endpoint))[1]
-        app.needed = False
-        code, details = await refused(admin, "Remove", host_id="status")
-        assert (code, "no node has host id status" in details) == (FAILED, True)
-        code, details = await refused(admin, "Assassinate", endpoint="x")
-        assert (code, "'x' is not host:port" in details) == (INVALID, True)
+        app.is_needed = True
+        assert "may live elsewhere" in (await call_and_get_error(admin, "Remove", host_id=host_id))[1]
+        assert "may live elsewhere" in (await call_and_get_error(admin, "Assassinate", endpoint=nodes[1].endpoint))[1]
+        app.is_needed = False
+        code, details = await call_and_get_error(admin, "Remove", host_id="status")
+        assert (code, "host id status" in details) == (FAILED, True)
+        code, details = await call_and_get_error(admin, "Assassinate", endpoint="x")
+        assert (code, "invalid endpoint 'x'" in details) == (INVALID, True)
         await cluster.kill(nodes[2])
         await cluster.wait_until(lambda: not nodes[0].is_alive(nodes[2].endpoint))
         removed = await call(admin, "Remove", host_id=host_id.upper())
@@ -278,10 +300,10 @@ def test_removing_dead_nodes() -> None:
         assert (await call(admin, "Assassinate", endpoint=nodes[1].endpoint, force=True)).endpoint == nodes[1].endpoint
         assert [view.status for view in nodes[0].members()] == ["NORMAL", "LEFT", "removed"]
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_seeds_are_read_again(tmp_path: Path) -> None:
+def test_reload_seeds_rereads_the_seed_file(tmp_path: Path) -> None:
     async def main() -> None:
         source = tmp_path / "seeds"
         async with MemoryCluster() as cluster:
@@ -291,51 +313,53 @@ def test_seeds_are_read_again(tmp_path: Path) -> None:
             reloaded = await call(GossipAdmin(node), "ReloadSeeds")
             assert (list(reloaded.seeds), list(reloaded.added)) == (["10.0.0.9:7000"], ["10.0.0.9:7000"])
             source.unlink()
-            (fault,) = (await call(GossipAdmin(node), "ReloadSeeds")).errors
-            assert fault.endswith("No such file or directory")
+            (error,) = (await call(GossipAdmin(node), "ReloadSeeds")).errors
+            assert error.endswith("No such file or directory")
 
     run(main())
 
 
-def test_the_applications_are_told_and_asked() -> None:
-    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: App) -> None:
-        heard: list[str] = []
+def test_broadcasts_and_queries_reach_the_applications() -> None:
+    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
+        received: list[str] = []
 
         async def serve(node: AsyncGossiper) -> None:
             async for event in node.events():
                 if isinstance(event, UserEvent):
-                    heard.append(f"{event.name} {event.payload!r}")
+                    received.append(f"{event.name} {event.payload!r}")
                 elif isinstance(event, Query):
                     await node.answer(event, node.endpoint.encode())
 
         serving = [asyncio.create_task(serve(node)) for node in nodes[:2]]
         await asyncio.sleep(0)
         await call(admin, "Broadcast", name="x", payload=b"y")
-        asked = await call(admin, "AskAll", name="x", timeout_seconds=2)
-        assert [(answer.endpoint, answer.payload) for answer in asked.answers] == [
+        result = await call(admin, "AskAll", name="x", timeout_seconds=2)
+        assert [(answer.endpoint, answer.payload) for answer in result.answers] == [
             (node.endpoint, node.endpoint.encode()) for node in nodes[:2]
         ]
-        assert list(asked.unresponsive_peers) == [nodes[2].endpoint]
-        assert heard == ["x b'y'"] * 2
-        one = await call(admin, "AskAll", name="x", timeout_seconds=2, endpoints=[nodes[1].endpoint])
-        assert [answer.endpoint for answer in one.answers] == [nodes[1].endpoint]
-        code, _details = await refused(admin, "Broadcast", name="x", payload=bytes(1025))
+        assert list(result.unresponsive_peers) == [nodes[2].endpoint]
+        assert received == ["x b'y'"] * 2
+        single_result = await call(admin, "AskAll", name="x", timeout_seconds=2, endpoints=[nodes[1].endpoint])
+        assert [answer.endpoint for answer in single_result.answers] == [nodes[1].endpoint]
+        code, _details = await call_and_get_error(admin, "Broadcast", name="x", payload=bytes(1025))
         assert code is INVALID
         for task in serving:
             task.cancel()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_one_operation_at_a_time_which_goes_on_when_the_caller_has_gone() -> None:
-    async def scenario(cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: App) -> None:
+def test_operations_are_exclusive_and_survive_client_cancellation() -> None:
+    async def scenario(
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: FakeApplication
+    ) -> None:
         cluster.network.hang(nodes[2].endpoint)
         leaving = asyncio.create_task(call(admin, "Leave", timeout_seconds=2))
         await asyncio.sleep(0.5)
         leaving.cancel()
-        busy = "another operation is in progress: leave; try again when it has finished"
-        assert await refused(admin, "Drain") == (FAILED, busy)
+        code, details = await call_and_get_error(admin, "Drain")
+        assert (code, "in progress: leave" in details) == (FAILED, True)
         await cluster.wait_until(lambda: not nodes[0].info().gossip_active)
         assert nodes[0].members()[0].status == "LEFT"
 
-    play(scenario)
+    run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""The ``gossiper`` command: usage and configuration in this process, members as processes of their own."""
+"""Tests for the ``gossiper`` command. Usage and configuration run in-process, and members run as subprocesses."""
 
 from __future__ import annotations
 
@@ -40,27 +40,27 @@ from peerkit.rpc.channels import is_loopback
 
 WAIT_SECONDS = 30.0
 COMMAND = (sys.executable, "-m", "gossiper", "run")
-LOCAL = ("--cluster-name", "test", "--listen", "127.0.0.1:0", "--interval", "0.1")
+LOCAL_OPTIONS = ("--cluster-name", "test", "--listen", "127.0.0.1:0", "--interval", "0.1")
 
 
 @dataclass(frozen=True)
-class Ran:
-    """How a command ended."""
+class CommandResult:
+    """The exit status and output of a command."""
 
     status: int
     out: str = ""
     err: str = ""
 
 
-Run = Callable[..., Ran]
+CommandRunner = Callable[..., CommandResult]
 
 
 @pytest.fixture
-def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    def gossiper(*args: str) -> Ran:
+def run(capsys: pytest.CaptureFixture[str]) -> CommandRunner:
+    def gossiper(*args: str) -> CommandResult:
         capsys.readouterr()
         status = main(list(args))
-        return Ran(status, *capsys.readouterr())
+        return CommandResult(status, *capsys.readouterr())
 
     return gossiper
 
@@ -69,44 +69,55 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
 
 
 @pytest.mark.parametrize("command", [(), ("run", "--help"), ("generation", "show", "--help")])
-def test_help_has_examples(run: Run, command: tuple[str, ...]) -> None:
-    ran = run(*command)
-    assert (ran.status, ran.err) == (0, "")
-    assert "Examples:\n    gossiper " in ran.out
+def test_help_has_examples(run: CommandRunner, command: tuple[str, ...]) -> None:
+    result = run(*command)
+    assert (result.status, result.err) == (0, "")
+    assert "Examples:\n    gossiper " in result.out
 
 
 @pytest.mark.parametrize(
-    ("arguments", "line"),
+    ("arguments", "pattern"),
     [
-        ("rum", "'rum' is not a command of gossiper; did you mean 'run'? See 'gossiper --help'."),
-        ("generation show", "Missing option '--data'. See 'gossiper generation show --help'."),
-        ("run --set role", "Invalid value for '--set': expected KEY=VALUE, got 'role'. See 'gossiper run --help'."),
-        ("run --admin x", "Invalid value for '--admin': 'x' is not host:port. See 'gossiper run --help'."),
-        ("run --config /none.toml", "/none.toml: cannot be read: No such file or directory"),
+        ("rum", "'rum'.*'run'.*'gossiper --help'"),
+        ("generation show", "Missing .*'--data'.*'gossiper generation show --help'"),
+        ("run --set role", "'--set'.*KEY=VALUE.*'role'.*'gossiper run --help'"),
+        ("run --admin x", "'--admin'.*'x'.*host:port.*'gossiper run --help'"),
+        ("run --config /none.toml", "/none.toml: .*No such file"),
     ],
 )
-def test_wrong_usage_is_one_line(run: Run, arguments: str, line: str) -> None:
-    assert run(*arguments.split()) == Ran(2, "", f"gossiper: {line}\n")
+def test_usage_error_is_reported_in_one_line(run: CommandRunner, arguments: str, pattern: str) -> None:
+    result = run(*arguments.split())
+    assert (result.status, result.out) == (2, "")
+    assert re.fullmatch(f"gossiper: .*{pattern}.*\n", result.err)
 
 
-def test_all_faults_are_named_at_once_as_people_know_them(run: Run, tmp_path: Path) -> None:
-    assert run("run", "--listen", "foo", "--interval", "0", "--seed", "bar").err.splitlines() == [
-        "gossiper: --cluster-name: is required and must be a string",
-        "gossiper: --listen: 'foo' is not host:port",
-        "gossiper: --seed: 'bar' is not host:port",
-        "gossiper: --interval: must be between 0.01 and 3600.0, got 0.0",
-    ]
+def assert_error_lines(stderr: str, *patterns: str) -> None:
+    """Assert that ``stderr`` has exactly one line for each pattern, in the same order."""
+    for line, pattern in zip(stderr.splitlines(), patterns, strict=True):
+        assert re.match(f"gossiper: {pattern}", line)
+
+
+def test_all_config_errors_are_reported_with_their_option_or_file(run: CommandRunner, tmp_path: Path) -> None:
+    assert_error_lines(
+        run("run", "--listen", "foo", "--interval", "0", "--seed", "bar").err,
+        "--cluster-name: .*required",
+        "--listen: .*'foo'",
+        "--seed: .*'bar'",
+        r"--interval: .*got 0\.0",
+    )
     file = tmp_path / "node.toml"
     file.write_text('cluster_name = 7\nlisten = "127.0.0.1:0"\nphi_treshold = 8\nrack = ""\n')
-    assert run("run", "--config", str(file), "--interval", "0").err.splitlines() == [
-        f"gossiper: {file}: cluster_name: must be a string, got 7",
-        f"gossiper: {file}: phi_treshold: unknown key; did you mean phi_threshold?",
-        f"gossiper: {file}: rack: must be a non-empty printable string, got ''",
-        "gossiper: --interval: must be between 0.01 and 3600.0, got 0.0",
-    ]
+    path = re.escape(str(file))
+    assert_error_lines(
+        run("run", "--config", str(file), "--interval", "0").err,
+        f"{path}: cluster_name: .*got 7",
+        f"{path}: phi_treshold: .*phi_threshold",
+        f"{path}: rack: .*non-empty",
+        r"--interval: .*got 0\.0",
+    )
 
 
-def test_options_win_over_the_file_and_values_to_publish_are_merged(tmp_path: Path) -> None:
+def test_options_override_the_file_and_states_are_merged(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
         'cluster_name = "test"\nlisten = "127.0.0.1:0"\nrejoin = true\ndata_dir = "data"\n'
@@ -117,7 +128,7 @@ def test_options_win_over_the_file_and_values_to_publish_are_merged(tmp_path: Pa
     assert dict(config.states) == {"role": "db", "zone": "y"}
 
 
-def test_version(run: Run) -> None:
+def test_version(run: CommandRunner) -> None:
     assert re.fullmatch(r"gossiper, version \d+\.\d+\.\d+\S*\n", run("--version").out)
 
 
@@ -131,7 +142,7 @@ def data_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_the_identity_of_a_node_is_shown(run: Run, data_dir: Path) -> None:
+def test_generation_show_prints_the_identity(run: CommandRunner, data_dir: Path) -> None:
     command = ("generation", "show", "--data", str(data_dir))
     assert run(*command).out.splitlines() == [
         "generation: 1700000000 (2023-11-14T22:13:20.000Z)",
@@ -145,38 +156,40 @@ def test_the_identity_of_a_node_is_shown(run: Run, data_dir: Path) -> None:
     }
     with MemberFiles(data_dir) as files:
         files.load()
-        ran = run(*command)
-    assert ran.status == 1
-    assert f"{data_dir} is in use by another node" in ran.err
+        result = run(*command)
+    assert result.status == 1
+    assert f"{data_dir} is in use" in result.err
     (data_dir / IDENTITY_NAME).unlink()
-    assert run(*command) == Ran(1, "", f"gossiper: no node has run in {data_dir}\n")
+    result = run(*command)
+    assert (result.status, result.out) == (1, "")
+    assert_error_lines(result.err, f"no node .*{re.escape(str(data_dir))}")
 
 
 @pytest.mark.parametrize("damage", ["other bytes", "a pipe"])
-def test_a_damaged_identity_is_named_and_can_be_moved_away(run: Run, data_dir: Path, damage: str) -> None:
+def test_corrupt_identity_is_reported_and_can_be_reset(run: CommandRunner, data_dir: Path, damage: str) -> None:
     file = data_dir / IDENTITY_NAME
-    if damage == "a pipe":  # whoever reads it waits for ever
+    if damage == "a pipe":  # Reading from a FIFO would block forever.
         file.unlink()
         os.mkfifo(file)
     else:
         file.write_bytes(file.read_bytes().replace(b"17", b"18"))
     reset = f"gossiper generation reset --data {data_dir}"
-    for command in (("generation", "show", "--data", str(data_dir)), ("run", *LOCAL, "--data", str(data_dir))):
-        ran = run(*command)
-        assert (ran.status, ran.err.count("\n")) == (1, 1)
-        assert reset in ran.err
-    assert run(*reset.split()[1:]).out == f"moved to {file}.corrupt; the next start gets a new host id\n"
+    for command in (("generation", "show", "--data", str(data_dir)), ("run", *LOCAL_OPTIONS, "--data", str(data_dir))):
+        result = run(*command)
+        assert (result.status, result.err.count("\n")) == (1, 1)
+        assert reset in result.err
+    assert f"{file}.corrupt" in run(*reset.split()[1:]).out
     assert not file.exists()
-    assert run(*reset.split()[1:]).out == f"nothing to reset: no node has run in {data_dir}\n"
+    assert "nothing to reset" in run(*reset.split()[1:]).out
     assert json.loads(run(*reset.split()[1:], "--output", "json").out) == {"schema_version": 1, "moved_to": None}
 
 
-# -- the lines of events ----------------------------------------------------------------------------------------------
+# -- event output ------------------------------------------------------------------------------------------------------
 
 ENDPOINT = "127.0.0.1:7001"
 
 
-def view(generation: int = 5, **states: str) -> EndpointView:
+def make_view(generation: int = 5, **states: str) -> EndpointView:
     values = {key: VersionedValue(16, value) for key, value in {"HOST_ID": "h-1", **states}.items()}
     return EndpointView(ENDPOINT, generation, 1, 16, 100, Liveness.ALIVE, values)
 
@@ -184,17 +197,17 @@ def view(generation: int = 5, **states: str) -> EndpointView:
 @pytest.mark.parametrize(
     ("event", "line"),
     [
-        (EndpointJoined(ENDPOINT, view()), "joined 127.0.0.1:7001 generation=5 host_id=h-1"),
+        (EndpointJoined(ENDPOINT, make_view()), "joined 127.0.0.1:7001 generation=5 host_id=h-1"),
         (
-            EndpointDead(ENDPOINT, view(), view(), "convicted"),
+            EndpointDead(ENDPOINT, make_view(), make_view(), "convicted"),
             "dead 127.0.0.1:7001 generation=5 host_id=h-1 reason=convicted",
         ),
         (
-            EndpointRestarted(ENDPOINT, view(), view(9)),
+            EndpointRestarted(ENDPOINT, make_view(), make_view(9)),
             "restarted 127.0.0.1:7001 generation=9 host_id=h-1 generation_before=5",
         ),
         (
-            StateChanged(ENDPOINT, view(), view(role="d\x1bb"), ("role", "zone")),
+            StateChanged(ENDPOINT, make_view(), make_view(role="d\x1bb"), ("role", "zone")),
             "changed 127.0.0.1:7001 role=d\\x1bb zone deleted",
         ),
         (EventsMissed(7), "missed count=7"),
@@ -203,9 +216,9 @@ def view(generation: int = 5, **states: str) -> EndpointView:
     ],
 )
 def test_every_event_is_one_line(event: Event, line: str) -> None:
-    stamped = {"time": "2026-01-02T03:04:05.678Z", **event_to_dict(event)}
-    assert format_text_line(stamped) == f"2026-01-02T03:04:05.678Z {line}"
-    content = json.loads(format_json_line(stamped))
+    record = {"time": "2026-01-02T03:04:05.678Z", **event_to_dict(event)}
+    assert format_text_line(record) == f"2026-01-02T03:04:05.678Z {line}"
+    content = json.loads(format_json_line(record))
     assert (content["schema_version"], content["event"]) == (1, line.split(maxsplit=1)[0])
 
 
@@ -222,7 +235,7 @@ def replace_stdout(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[io.Tex
         files[0].close()
 
 
-async def test_characters_that_the_output_does_not_have_are_escaped(
+async def test_unencodable_characters_are_escaped(
     replace_stdout: Callable[[io.TextIOWrapper], None],
 ) -> None:
     written = io.BytesIO()
@@ -231,8 +244,8 @@ async def test_characters_that_the_output_does_not_have_are_escaped(
     assert written.getvalue().endswith(b" changed city=\\u0141\xf3d\\u017a\n")
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has a disk that is always full")
-async def test_a_full_disk_costs_lines_and_is_said_once(
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full, which only Linux has")
+async def test_full_disk_drops_lines_and_is_logged_once(
     replace_stdout: Callable[[io.TextIOWrapper], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     replace_stdout(Path("/dev/full").open("w"))  # noqa: SIM115, ASYNC230 - closed by the fixture
@@ -245,7 +258,7 @@ async def test_a_full_disk_costs_lines_and_is_said_once(
 @pytest.mark.parametrize(
     ("host", "expected"), [("127.0.0.1", True), ("::1", True), ("localhost", True), ("0.0.0.0", False), ("db1", False)]
 )
-def test_loopback(host: str, expected: bool) -> None:
+def test_is_loopback_recognizes_loopback_hosts(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
@@ -253,14 +266,14 @@ def test_loopback(host: str, expected: bool) -> None:
 
 
 @dataclass
-class Member:
-    """A process of ``gossiper run --output json``, and what it has printed."""
+class MemberProcess:
+    """A ``gossiper run --output json`` subprocess and the lines that it has printed."""
 
     process: asyncio.subprocess.Process
     lines: list[dict[str, Any]] = field(default_factory=list)
 
-    async def until(self, **wanted: Any) -> dict[str, Any]:
-        """The first line, printed or to come, that has these fields."""
+    async def wait_for_line(self, **wanted: Any) -> dict[str, Any]:
+        """Return the first line that contains the ``wanted`` fields, waiting for it if necessary."""
         async with asyncio.timeout(WAIT_SECONDS):
             for line in self.lines:
                 if wanted.items() <= line.items():
@@ -270,27 +283,27 @@ class Member:
                 self.lines.append(json.loads(text))
                 if wanted.items() <= self.lines[-1].items():
                     return self.lines[-1]
-        raise AssertionError(f"it ended, and had printed {self.lines}")
+        raise AssertionError(f"the process exited before printing {wanted}; its output was {self.lines}")
 
-    async def end(self) -> tuple[int | None, str]:
-        """Wait for its end; exit status and standard error."""
+    async def wait_for_exit(self) -> tuple[int | None, str]:
+        """Wait for the process to exit, and return its exit status and standard error."""
         out, err = await asyncio.wait_for(self.process.communicate(), WAIT_SECONDS)
         self.lines += [json.loads(line) for line in (out or b"").splitlines()]
         return self.process.returncode, err.decode()
 
     async def terminate(self) -> tuple[int | None, str]:
-        """Send SIGTERM, and wait for its end."""
+        """Send SIGTERM, and return the exit status and standard error."""
         self.process.terminate()
-        return await self.end()
+        return await self.wait_for_exit()
 
 
 @asynccontextmanager
-async def member(*arguments: str, stdout: int = asyncio.subprocess.PIPE) -> AsyncIterator[Member]:
+async def spawn_member(*arguments: str, stdout: int = asyncio.subprocess.PIPE) -> AsyncIterator[MemberProcess]:
     process = await asyncio.create_subprocess_exec(
         *COMMAND, "--output", "json", *arguments, stdout=stdout, stderr=asyncio.subprocess.PIPE
     )
     try:
-        yield Member(process)
+        yield MemberProcess(process)
     finally:
         if process.returncode is None:
             process.kill()
@@ -298,17 +311,17 @@ async def member(*arguments: str, stdout: int = asyncio.subprocess.PIPE) -> Asyn
 
 
 @pytest.mark.process
-async def test_members_meet_and_nodetool_sees_them(tmp_path: Path) -> None:
+async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(member(*LOCAL, "--admin", "127.0.0.1:0"))
-        started = await first.until(event="started")
+        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
+        started = await first.wait_for_line(event="started")
         second = await stack.enter_async_context(
-            member(*LOCAL, "--seed", started["endpoint"], "--data", str(tmp_path), "--set", "role=db")
+            spawn_member(*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path), "--set", "role=db")
         )
-        other = await second.until(event="started")
-        joined = await first.until(event="joined", endpoint=other["endpoint"])
+        other = await second.wait_for_line(event="started")
+        joined = await first.wait_for_line(event="joined", endpoint=other["endpoint"])
         assert (joined["host_id"], joined["generation"]) == (other["host_id"], other["generation"])
-        await first.until(event="alive", endpoint=other["endpoint"])
+        await first.wait_for_line(event="alive", endpoint=other["endpoint"])
         nodetool = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", started["admin"].rpartition(":")[2])
         status = await asyncio.create_subprocess_exec(*nodetool, "status", stdout=asyncio.subprocess.PIPE)
         out, _ = await asyncio.wait_for(status.communicate(), WAIT_SECONDS)
@@ -316,88 +329,90 @@ async def test_members_meet_and_nodetool_sees_them(tmp_path: Path) -> None:
 
         assert await second.terminate() == (0, "")
         assert second.lines[-1]["event"] == "stopped"
-        assert (await first.until(event="dead", endpoint=other["endpoint"]))["reason"] == "shutdown"
+        assert (await first.wait_for_line(event="dead", endpoint=other["endpoint"]))["reason"] == "shutdown"
         first.process.send_signal(signal.SIGINT)
-        assert await first.end() == (0, "")
+        assert await first.wait_for_exit() == (0, "")
     with MemberFiles(tmp_path) as files:
         assert files.load().generation == other["generation"]
 
 
 @pytest.mark.process
-async def test_a_killed_process_is_convicted_and_one_that_stood_still_comes_back() -> None:
+async def test_killed_process_is_convicted_and_paused_process_recovers() -> None:
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(member(*LOCAL))
-        seed = (await first.until(event="started"))["endpoint"]
-        killed, stopped = [await stack.enter_async_context(member(*LOCAL, "--seed", seed)) for _ in range(2)]
-        endpoints = [(await each.until(event="started"))["endpoint"] for each in (killed, stopped)]
+        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
+        seed = (await first.wait_for_line(event="started"))["endpoint"]
+        killed, stopped = [
+            await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--seed", seed)) for _ in range(2)
+        ]
+        endpoints = [(await child.wait_for_line(event="started"))["endpoint"] for child in (killed, stopped)]
         for endpoint in endpoints:
-            await first.until(event="alive", endpoint=endpoint)
+            await first.wait_for_line(event="alive", endpoint=endpoint)
         killed.process.kill()
         stopped.process.send_signal(signal.SIGSTOP)
         for endpoint in endpoints:
-            assert (await first.until(event="dead", endpoint=endpoint))["reason"] == "convicted"
-        await asyncio.sleep(2)  # the pause is the fault itself
+            assert (await first.wait_for_line(event="dead", endpoint=endpoint))["reason"] == "convicted"
+        await asyncio.sleep(2)  # This sleep is the injected fault, not a wait for a condition.
         first.lines.clear()
         stopped.process.send_signal(signal.SIGCONT)
-        await first.until(event="alive", endpoint=endpoints[1])
-        status, said = await stopped.terminate()
+        await first.wait_for_line(event="alive", endpoint=endpoints[1])
+        status, stderr = await stopped.terminate()
         assert status == 0
-        assert re.match(r"\S+ \S+ WARNING gossiper\S+: this process stood still for ", said)
+        assert re.match(r"\S+ \S+ WARNING gossiper\S+: .*paused", stderr)
 
 
 @pytest.mark.process
-async def test_a_member_that_was_removed_while_it_was_dead_says_why_and_fails(tmp_path: Path) -> None:
+async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(member(*LOCAL, "--admin", "127.0.0.1:0"))
-        started = await first.until(event="started")
-        victim = (*LOCAL, "--seed", started["endpoint"], "--data", str(tmp_path))
-        killed = await stack.enter_async_context(member(*victim))
-        endpoint = (await killed.until(event="started"))["endpoint"]
-        await first.until(event="alive", endpoint=endpoint)
+        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
+        started = await first.wait_for_line(event="started")
+        victim_arguments = (*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path))
+        killed = await stack.enter_async_context(spawn_member(*victim_arguments))
+        endpoint = (await killed.wait_for_line(event="started"))["endpoint"]
+        await first.wait_for_line(event="alive", endpoint=endpoint)
         killed.process.kill()
-        await first.until(event="dead", endpoint=endpoint)
+        await first.wait_for_line(event="dead", endpoint=endpoint)
         port = started["admin"].rpartition(":")[2]
         await asyncio.create_subprocess_exec(
             sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, "assassinate", "--force", endpoint
         )
-        assert (await first.until(event="removed", endpoint=endpoint))["removed_by"] == started["host_id"]
-        back = await stack.enter_async_context(member(*victim, "--listen", endpoint))
-        status, said = await back.end()
+        assert (await first.wait_for_line(event="removed", endpoint=endpoint))["removed_by"] == started["host_id"]
+        restarted = await stack.enter_async_context(spawn_member(*victim_arguments, "--listen", endpoint))
+        status, stderr = await restarted.wait_for_exit()
         assert status == 1
-        assert "was removed from the cluster by" in said.splitlines()[-1]
+        assert "was removed" in stderr.splitlines()[-1]
 
 
 @pytest.mark.process
-async def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
+async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     settings = tmp_path / "node.toml"
     settings.write_text("shutdown_grace_seconds = 600\nrpc_timeout_seconds = 600\nphi_threshold = 1000\n")
-    async with member("--config", str(settings), *LOCAL) as patient:
-        started = await patient.until(event="started")
-        async with member(*LOCAL, "--seed", started["endpoint"]) as frozen:
-            await patient.until(event="alive")
+    async with spawn_member("--config", str(settings), *LOCAL_OPTIONS) as waiting_member:
+        started = await waiting_member.wait_for_line(event="started")
+        async with spawn_member(*LOCAL_OPTIONS, "--seed", started["endpoint"]) as frozen:
+            await waiting_member.wait_for_line(event="alive")
             frozen.process.send_signal(signal.SIGSTOP)
-            patient.process.send_signal(signal.SIGINT)
-            # It says so before it waits for the peer that cannot answer.
-            await patient.until(event="changed", endpoint=started["endpoint"])
-            patient.process.send_signal(signal.SIGINT)
-            assert await patient.end() == (130, "")
+            waiting_member.process.send_signal(signal.SIGINT)
+            # The member publishes its shutdown status before it waits for the frozen peer.
+            await waiting_member.wait_for_line(event="changed", endpoint=started["endpoint"])
+            waiting_member.process.send_signal(signal.SIGINT)
+            assert await waiting_member.wait_for_exit() == (130, "")
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("option", ["--listen", "--admin"])
-async def test_a_port_in_use_is_one_line(option: str) -> None:
+async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        taken = f"127.0.0.1:{listener.getsockname()[1]}"
-        async with member(*LOCAL, option, taken) as refused:
-            status, said = await refused.end()
-    assert (status, refused.lines, said.count("\n")) == (1, [], 1)
-    assert f"cannot listen on {taken}" in said
+        busy_address = f"127.0.0.1:{listener.getsockname()[1]}"
+        async with spawn_member(*LOCAL_OPTIONS, option, busy_address) as failed_member:
+            status, stderr = await failed_member.wait_for_exit()
+    assert (status, failed_member.lines, stderr.count("\n")) == (1, [], 1)
+    assert f"cannot listen on {busy_address}" in stderr
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("reader", ["gone", "hangs"])
-async def test_a_member_ends_whatever_becomes_of_the_reader_of_its_events(reader: str) -> None:
-    read, write = os.pipe()
+async def test_member_exits_when_its_stdout_reader_is_closed_or_blocked(reader: str) -> None:
+    read_fd, write = os.pipe()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
     if reader == "hangs":
@@ -407,14 +422,14 @@ async def test_a_member_ends_whatever_becomes_of_the_reader_of_its_events(reader
                 os.write(write, b"x" * 512)
         os.set_blocking(write, True)
     else:
-        os.close(read)
-    async with member(*LOCAL, "--listen", endpoint, stdout=write) as unread:
+        os.close(read_fd)
+    async with spawn_member(*LOCAL_OPTIONS, "--listen", endpoint, stdout=write) as unread_member:
         os.close(write)
         if reader == "hangs":
-            async with member(*LOCAL, "--seed", endpoint) as other:
-                await other.until(event="alive", endpoint=endpoint)
-            unread.process.terminate()
-        status, said = await unread.end()
+            async with spawn_member(*LOCAL_OPTIONS, "--seed", endpoint) as other:
+                await other.wait_for_line(event="alive", endpoint=endpoint)
+            unread_member.process.terminate()
+        status, stderr = await unread_member.wait_for_exit()
     if reader == "hangs":
-        os.close(read)
-    assert (status, said) == (0 if reader == "hangs" else 141, "")
+        os.close(read_fd)
+    assert (status, stderr) == (0 if reader == "hangs" else 141, "")

@@ -80,12 +80,12 @@ def _behind(engines: list[GossipEngine], wanted: dict[str, tuple[int, int]]) -> 
     for engine in engines:
         table, observer = engine.state.table, engine.config.endpoint
         for endpoint, mark in wanted.items():
-            row = table.row(endpoint)
-            known = (0, 0) if row is None else (int(table.generation[row]), int(table.states_version[row]))
-            if row is None or known < mark:
+            slot = table.find_slot(endpoint)
+            known = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
+            if slot is None or known < mark:
                 yield "core_unknown", f"{observer} knows {known} of {endpoint}, not {mark}"
-            elif endpoint != observer and table.liveness[row] != LivenessCode.ALIVE:
-                yield "core_not_alive", f"{observer} holds {endpoint} {LIVENESS[table.liveness[row]]}"
+            elif endpoint != observer and table.liveness[slot] != LivenessCode.ALIVE:
+                yield "core_not_alive", f"{observer} holds {endpoint} {LIVENESS[table.liveness[slot]]}"
 
 
 def _unequal(engines: list[GossipEngine]) -> Iterator[Difference]:
@@ -102,18 +102,18 @@ def _view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versioned
     """Generation, version and values of each endpoint, without deletions: an engine may keep them for longer."""
     table = engine.state.table
     return {
-        table.endpoint(row): (
-            int(table.generation[row]),
-            int(table.states_version[row]),
+        table.get_endpoint(slot): (
+            int(table.generation[slot]),
+            int(table.states_version[slot]),
             {
                 key: value
-                for key, value in table.states[row].items()
+                for key, value in table.states[slot].items()
                 # Of a member that is gone for good, a restart keeps little.
-                if not value.deleted and (table.expire_ms[row] == NO_EXPIRY or key == ApplicationState.STATUS)
+                if not value.deleted and (table.expire_ms[slot] == NO_EXPIRY or key == ApplicationState.STATUS)
             },
         )
-        for row in table.rows().tolist()
-        if table.generation[row]
+        for slot in table.used_slots().tolist()
+        if table.generation[slot]
     }
 
 
@@ -121,7 +121,7 @@ def _silent_but_alive(world: World, engines: list[GossipEngine]) -> Iterator[Dif
     """Whom a core node holds alive although nothing runs there."""
     running = {machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused}
     for engine in engines:
-        for row in engine.state.live_rows().tolist():
-            endpoint = engine.state.table.endpoint(row)
+        for slot in engine.state.live_slots().tolist():
+            endpoint = engine.state.table.get_endpoint(slot)
             if endpoint not in running:
                 yield "silent_but_alive", f"{engine.config.endpoint} holds {endpoint} alive"

@@ -258,8 +258,8 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     if machine.node is None or machine.paused or observer is None or observer.engine.stopped:
         return
     state = observer.engine.state
-    state.drop_deletions(int(state.table.states_version[state.local_row]))
-    observer.own_row_changed()
+    state.purge_tombstones(int(state.table.states_version[state.local_slot]))
+    observer.own_slot_changed()
 
 
 async def disable(world: World, machine: Machine, _rng: Random, seconds: float) -> None:

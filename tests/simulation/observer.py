@@ -13,9 +13,8 @@ from dataclasses import dataclass, field
 from typing import Final
 from unittest.mock import patch
 
-from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, status_of
+from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, parse_status
 from gossiper.core.effects import (
-    Answer,
     AssassinateRequested,
     Count,
     Effect,
@@ -29,6 +28,7 @@ from gossiper.core.effects import (
     RoundDue,
     Send,
     SendFailed,
+    SendReply,
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointDead, EndpointForgotten, EndpointReplaced, Event
@@ -116,19 +116,19 @@ class Observer:
         self._own: tuple[int, int, object] = (0, 0, None)
         if owners.of(self._name, engine.generation) is not None:
             raise Violation("generation_reused", f"{self._name} begins generation {engine.generation} again")
-        self.own_row_changed()
+        self.own_slot_changed()
 
     def check(self, event: EngineEvent, effects: list[Effect], now: Now) -> None:
         """Compare what the node holds now with what it held, and with what the owners said."""
         self._check_effects(event, effects)
-        self._check_own_row(event, now)
+        self._check_own_slot(event, now)
         if type(event) is RoundDue:
             if now.monotonic - self._last_round > PAUSE_SECONDS:
                 self._distrust_until = now.monotonic + PAUSE_SECONDS
             self._last_round = now.monotonic
         table = self._table
         columns = (
-            table.used.tobytes(),
+            table.in_use.tobytes(),
             table.generation.tobytes(),
             table.heartbeat.tobytes(),
             table.states_version.tobytes(),
@@ -138,11 +138,15 @@ class Observer:
         if columns != self._columns or told:
             self._columns = columns
             self._note_burials(told)
-            known = {table.endpoint(row): row for row in table.rows().tolist() if row != self.engine.state.local_row}
+            known = {
+                table.get_endpoint(slot): slot
+                for slot in table.used_slots().tolist()
+                if slot != self.engine.state.local_slot
+            }
             for endpoint in self._held.keys() - known.keys():
                 del self._held[endpoint]
-            for endpoint, row in known.items():
-                self._check_row(endpoint, row, event, told, now)
+            for endpoint, slot in known.items():
+                self._check_slot(endpoint, slot, event, told, now)
         if isinstance(event, ReplyReceived) and isinstance(event.reply, EchoReply):
             held = self._held.get(event.peer)
             if held is not None and held.generation == event.reply.sender.generation:
@@ -155,7 +159,7 @@ class Observer:
             self._publishes[event.ticket] = event
         if isinstance(event, SendFailed) and event.reason not in FAILURES_EXPECTED:
             raise Violation("honest_message_refused", f"{event.peer} to {self._name}: {event.reason}")
-        if sum(type(effect) is Answer for effect in effects) != isinstance(event, RequestReceived):
+        if sum(type(effect) is SendReply for effect in effects) != isinstance(event, RequestReceived):
             raise Violation("one_answer", f"{self._name} to {type(event).__name__}")
         published: dict[int, dict[str, str | None]] = {}
         for effect in effects:
@@ -174,7 +178,7 @@ class Observer:
     def _check_published(self, version: int, values: Mapping[str, str | None]) -> None:
         """Check that the node holds the values that it has acknowledged."""
         for key, text in values.items():
-            value = self._table.states[self.engine.state.local_row].get(key)
+            value = self._table.states[self.engine.state.local_slot].get(key)
             expected = (text or "", text is None)
             if value is None or value.version < version:
                 raise Violation("publish_lost", f"{self._name} {key} is {_told(value)}, not {text!r}")
@@ -183,26 +187,26 @@ class Observer:
 
     # -- the own row -------------------------------------------------------------------------------------------------
 
-    def _check_own_row(self, event: EngineEvent, now: Now) -> None:
-        row = self.engine.state.local_row
+    def _check_own_slot(self, event: EngineEvent, now: Now) -> None:
+        slot = self.engine.state.local_slot
         generation, version, states = self._own
-        changed = self._table.states[row] is not states or self._table.states_version[row] != version
-        if changed or self._table.generation[row] != generation:
+        changed = self._table.states[slot] is not states or self._table.states_version[slot] != version
+        if changed or self._table.generation[slot] != generation:
             if isinstance(event, RequestReceived | ReplyReceived | SendFailed):
                 raise Violation("only_the_owner_writes", f"{self._name}: {type(event).__name__} changed its own row")
-            self.own_row_changed()
-        truth, heartbeat = self._owners.of(self._name, self._own[0]), int(self._table.heartbeat[row])
+            self.own_slot_changed()
+        truth, heartbeat = self._owners.of(self._name, self._own[0]), int(self._table.heartbeat[slot])
         if truth is None or heartbeat < truth.heartbeat:
             raise Violation("owner_went_back", f"{self._name}: heartbeat {heartbeat}")
         truth.beat(heartbeat, now)
 
-    def own_row_changed(self) -> None:
+    def own_slot_changed(self) -> None:
         """The owner has changed its own row."""
-        table, row = self._table, self.engine.state.local_row
-        generation, version, states = int(table.generation[row]), int(table.states_version[row]), table.states[row]
+        table, slot = self._table, self.engine.state.local_slot
+        generation, version, states = int(table.generation[slot]), int(table.states_version[slot]), table.states[slot]
         if generation < self._own[0]:
             raise Violation("generation_went_back", f"{self._name} of itself: {generation}")
-        heartbeat, gc_version = int(table.heartbeat[row]), int(table.gc_version[row])
+        heartbeat, gc_version = int(table.heartbeat[slot]), int(table.gc_version[slot])
         self._owners.wrote(self._name, generation, heartbeat, version, gc_version, states)
         self._own = generation, version, states
 
@@ -216,9 +220,9 @@ class Observer:
             if isinstance(event, EndpointReplaced | EndpointForgotten) and (replaced or expired):
                 self._buried[event.old.endpoint] = event.old.generation
 
-    def _check_row(self, endpoint: str, row: int, event: EngineEvent, told: list[Event], now: Now) -> None:
+    def _check_slot(self, endpoint: str, slot: int, event: EngineEvent, told: list[Event], now: Now) -> None:
         table = self._table
-        generation, liveness = int(table.generation[row]), int(table.liveness[row])
+        generation, liveness = int(table.generation[slot]), int(table.liveness[slot])
         if not generation:  # remembered from an earlier run: nothing is known of it
             if liveness == LivenessCode.ALIVE:
                 raise Violation("saved_endpoint_lives", f"{self._name}: {endpoint}")
@@ -231,14 +235,14 @@ class Observer:
             if generation < self._greatest.get(endpoint, 0):
                 raise Violation("generation_went_back", f"{where}, after {self._greatest[endpoint]}")
             if isinstance(event, RemoveRequested | AssassinateRequested):
-                self._owners.removed(endpoint, generation, int(table.heartbeat[row]), table.states[row])
+                self._owners.removed(endpoint, generation, int(table.heartbeat[slot]), table.states[slot])
             self._greatest[endpoint] = generation
             held = self._held[endpoint] = Held(generation)
         truth = self._owners.of(endpoint, generation)
         if truth is None:
             raise Violation("generation_invented", where)
-        self._check_heartbeat(held, int(table.heartbeat[row]), truth, where)
-        self._check_states(row, held, truth, where)
+        self._check_heartbeat(held, int(table.heartbeat[slot]), truth, where)
+        self._check_states(slot, held, truth, where)
         if liveness != held.liveness:
             self._check_liveness(endpoint, held, liveness, event, told, now, where)
             held.liveness = liveness
@@ -255,10 +259,10 @@ class Observer:
         held.heartbeat = heartbeat
         held.lived_at = max(held.lived_at, truth.made_at.get(heartbeat, -math.inf))
 
-    def _check_states(self, row: int, held: Held, truth: Generation, where: str) -> None:
+    def _check_states(self, slot: int, held: Held, truth: Generation, where: str) -> None:
         """Up to states_version every value is the owner's latest, and beyond it each is one of the owner's."""
         table = self._table
-        version, states = int(table.states_version[row]), table.states[row]
+        version, states = int(table.states_version[slot]), table.states[slot]
         if version == held.states_version and states is held.states:
             return
         if version < held.states_version:
@@ -276,7 +280,7 @@ class Observer:
             if old is not None and value.version < old.version:
                 raise Violation("version_went_back", f"{where}: {key} from {_told(old)} to {_told(value)}")
         status = states.get(ApplicationState.STATUS)
-        word = "" if status is None or status.deleted else status_of(status.value)
+        word = "" if status is None or status.deleted else parse_status(status.value)
         # Of a member that is gone for good, a restart keeps only what it takes to refuse it.
         for key in GONE_KEYS if word in GONE_STATUSES else truth.written:
             latest, value_or_none = truth.value_at(key, version), states.get(key)

@@ -231,7 +231,7 @@ GOSSIP = (
         Removal(
             LocalEndpoint,
             "next_version",
-            ("return last + 1 if (last + 1) % COUNTERS_PER_TICK else None", "return last + 1"),
+            ("return last_version + 1 if (last_version + 1) % COUNTERS_PER_TICK else None", "return last_version + 1"),
         ),
     ),
     Planted(

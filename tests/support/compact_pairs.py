@@ -1,4 +1,4 @@
-"""Two engines with what somebody told them, and exchanges between them through real bytes, leg by leg."""
+"""Helpers that build pairs of engines with preloaded state and run digest exchanges through the real codec."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from random import Random
 
-from gossiper.core.effects import Answer, Count, ReplyReceived, RequestReceived, RoundDue, Send
+from gossiper.core.effects import Count, ReplyReceived, RequestReceived, RoundDue, Send, SendReply
 from gossiper.core.engine import CAPABILITIES, EngineConfig, GossipEngine
-from gossiper.core.exchange.roster import Roster, cut_of
+from gossiper.core.exchange.roster import Roster, compute_cut
 from gossiper.core.messages import (
     EndpointState,
     GossipDigestAck,
@@ -26,23 +26,23 @@ MONOTONIC = 10_000_000.0
 NOW = Now(MONOTONIC, WALL)
 AS_OF_MS = round(WALL * 1000)
 A, B = "10.0.0.1:7000", "10.0.0.2:7000"
-CUT_MS = cut_of(AS_OF_MS, 1000)
+CUT_MS = compute_cut(AS_OF_MS, 1000)
 
 
-def name(number: int) -> str:
+def make_endpoint(number: int) -> str:
     return f"10.1.{number // 250}.{number % 250 + 1}:7000"
 
 
-def host_id(number: int) -> str:
+def make_host_id(number: int) -> str:
     return f"22222222-8b86-4d01-b42d-{number:012}"
 
 
-def at(seconds: float) -> Now:
-    """So many seconds after NOW."""
+def time_after(seconds: float) -> Now:
+    """Return the time ``seconds`` after ``NOW``."""
     return Now(MONOTONIC + seconds, WALL + seconds)
 
 
-def engine(
+def make_engine(
     endpoint: str,
     *,
     age_seconds: int = 1000,
@@ -50,9 +50,9 @@ def engine(
     interval_ms: int = 1000,
     wall_offset_seconds: float = 0.0,
 ) -> GossipEngine:
-    """A node that began so long before NOW, by a clock that is off by so much."""
+    """Build an engine that started ``age_seconds`` ago and whose wall clock is off by ``wall_offset_seconds``."""
     wall = WALL + wall_offset_seconds
-    made = GossipEngine(
+    node = GossipEngine(
         EngineConfig(cluster_name="c", endpoint=endpoint, interval_ms=interval_ms),
         generation=int(wall) - age_seconds,
         values={
@@ -63,11 +63,11 @@ def engine(
         rng=Random(1),
         now=Now(MONOTONIC - age_seconds, wall - age_seconds),
     )
-    made.handle(RoundDue(), Now(MONOTONIC, wall))
-    return made
+    node.handle(RoundDue(), Now(MONOTONIC, wall))
+    return node
 
 
-def state(
+def make_state(
     number: int,
     *,
     age_seconds: int = 1000,
@@ -78,86 +78,98 @@ def state(
     generation: int | None = None,
     ids: int | None = None,
 ) -> EndpointState:
-    """The whole state of the endpoint ``number``, all of it published at ``tick``."""
+    """Build the full state of endpoint ``number``, with all values published at ``tick``."""
     version = version_of(tick, 0)
-    known = {"STATUS": "NORMAL", "HOST_ID": host_id(number if ids is None else ids), **dict(values)}
+    all_values = {"STATUS": "NORMAL", "HOST_ID": make_host_id(number if ids is None else ids), **dict(values)}
     return EndpointState(
-        endpoint=endpoint or name(number),
+        endpoint=endpoint or make_endpoint(number),
         generation=int(WALL) - age_seconds if generation is None else generation,
         interval_ms=1000,
         heartbeat=max(tick, age_seconds) if heartbeat is None else heartbeat,
         from_version=0,
         states_version=version,
-        values=tuple((key, VersionedValue(version, text)) for key, text in known.items()),
+        values=tuple((key, VersionedValue(version, text)) for key, text in all_values.items()),
     )
 
 
-def tell(node: GossipEngine, states: Iterable[EndpointState], now: Now = NOW, *, at_once: int = 1) -> None:
-    """As if somebody else had pushed them, one by one (or more ``at_once``), and each had answered since."""
+def push_states(node: GossipEngine, states: Iterable[EndpointState], now: Now = NOW, *, at_once: int = 1) -> None:
+    """Push ``states`` to ``node`` from a third party, ``at_once`` per message, and mark all endpoints as confirmed."""
     sender, table = Sender("c", 1, "10.9.9.9:7000", 1), node.state.table
-    for several in batched(states, at_once):
-        node.handle(RequestReceived(GossipDigestAck2(sender, several)), now)
-        table.confirmed[table.rows()] = True
+    for batch in batched(states, at_once):
+        node.handle(RequestReceived(GossipDigestAck2(sender, batch)), now)
+        table.is_confirmed[table.used_slots()] = True
 
 
 def batched(states: Iterable[EndpointState], size: int) -> Iterator[tuple[EndpointState, ...]]:
-    """``itertools.batched`` of Python 3.12."""
-    left = iter(states)
-    while several := tuple(islice(left, size)):
-        yield several
+    """Yield tuples of up to ``size`` states, like ``itertools.batched`` in Python 3.12."""
+    remaining = iter(states)
+    while batch := tuple(islice(remaining, size)):
+        yield batch
 
 
 def introduce(one: GossipEngine, other: GossipEngine, now: Now = NOW) -> None:
-    """Let each know the other."""
-    for teller, listener in ((one, other), (other, one)):
-        table, row = teller.state.table, teller.state.local_row
-        values = tuple(table.states[row].items())
-        version, heartbeat = int(table.states_version[row]), int(table.heartbeat[row])
-        interval_ms = int(table.interval_ms[row])
-        told = EndpointState(teller.config.endpoint, teller.generation, interval_ms, heartbeat, 0, version, values)
-        tell(listener, [told], now)
+    """Give each engine the full state of the other."""
+    for source, target in ((one, other), (other, one)):
+        table, slot = source.state.table, source.state.local_slot
+        values = tuple(table.states[slot].items())
+        version, heartbeat = int(table.states_version[slot]), int(table.heartbeat[slot])
+        interval_ms = int(table.interval_ms[slot])
+        full_state = EndpointState(
+            source.config.endpoint, source.generation, interval_ms, heartbeat, 0, version, values
+        )
+        push_states(target, [full_state], now)
 
 
-def pair(
+def make_pair(
     size: int, *, interval_ms: int = 1000, ages: Callable[[int], int | None] = lambda _: None
 ) -> tuple[GossipEngine, GossipEngine]:
-    """Two nodes that know each other and the same others, whose heartbeats are ``ages`` (None: as expected)."""
-    nodes = engine(A, interval_ms=interval_ms), engine(B, interval_ms=interval_ms)
+    """Build two engines that know each other and the same ``size`` other endpoints.
+
+    ``ages`` maps an endpoint's number to its heartbeat, or to None for the heartbeat that its age implies.
+    """
+    nodes = make_engine(A, interval_ms=interval_ms), make_engine(B, interval_ms=interval_ms)
     for node in nodes:
-        tell(node, [state(number, heartbeat=ages(number)) for number in range(size)], at_once=500 if size > 999 else 1)
+        push_states(
+            node,
+            [make_state(number, heartbeat=ages(number)) for number in range(size)],
+            at_once=500 if size > 999 else 1,
+        )
     introduce(*nodes)
     return nodes
 
 
-def first_syn(node: GossipEngine, peer: str = B, now: Now = NOW, *, plain: bool = False) -> GossipDigestSyn:
+def build_first_syn(node: GossipEngine, peer: str = B, now: Now = NOW, *, plain: bool = False) -> GossipDigestSyn:
     node.state.now = now
-    return node._digests.plain_syn() if plain else node._digests.syn(peer)
+    return node._digests.build_plain_syn() if plain else node._digests.build_syn(peer)
 
 
-def roster(node: GossipEngine, cut_ms: int = CUT_MS) -> Roster:
-    return node._digests._rosters.at(cut_ms)
+def get_roster(node: GossipEngine, cut_ms: int = CUT_MS) -> Roster:
+    return node._digests._rosters.get(cut_ms)
 
 
-Legs = GossipDigestSyn | GossipDigestAck | GossipDigestAck2
+ExchangeMessage = GossipDigestSyn | GossipDigestAck | GossipDigestAck2
 
 
 @dataclass
-class Exchanged:
-    """What an exchange was."""
+class ExchangeResult:
+    """The messages, encoded sizes and counter increments of one digest exchange."""
 
     kind: str = ""
-    messages: list[Legs] = field(default_factory=list)
+    messages: list[ExchangeMessage] = field(default_factory=list)
     sizes: list[int] = field(default_factory=list)
     counts: dict[tuple[str, str], int] = field(default_factory=dict)
 
     @property
     def forms(self) -> list[str]:
-        """Each message, and whether it is compact."""
-        words = {GossipDigestSyn: "syn", GossipDigestAck: "ack", GossipDigestAck2: "ack2"}
-        return [words[type(one)] + ("c" if getattr(one, "compact", None) is not None else "") for one in self.messages]
+        """The name of each message, with the suffix "c" if the message is compact."""
+        names = {GossipDigestSyn: "syn", GossipDigestAck: "ack", GossipDigestAck2: "ack2"}
+        return [
+            names[type(message)] + ("c" if getattr(message, "compact", None) is not None else "")
+            for message in self.messages
+        ]
 
 
-def exchange(
+def run_exchange(
     one: GossipEngine,
     other: GossipEngine,
     now: Now = NOW,
@@ -166,45 +178,47 @@ def exchange(
     between: Callable[[GossipDigestAck], GossipDigestAck | None] = lambda ack: ack,
     other_now: Now | None = None,
     later: Now | None = None,
-) -> Exchanged:
-    """A whole exchange through bytes, with all that follows.
+) -> ExchangeResult:
+    """Run a complete exchange from ``one`` to ``other`` through the codec, including all follow-up messages.
 
-    ``between`` changes (or loses) each ACK on its way, ``syn`` is sent instead of the own one; the receiver's clock is
-    ``other_now``, and the sender's ``later`` when answers arrive.
+    ``between`` modifies each ACK in transit, or drops it by returning None. ``syn`` replaces the initiator's first SYN.
+    ``other_now`` is the responder's time, and ``later`` is the initiator's time when the replies arrive.
     """
-    result = Exchanged()
+    result = ExchangeResult()
     peer = other.config.endpoint
-    waiting: list[GossipDigestSyn | GossipDigestAck2] = [first_syn(one, peer, now) if syn is None else syn]
+    pending: list[GossipDigestSyn | GossipDigestAck2] = [build_first_syn(one, peer, now) if syn is None else syn]
     for _ in range(8):
-        if not waiting:
+        if not pending:
             return result
-        request = waiting.pop(0)
+        request = pending.pop(0)
         data = codec.encode(request)
         result.messages.append(request)
         result.sizes.append(len(data))
         decode = codec.decode_ack2 if isinstance(request, GossipDigestAck2) else codec.decode_syn
         effects = other.handle(RequestReceived(decode(data)), other_now or now)
-        _count(result, effects)
-        answer = codec.encode(next(effect.reply for effect in effects if isinstance(effect, Answer)))
-        reply = codec.decode_reply_to(request, answer)
+        _record_counts(result, effects)
+        reply_data = codec.encode(next(effect.reply for effect in effects if isinstance(effect, SendReply)))
+        reply = codec.decode_reply_to(request, reply_data)
         if isinstance(reply, GossipDigestAck):
             changed = between(reply)
             if changed is None:
                 continue
             reply = changed
             result.messages.append(reply)
-            result.sizes.append(len(answer))
+            result.sizes.append(len(reply_data))
         effects = one.handle(ReplyReceived(peer, request, reply), later or now)
-        _count(result, effects)
+        _record_counts(result, effects)
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.request, GossipDigestSyn | GossipDigestAck2):
-                pushed = isinstance(effect.request, GossipDigestAck2) and isinstance(request, GossipDigestAck2)
-                if effect.peer == peer and not pushed:
-                    waiting.append(effect.request)
-    raise AssertionError("an exchange that does not end")
+                is_follow_up_push = isinstance(effect.request, GossipDigestAck2) and isinstance(
+                    request, GossipDigestAck2
+                )
+                if effect.peer == peer and not is_follow_up_push:
+                    pending.append(effect.request)
+    raise AssertionError("the exchange did not finish within 8 requests")
 
 
-def _count(result: Exchanged, effects: Iterable[object]) -> None:
+def _record_counts(result: ExchangeResult, effects: Iterable[object]) -> None:
     for effect in effects:
         if isinstance(effect, Count):
             key = (effect.name, effect.label)
@@ -213,23 +227,23 @@ def _count(result: Exchanged, effects: Iterable[object]) -> None:
                 result.kind = result.kind or effect.label
 
 
-Known = dict[str, tuple[int, int, int, dict[str, VersionedValue]]]
+KnownStates = dict[str, tuple[int, int, int, dict[str, VersionedValue]]]
 
 
-def told(node: GossipEngine) -> Known:
-    """All that a node knows of everybody: generation, heartbeat, states_version, values."""
+def get_known_states(node: GossipEngine) -> KnownStates:
+    """Return the generation, heartbeat, states_version and values that ``node`` holds for each endpoint."""
     table = node.state.table
     return {
-        table.endpoint(row): (
-            int(table.generation[row]),
-            int(table.heartbeat[row]),
-            int(table.states_version[row]),
-            dict(table.states[row]),
+        table.get_endpoint(slot): (
+            int(table.generation[slot]),
+            int(table.heartbeat[slot]),
+            int(table.states_version[slot]),
+            dict(table.states[slot]),
         )
-        for row in map(int, table.rows())
+        for slot in map(int, table.used_slots())
     }
 
 
-def restarted(one: EndpointState, *, age_seconds: int) -> EndpointState:
-    """The next incarnation of an endpoint."""
-    return replace(one, generation=int(WALL) - age_seconds, heartbeat=max(1, age_seconds))
+def make_restarted_state(state: EndpointState, *, age_seconds: int) -> EndpointState:
+    """Return the state that the endpoint has if it restarted ``age_seconds`` ago."""
+    return replace(state, generation=int(WALL) - age_seconds, heartbeat=max(1, age_seconds))

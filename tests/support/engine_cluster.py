@@ -12,7 +12,6 @@ from random import Random
 from typing import Any
 
 from gossiper.core.effects import (
-    Answer,
     Effect,
     EngineEvent,
     GenerationPersisted,
@@ -23,6 +22,7 @@ from gossiper.core.effects import (
     RoundDue,
     Send,
     SendFailed,
+    SendReply,
     TimerDue,
     WakeAt,
 )
@@ -115,7 +115,7 @@ class Cluster:
         except PeerProtocolError as error:
             self.do(source, SendFailed(send.peer, send.request, error.reason))
         else:
-            answer = next(effect for effect in effects if isinstance(effect, Answer))
+            answer = next(effect for effect in effects if isinstance(effect, SendReply))
             self.do(source, ReplyReceived(send.peer, send.request, answer.reply))
 
     def kill(self, endpoint: str) -> None:
@@ -123,7 +123,7 @@ class Cluster:
         del self.engines[endpoint]
         self.refused |= {(other, endpoint) for other in self.engines}
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         """Let time pass without a round; timers that engines asked for come at their times."""
         end = self.time + seconds
         while self.timers and self.timers[0][0] <= end:
@@ -135,7 +135,7 @@ class Cluster:
 
     def run(self, rounds: int) -> None:
         for _ in range(rounds):
-            self.pass_time(1.0)
+            self.advance_time(1.0)
             for endpoint in list(self.engines):
                 if endpoint in self.engines:
                     self.do(endpoint, RoundDue())
@@ -147,7 +147,7 @@ class Cluster:
 
     def view(self, observer: str) -> dict[str, tuple[int, str, dict[str, str]]]:
         state = self.engines[observer].state
-        views = [state.view(int(row)) for row in state.table.rows()]
+        views = [state.get_view(int(slot)) for slot in state.table.used_slots()]
         return {
             view.endpoint: (view.generation, view.liveness.value, {k: v.value for k, v in view.states.items()})
             for view in views

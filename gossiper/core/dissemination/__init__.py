@@ -1,1 +1,1 @@
-"""News that is told at once, not with the next digest: changes of state, user events, queries."""
+"""Immediate dissemination of state changes, user events and queries, without waiting for a digest exchange."""

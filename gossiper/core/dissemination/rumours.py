@@ -1,12 +1,12 @@
-"""Rumours: news is told at once, not with the next round, and passed on by everybody who did not know it.
+"""Rumours: updates that are pushed immediately, and forwarded by every node to which they are new.
 
-A node that learns something tells it to four random live peers. That reaches nearly everybody within a few message
-delays. A moment later it tells those of its neighbours that have not told it themselves, so that nobody is left out by
-chance. (The neighbours are next to each other when endpoints are ordered by their hash.) Digests bring the rest.
+A node that learns of an update sends it to four random live peers, which reaches almost all nodes within a few message
+delays. Shortly afterward, it also sends the update to those ring neighbors that did not send it themselves, so that no
+node is missed by chance. The ring orders endpoints by their hash. Digest exchanges repair any remaining gaps.
 
-A change of STATUS and the like is always passed on. Of all other values the owner decides by the key, and everybody
-else passes on what came as a rumour. Many news in one message mean that this node is catching up; they are not passed
-on.
+Changes of ``URGENT_KEYS``, such as STATUS, are always forwarded. For other values, the owner decides by key whether to
+start a rumour, and other nodes only forward what arrived as a rumour. A message with many updates means that this node
+is catching up, so those updates are not forwarded.
 
 Source: rumour mongering of Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
 """
@@ -37,56 +37,56 @@ from gossiper.core.messages import GossipDigestAck2, Query, Suspicion, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.limits import HOPS_MAX
 
-#: Live peers that each node tells news.
+#: The default number of random live peers to which each node pushes an update.
 FANOUT_DEFAULT: Final = 4
-#: One of each pair of neighbours tells the other.
-NEIGHBOURS: Final = 4
-#: By then random messages have reached nearly everybody, and most neighbours need not be told.
-NEIGHBOUR_DELAY_SECONDS: Final = 0.05
-#: News that comes so soon after a message goes into the next one together.
-GATHER_SECONDS: Final = 0.02
-#: More endpoints than this in one event, or not reached yet: this node is catching up.
+#: The number of ring neighbors. In each pair of neighbors, one sends the update to the other.
+NEIGHBOR_COUNT: Final = 4
+#: The delay before neighbors are notified. By then, random pushes have reached most of them.
+NEIGHBOR_DELAY_SECONDS: Final = 0.05
+#: The time after a push during which further updates are batched into the next message.
+BATCH_SECONDS: Final = 0.02
+#: The number of updated or not yet probed endpoints above which this node is catching up and forwards nothing.
 RUMOURS_PER_MESSAGE_MAX: Final = 8
-#: Messages per second, at about 1 ms CPU each. Changes of status may exceed it once.
+#: The rate limit for pushes, which cost about 1 ms of CPU each. Urgent rumours may exceed it by one burst.
 PUSHES_PER_SECOND_MAX: Final = 100.0
-#: Changes of other values that a node passes on: so many at once, then so many per second. Each costs every node six
-#: messages; digests bring it for a tenth of that within some seconds.
-ORDINARY_MAX: Final = 20.0
-ORDINARY_PER_SECOND: Final = 1.0
-#: News in one message, and news that waits for one. What is over is left to the digests.
-WAITING_MAX: Final = 256
-#: User events that wait: one of every node of a large cluster at once. What is over is lost.
-USER_EVENTS_WAITING_MAX: Final = 1024
-#: While so many wait, the application has to wait, too, so that there is room for the events of others.
-USER_EVENTS_BEGUN_MAX: Final = 64
-#: Clocks are floating-point numbers: a timer may come so much too early.
-CLOCK_SECONDS: Final = 1e-6
-#: Changes of these are always told at once, changes of the others never.
+#: The burst size and rate for forwarding changes that are not urgent. Each costs every node six messages, whereas
+#: digests deliver it within seconds for a tenth of that.
+NON_URGENT_BURST_MAX: Final = 20.0
+NON_URGENT_PER_SECOND: Final = 1.0
+#: The maximum number of rumours in one message and in the queue. Any excess is left to the digest exchange.
+QUEUED_RUMOURS_MAX: Final = 256
+#: The maximum number of queued user events, enough for one from every node of a large cluster. Any excess is dropped.
+QUEUED_USER_EVENTS_MAX: Final = 1024
+#: The queue length at which the local application must wait, which leaves room for the events of other nodes.
+USER_EVENT_BACKPRESSURE_THRESHOLD: Final = 64
+#: The amount by which a timer may fire early because of floating-point rounding.
+TIMER_TOLERANCE_SECONDS: Final = 1e-6
+#: Changes of ``URGENT_KEYS`` are always pushed immediately. Changes of ``QUIET_KEYS`` never start a rumour.
 URGENT_KEYS: Final = frozenset(
     {ApplicationState.STATUS, ApplicationState.REMOVED_BY, ApplicationState.REPLACES, ApplicationState.HEALTH}
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
 
-News = str | Suspicion | UserEvent | Query
-"""An endpoint (its application states have changed), a suspicion, or what an application sends."""
+Update = str | Suspicion | UserEvent | Query
+"""The subject of a rumour: an endpoint whose application states changed, a suspicion, a user event or a query."""
 
 
 @dataclass(slots=True)
 class _Rumour:
-    """One piece of news on its way."""
+    """The dissemination state of one update."""
 
     from_version: int = 0
-    """Of an endpoint: application states above this version are news."""
+    """The version above which an endpoint's application states are sent."""
     hops: int = 1
-    urgent: bool = False
+    is_urgent: bool = False
     due: float = 0.0
-    """When the neighbours are told."""
+    """The time at which the ring neighbors are notified."""
     known_by: set[str] = field(default_factory=set)
-    """Peers that told it, or were told."""
+    """The peers from which the rumour was received or to which it was sent."""
 
 
 class Rumours:
-    """Decides what is told to whom. ``due``: when ``send`` has to be called next."""
+    """The scheduler of outgoing rumours. ``send`` must be called next at the monotonic time ``due``."""
 
     def __init__(
         self,
@@ -97,36 +97,36 @@ class Rumours:
         quiet_keys: Iterable[str] = (),
     ) -> None:
         self.due = math.inf
-        self.dropped = 0
-        """News that was left to the digests for want of room. The engine takes and clears it."""
+        self.dropped_count = 0
+        """The number of updates that were not pushed because of a limit. The engine reads and resets it."""
         self._state = state
         self._rng = rng
         self._fanout = fanout or FANOUT_DEFAULT
-        self._tells_states = fanout > 0
-        """User events are told even so: they have no other way."""
+        self._pushes_states = fanout > 0
+        """Whether state changes are pushed. User events always are, because digests do not carry them."""
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
-        # In the order of a rumour's life: it is told to random peers, then to neighbours.
-        self._waiting: dict[News, _Rumour] = {}
-        self._waiting_user_events: dict[News, _Rumour] = {}
-        self._told: dict[News, _Rumour] = {}
+        # A rumour is first queued for random peers, and then waits to be sent to the ring neighbors.
+        self._queue: dict[Update, _Rumour] = {}
+        self._user_event_queue: dict[Update, _Rumour] = {}
+        self._neighbor_queue: dict[Update, _Rumour] = {}
         self._next_message_at = 0.0
-        self._messages = _Budget(PUSHES_PER_SECOND_MAX, PUSHES_PER_SECOND_MAX)
-        self._ordinary = _Budget(ORDINARY_MAX, ORDINARY_PER_SECOND)
+        self._push_budget = _TokenBucket(PUSHES_PER_SECOND_MAX, PUSHES_PER_SECOND_MAX)
+        self._non_urgent_budget = _TokenBucket(NON_URGENT_BURST_MAX, NON_URGENT_PER_SECOND)
 
-    # -- news --------------------------------------------------------------------------------------------------------
+    # -- queueing ----------------------------------------------------------------------------------------------------
 
-    def learn(self, events: Iterable[Event], *, told_by: str, hops: int) -> None:
-        """Pass on what ``events`` tell. ``hops``: of the message that brought it; 0: it was no rumour."""
-        news: dict[str, _Rumour] = {}
+    def queue_changes(self, events: Iterable[Event], *, source: str, hops: int) -> None:
+        """Queue rumours for the changes in ``events``. ``hops`` is 0 unless they arrived as a rumour."""
+        rumours: dict[str, _Rumour] = {}
         for event in events:
-            from_version, urgent = 0, True
+            from_version, is_urgent = 0, True
             match event:
                 case StateChanged(endpoint, old, _, keys):
-                    # A new STATUS comes with all that was said before: it only counts without a gap.
+                    # A new STATUS is only accepted without a gap, so send the full state with it.
                     from_version = 0 if ApplicationState.STATUS in keys else old.states_version
-                    urgent = not URGENT_KEYS.isdisjoint(keys)
-                    own = endpoint == self._state.endpoint and not self._quiet_keys.issuperset(keys)
-                    if not urgent and not ((hops or own) and self._affords_ordinary()):
+                    is_urgent = not URGENT_KEYS.isdisjoint(keys)
+                    is_local_change = endpoint == self._state.endpoint and not self._quiet_keys.issuperset(keys)
+                    if not is_urgent and not ((hops or is_local_change) and self._acquire_non_urgent_token()):
                         continue
                 case (
                     EndpointJoined(endpoint)
@@ -138,155 +138,166 @@ class Rumours:
                     pass
                 case _:
                     continue
-            rumour = news.setdefault(endpoint, _Rumour(from_version))
+            rumour = rumours.setdefault(endpoint, _Rumour(from_version))
             rumour.from_version = min(rumour.from_version, from_version)
-            rumour.urgent |= urgent
-        if len(news) + np.count_nonzero(self._state.table.echo_wanted) <= RUMOURS_PER_MESSAGE_MAX:
-            for endpoint, rumour in news.items():
-                self._add(endpoint, rumour, told_by, hops)
+            rumour.is_urgent |= is_urgent
+        if len(rumours) + np.count_nonzero(self._state.table.needs_probe) <= RUMOURS_PER_MESSAGE_MAX:
+            for endpoint, rumour in rumours.items():
+                self._enqueue(endpoint, rumour, source, hops)
 
-    def _affords_ordinary(self) -> bool:
-        affords = self._ordinary.left(self._state.now.monotonic) >= 1
-        self._ordinary.spend(int(affords))
-        self.dropped += not affords
-        return affords
+    def _acquire_non_urgent_token(self) -> bool:
+        has_token = self._non_urgent_budget.refill(self._state.now.monotonic) >= 1
+        self._non_urgent_budget.spend(int(has_token))
+        self.dropped_count += not has_token
+        return has_token
 
-    def tell_suspicions(self, suspicions: Iterable[Suspicion], *, told_by: str = "", hops: int = 0) -> None:
-        """Tell everybody who is suspected."""
+    def queue_suspicions(self, suspicions: Iterable[Suspicion], *, source: str = "", hops: int = 0) -> None:
+        """Queue suspicions for dissemination to all nodes."""
         for suspicion in suspicions:
-            self._add(suspicion, _Rumour(urgent=True), told_by, hops)
+            self._enqueue(suspicion, _Rumour(is_urgent=True), source, hops)
 
-    def tell_own_heartbeat(self) -> None:
-        """Tell everybody that this node is alive."""
-        version = int(self._state.table.states_version[self._state.local_row])
-        self._add(self._state.endpoint, _Rumour(version, urgent=True), "", 0)
+    def queue_local_heartbeat(self) -> None:
+        """Queue the local heartbeat for dissemination, to show all nodes that this node is alive."""
+        version = int(self._state.table.states_version[self._state.local_slot])
+        self._enqueue(self._state.endpoint, _Rumour(version, is_urgent=True), "", 0)
 
-    def tell_user_event(self, event: UserEvent | Query, *, told_by: str = "", hops: int = 0) -> None:
-        """Tell everybody what an application sends."""
-        self._add(event, _Rumour(), told_by, hops)
+    def queue_user_event(self, event: UserEvent | Query, *, source: str = "", hops: int = 0) -> None:
+        """Queue a user event or query for dissemination to all nodes."""
+        self._enqueue(event, _Rumour(), source, hops)
 
     @property
     def has_room(self) -> bool:
-        """Whether the application may send one more user event."""
-        return len(self._waiting_user_events) < USER_EVENTS_BEGUN_MAX
+        """Whether the queue has room for another user event from the local application."""
+        return len(self._user_event_queue) < USER_EVENT_BACKPRESSURE_THRESHOLD
 
-    def _add(self, news: News, rumour: _Rumour, told_by: str, hops: int) -> None:
-        is_user_event = isinstance(news, UserEvent | Query)
-        if hops >= HOPS_MAX or not (is_user_event or self._tells_states):
+    def _enqueue(self, update: Update, rumour: _Rumour, source: str, hops: int) -> None:
+        is_user_event = isinstance(update, UserEvent | Query)
+        if hops >= HOPS_MAX or not (is_user_event or self._pushes_states):
             return
-        waiting = self._waiting_user_events if is_user_event else self._waiting
-        before = waiting.get(news)
-        if before is None and len(waiting) >= (USER_EVENTS_WAITING_MAX if is_user_event else WAITING_MAX):
-            self.dropped += 1
+        queue = self._user_event_queue if is_user_event else self._queue
+        previous = queue.get(update)
+        if previous is None and len(queue) >= (QUEUED_USER_EVENTS_MAX if is_user_event else QUEUED_RUMOURS_MAX):
+            self.dropped_count += 1
             return
-        before = before or self._told.pop(news, None)
-        if before is not None:
-            rumour.from_version = min(rumour.from_version, before.from_version)
-            rumour.urgent |= before.urgent
+        previous = previous or self._neighbor_queue.pop(update, None)
+        if previous is not None:
+            rumour.from_version = min(rumour.from_version, previous.from_version)
+            rumour.is_urgent |= previous.is_urgent
         rumour.hops = hops + 1
-        rumour.known_by.add(told_by)
-        waiting[news] = rumour
+        rumour.known_by.add(source)
+        queue[update] = rumour
         self.due = min(self.due, self._next_message_at)
 
-    def heard_again(self, message: GossipDigestAck2) -> None:
-        """The sender of a rumour need not be told what it says."""
-        if self._told:
+    def record_duplicate(self, message: GossipDigestAck2) -> None:
+        """Record that the sender of ``message`` knows the rumours in it, so that they are not sent back."""
+        if self._neighbor_queue:
             states = [state.endpoint for state in message.states]
-            for news in (*states, *message.suspicions, *message.user_events):
-                if news in self._told:
-                    self._told[news].known_by.add(message.sender.endpoint)
+            for update in (*states, *message.suspicions, *message.user_events):
+                if update in self._neighbor_queue:
+                    self._neighbor_queue[update].known_by.add(message.sender.endpoint)
 
-    # -- messages ----------------------------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------------------------------
 
     def send(self) -> list[Effect]:
-        """The messages that are due."""
+        """Return ``Send`` effects for the rumours that are due, within the rate limit."""
         now = self._state.now.monotonic
         messages: list[tuple[str, GossipDigestAck2]] = []
-        urgent = any(rumour.urgent for rumour in self._waiting.values())
-        if self._messages.left(now) < (-PUSHES_PER_SECOND_MAX if urgent else self._fanout):
+        is_urgent = any(rumour.is_urgent for rumour in self._queue.values())
+        if self._push_budget.refill(now) < (-PUSHES_PER_SECOND_MAX if is_urgent else self._fanout):
             self._next_message_at = now + self._fanout / PUSHES_PER_SECOND_MAX
-        elif now >= self._next_message_at - CLOCK_SECONDS:
-            messages += self._tell_neighbours()
-            messages += self._tell_random_peers()
-        self._messages.spend(len(messages))
+        elif now >= self._next_message_at - TIMER_TOLERANCE_SECONDS:
+            messages += self._push_to_neighbors()
+            messages += self._push_to_random_peers()
+        self._push_budget.spend(len(messages))
         self._schedule()
         return [Send(peer, message) for peer, message in messages]
 
     def _schedule(self) -> None:
-        times = [self._next_message_at] if self._waiting or self._waiting_user_events else []
-        if self._told:
-            times.append(max(self._next_message_at, min(rumour.due for rumour in self._told.values())))
+        times = [self._next_message_at] if self._queue or self._user_event_queue else []
+        if self._neighbor_queue:
+            times.append(max(self._next_message_at, min(rumour.due for rumour in self._neighbor_queue.values())))
         self.due = min(times, default=math.inf)
 
-    def _tell_random_peers(self) -> list[tuple[str, GossipDigestAck2]]:
-        news, self._waiting = self._waiting, {}
-        for event in list(islice(self._waiting_user_events, WAITING_MAX - len(news))):
-            news[event] = self._waiting_user_events.pop(event)
-        if not news:
+    def _push_to_random_peers(self) -> list[tuple[str, GossipDigestAck2]]:
+        rumours, self._queue = self._queue, {}
+        for event in list(islice(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours))):
+            rumours[event] = self._user_event_queue.pop(event)
+        if not rumours:
             return []
-        known_by = set.intersection(*(rumour.known_by for rumour in news.values()))
-        if len(news) == 1:
-            known_by |= {endpoint for endpoint in news if isinstance(endpoint, str)}
-        live = self._state.live_rows().tolist()
-        names = [self._state.table.endpoint(row) for row in self._rng.sample(live, min(len(live), self._fanout + 2))]
-        peers = [name for name in names if name not in known_by][: self._fanout]
+        known_by = set.intersection(*(rumour.known_by for rumour in rumours.values()))
+        if len(rumours) == 1:
+            known_by |= {endpoint for endpoint in rumours if isinstance(endpoint, str)}
+        live = self._state.live_slots().tolist()
+        candidates = [
+            self._state.table.get_endpoint(slot) for slot in self._rng.sample(live, min(len(live), self._fanout + 2))
+        ]
+        peers = [peer for peer in candidates if peer not in known_by][: self._fanout]
         now = self._state.now.monotonic
-        # The same for all: what has travelled together goes to the neighbours in one message, too.
-        due = now + NEIGHBOUR_DELAY_SECONDS * (0.5 + self._rng.random())
-        for rumour in news.values():
+        # Use one deadline, so that rumours that were batched together also reach the neighbors in one message.
+        due = now + NEIGHBOR_DELAY_SECONDS * (0.5 + self._rng.random())
+        for rumour in rumours.values():
             rumour.known_by.update(peers)
             rumour.due = due
-        self._told.update(news)
-        self._next_message_at = now + GATHER_SECONDS
-        message = self._message(news)
+        self._neighbor_queue.update(rumours)
+        self._next_message_at = now + BATCH_SECONDS
+        message = self._build_message(rumours)
         return [(peer, message) for peer in peers]
 
-    def _tell_neighbours(self) -> list[tuple[str, GossipDigestAck2]]:
-        """Tell neighbours what random peers were told a moment ago, unless they know it."""
+    def _push_to_neighbors(self) -> list[tuple[str, GossipDigestAck2]]:
+        """Send recently pushed rumours to the ring neighbors that are not known to have them."""
         now = self._state.now.monotonic
-        ripe = ((news, rumour) for news, rumour in self._told.items() if rumour.due <= now + CLOCK_SECONDS)
-        due = dict(islice(ripe, WAITING_MAX))
-        for news in due:
-            del self._told[news]
+        due_rumours = (
+            (update, rumour)
+            for update, rumour in self._neighbor_queue.items()
+            if rumour.due <= now + TIMER_TOLERANCE_SECONDS
+        )
+        due = dict(islice(due_rumours, QUEUED_RUMOURS_MAX))
+        for update in due:
+            del self._neighbor_queue[update]
         messages = []
-        for neighbour in self._neighbours() if due else ():
-            unknown = {news: rumour for news, rumour in due.items() if neighbour not in {news, *rumour.known_by}}
-            if unknown:
-                messages.append((neighbour, self._message(unknown)))
+        for neighbor in self._find_neighbors() if due else ():
+            unsent = {update: rumour for update, rumour in due.items() if neighbor not in {update, *rumour.known_by}}
+            if unsent:
+                messages.append((neighbor, self._build_message(unsent)))
         return messages
 
-    def _message(self, news: dict[News, _Rumour]) -> GossipDigestAck2:
+    def _build_message(self, rumours: dict[Update, _Rumour]) -> GossipDigestAck2:
         table = self._state.table
-        rows = [
-            (table.row(endpoint), item.from_version) for endpoint, item in news.items() if isinstance(endpoint, str)
+        requests = [
+            (table.find_slot(endpoint), item.from_version)
+            for endpoint, item in rumours.items()
+            if isinstance(endpoint, str)
         ]
-        states, _ = table.endpoint_states([(row, version) for row, version in rows if row is not None])
+        states, _ = table.build_states([(slot, version) for slot, version in requests if slot is not None])
         return GossipDigestAck2(
             self._state.sender,
             states,
-            # The least: else the hops of news that travels together would add up.
-            hops=min(rumour.hops for rumour in news.values()),
-            suspicions=tuple(item for item in news if isinstance(item, Suspicion)),
-            user_events=tuple(item for item in news if isinstance(item, UserEvent | Query)),
+            # Use the minimum, or else the hop counts of rumours that are batched together would accumulate.
+            hops=min(rumour.hops for rumour in rumours.values()),
+            suspicions=tuple(item for item in rumours if isinstance(item, Suspicion)),
+            user_events=tuple(item for item in rumours if isinstance(item, UserEvent | Query)),
         )
 
-    def _neighbours(self) -> list[str]:
-        table, live = self._state.table, self._state.live_rows()
-        return [table.endpoint(row) for row in table.neighbours(self._state.local_row, live, NEIGHBOURS).tolist()]
+    def _find_neighbors(self) -> list[str]:
+        table, live = self._state.table, self._state.live_slots()
+        return [
+            table.get_endpoint(slot)
+            for slot in table.find_neighbors(self._state.local_slot, live, NEIGHBOR_COUNT).tolist()
+        ]
 
 
-class _Budget:
-    """An amount that grows by ``per_second`` up to ``most``."""
+class _TokenBucket:
+    """A token bucket that refills at ``per_second`` up to ``capacity``."""
 
-    def __init__(self, most: float, per_second: float) -> None:
-        self._most = self._left = most
+    def __init__(self, capacity: float, per_second: float) -> None:
+        self._capacity = self._tokens = capacity
         self._per_second = per_second
-        self._counted_at = 0.0
+        self._refilled_at = 0.0
 
-    def left(self, now: float) -> float:
-        self._left = min(self._most, self._left + (now - self._counted_at) * self._per_second)
-        self._counted_at = now
-        return self._left
+    def refill(self, now: float) -> float:
+        self._tokens = min(self._capacity, self._tokens + (now - self._refilled_at) * self._per_second)
+        self._refilled_at = now
+        return self._tokens
 
     def spend(self, amount: int) -> None:
-        self._left -= amount
+        self._tokens -= amount

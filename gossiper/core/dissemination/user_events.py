@@ -1,16 +1,16 @@
-"""User events and queries: what applications tell all nodes, and ask them.
+"""User events and queries, which applications broadcast to the cluster.
 
-A user event travels as a rumour and in no digest: a node that is cut off misses it. A query does, too; answers go
-straight to the node that asks, and are repeated until it has taken them or the time is over. Queries for an opinion,
-and for the view of a node (``VIEW_QUERY``), are answered by the gossiper itself.
+Both spread as rumours and never appear in digests, so a partitioned node misses them. Responses go directly to the node
+that sent the query, and are retried until it accepts them or the query times out. The gossiper itself responds to
+queries for an opinion and for a peer view (``VIEW_QUERY``).
 
-Rules:
+These invariants hold:
 
-1. No node takes a user event twice. For each origin the last ``WINDOW`` Lamport times are remembered, and older ones
-   are dropped, as in RFC 4303, section 3.4.3.
-2. The Lamport time of a new event is greater than that of all that this node has heard of (Lamport, 1978).
-3. A node answers a query at most once, and only members are answered.
-4. Everything has a limit: origins that are remembered, queries that are open.
+1. No node accepts a user event twice. The last ``REPLAY_WINDOW`` Lamport times of each origin are remembered, and older
+   events are dropped, as in RFC 4303, section 3.4.3.
+2. The Lamport time of a new event is higher than that of every event this node has seen (Lamport, 1978).
+3. A node responds to a query at most once, and only if the sender is a known endpoint.
+4. Memory is bounded: both the remembered origins and the open queries have a limit.
 
 Source: Serf's user events and queries.
 """
@@ -22,10 +22,19 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import is_key
+from gossiper.core.application_states import is_valid_key
 from gossiper.core.dissemination.peer_views import VIEW_QUERY, encode_view
-from gossiper.core.dissemination.rumours import CLOCK_SECONDS, Rumours
-from gossiper.core.effects import Answered, AnswerQuery, AskAll, Broadcast, Effect, Notify, QueryOver, Send
+from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
+from gossiper.core.effects import (
+    AnswerQuery,
+    Broadcast,
+    Effect,
+    Notify,
+    QueryFinished,
+    ResponseReceived,
+    Send,
+    SendQuery,
+)
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.messages import GossipDigestAck2, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.core.state import ClusterState
@@ -40,59 +49,59 @@ from gossiper.limits import (
     USER_EVENT_PAYLOAD_BYTES_MAX,
 )
 
-#: More than are on their way at once.
-WINDOW: Final = 1024
-#: Nodes whose user events are remembered; 5 MB.
+#: The size of the replay window. It exceeds the number of events that are in flight concurrently.
+REPLAY_WINDOW: Final = 1024
+#: The maximum number of origins that have a replay window, which takes about 5 MB in total.
 ORIGINS_MAX: Final = 16_384
-#: Queries that wait for an answer from here; more are ignored.
-OPEN_MAX: Final = 1024
-#: Answers per second that one node should get, at about 1 ms CPU each. In large clusters they are spread over time ...
+#: The maximum number of incoming queries that await a response. Further queries are ignored.
+INCOMING_QUERIES_MAX: Final = 1024
+#: The target rate of responses to one node, at about 1 ms of CPU each. Large clusters spread their responses over time.
 ANSWERS_PER_SECOND: Final = 500.0
-#: ... but over half of the time there is at most.
-SPREAD_SHARE: Final = 0.5
-#: An answer that was not taken is sent again after so long.
-REPEAT_SECONDS: Final = 0.25
+#: The largest fraction of the remaining timeout over which responses are spread.
+SPREAD_FRACTION: Final = 0.5
+#: The delay before a response that could not be delivered is sent again.
+RETRY_SECONDS: Final = 0.25
 
 
 @dataclass(slots=True)
-class _Asked:
-    """A query of this node."""
+class _OutgoingQuery:
+    """A query that this node sent and is collecting responses for."""
 
     ticket: int
     generation: int
     deadline: float
-    silent: set[str]
-    """Who was asked and has not answered."""
-    answered: set[str] = field(default_factory=set)
+    pending_peers: set[str]
+    """The targets that have not responded yet."""
+    responders: set[str] = field(default_factory=set)
 
 
 @dataclass(slots=True)
-class _Open:
-    """A query that this node may answer."""
+class _IncomingQuery:
+    """A query that this node received and may respond to."""
 
     deadline: float
     answer: QueryAnswer | None = None
     due: float = math.inf
-    """When the answer is sent; infinite: it is on its way, or there is none."""
+    """The time at which to send the response. It is infinite if there is none or it is already in flight."""
 
 
 class UserEvents:
-    """This node's part in user events and queries. ``due``: when ``step`` has to be called next."""
+    """The handler of user events and queries. ``step`` must be called next at the monotonic time ``due``."""
 
     def __init__(self, state: ClusterState, rumours: Rumours, rng: Random, monitors: Monitors) -> None:
         self.due = math.inf
         self.lamport_time = 0
-        """The greatest that this node has heard of."""
+        """The highest Lamport time that this node has seen."""
         self._state = state
         self._rumours = rumours
         self._rng = rng
         self._monitors = monitors
-        self._heard: dict[str, tuple[int, int, int]] = {}
-        """By origin: its generation, its newest Lamport time, and a bit for each time before that was heard."""
-        self._asked: dict[int, _Asked] = {}
-        """By Lamport time."""
-        self._open: dict[tuple[str, int, int], _Open] = {}
-        """By origin, generation and Lamport time."""
+        self._replay_windows: dict[str, tuple[int, int, int]] = {}
+        """The replay window of each origin: its generation, its latest Lamport time, and a bitmap of seen times."""
+        self._outgoing: dict[int, _OutgoingQuery] = {}
+        """The outgoing queries, by Lamport time."""
+        self._incoming: dict[tuple[str, int, int], _IncomingQuery] = {}
+        """The incoming queries, by origin, generation and Lamport time."""
 
     @property
     def has_room(self) -> bool:
@@ -101,26 +110,29 @@ class UserEvents:
 
     # -- user events -------------------------------------------------------------------------------------------------
 
-    def operate(self, event: Broadcast | AskAll | AnswerQuery) -> list[Effect]:
-        """Do what the application wants.
+    def handle_command(self, event: Broadcast | SendQuery | AnswerQuery) -> list[Effect]:
+        """Execute a command from the application: broadcast an event, send a query or respond to one.
+
+        Returns:
+            The effects that deliver the event or response locally.
 
         Raises:
-            PublishError: a name, a payload or a filter is not acceptable; nothing was sent.
+            PublishError: If a name, payload or filter is invalid. Nothing is sent.
         """
         if isinstance(event, AnswerQuery):
             check_payload(event.payload)
-            return self._answer(event.query, event.payload)
+            return self._respond(event.query, event.payload)
         user_event = event.user_event if isinstance(event, Broadcast) else event.query
         check(user_event)
         self.lamport_time += 1
-        sent = replace(user_event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
-        self._rumours.tell_user_event(sent)
-        if isinstance(event, AskAll) and isinstance(sent, Query):
-            self._ask(sent, event.ticket)
-        return self._deliver(sent)
+        stamped_event = replace(user_event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
+        self._rumours.queue_user_event(stamped_event)
+        if isinstance(event, SendQuery) and isinstance(stamped_event, Query):
+            self._register_outgoing(stamped_event, event.ticket)
+        return self._deliver(stamped_event)
 
-    def take(self, message: GossipDigestAck2) -> list[Effect]:
-        """Take new user events and answers from a message, and pass the events on."""
+    def handle_message(self, message: GossipDigestAck2) -> list[Effect]:
+        """Process the user events and responses in a message, and forward the events that are new."""
         effects: list[Effect] = []
         for event in message.user_events:
             if event.lamport_time > self.lamport_time + LAMPORT_LEAD_MAX:
@@ -129,184 +141,207 @@ class UserEvents:
                 self._state.rejected["invalid_generation"] += 1
             elif event.endpoint != self._state.endpoint and self._is_new(event):
                 self.lamport_time = max(self.lamport_time, event.lamport_time)
-                self._rumours.tell_user_event(event, told_by=message.sender.endpoint, hops=message.hops)
+                self._rumours.queue_user_event(event, source=message.sender.endpoint, hops=message.hops)
                 effects += self._deliver(event)
         for answer in message.answers:
-            effects += self._take_answer(answer)
+            effects += self._handle_response(answer)
         return effects
 
     def _is_new(self, event: UserEvent | Query) -> bool:
-        """Whether an event is heard for the first time; remembers it."""
-        generation, newest, bits = self._heard.get(event.endpoint, (0, 0, 0))
+        """Record an event in its origin's replay window, and return True if it has not been seen before."""
+        generation, latest_time, bitmap = self._replay_windows.get(event.endpoint, (0, 0, 0))
         if event.generation > generation:
-            generation, newest, bits = event.generation, event.lamport_time, 0
-        behind = newest - event.lamport_time
-        if event.generation < generation or behind >= WINDOW or (behind >= 0 and bits >> behind & 1):
+            generation, latest_time, bitmap = event.generation, event.lamport_time, 0
+        age = latest_time - event.lamport_time
+        if event.generation < generation or age >= REPLAY_WINDOW or (age >= 0 and bitmap >> age & 1):
             return False
-        if behind < 0:
-            newest, bits, behind = event.lamport_time, bits << min(-behind, WINDOW), 0
-        self._heard.pop(event.endpoint, None)  # so that those heard last come last
-        self._heard[event.endpoint] = (generation, newest, (bits | 1 << behind) & ((1 << WINDOW) - 1))
-        if len(self._heard) > ORIGINS_MAX:
-            del self._heard[next(iter(self._heard))]
+        if age < 0:
+            latest_time, bitmap, age = event.lamport_time, bitmap << min(-age, REPLAY_WINDOW), 0
+        self._replay_windows.pop(
+            event.endpoint, None
+        )  # Reinsert the origin, so that the least recent one is evicted first.
+        self._replay_windows[event.endpoint] = (
+            generation,
+            latest_time,
+            (bitmap | 1 << age) & ((1 << REPLAY_WINDOW) - 1),
+        )
+        if len(self._replay_windows) > ORIGINS_MAX:
+            del self._replay_windows[next(iter(self._replay_windows))]
         return True
 
     def _deliver(self, event: UserEvent | Query) -> list[Effect]:
-        if isinstance(event, Query) and not self._open_query(event):
+        if isinstance(event, Query) and not self._register_incoming(event):
             return []
         return [Notify(event)]
 
-    # -- asking ------------------------------------------------------------------------------------------------------
+    # -- outgoing queries --------------------------------------------------------------------------------------------
 
-    def _ask(self, query: Query, ticket: int) -> None:
-        """Remember who is asked: live nodes that match, and with ``endpoints`` those in whatever state."""
-        rows = [self._state.local_row, *self._state.live_rows().tolist()]
-        asked = {self._state.table.endpoint(row) for row in rows if self._is_asked(query, row)}
+    def _register_outgoing(self, query: Query, ticket: int) -> None:
+        """Record the targets of a query: live nodes that match, and listed ``endpoints`` regardless of liveness."""
+        slots = [self._state.local_slot, *self._state.live_slots().tolist()]
+        targets = {self._state.table.get_endpoint(slot) for slot in slots if self._is_target(query, slot)}
         if query.where is None:
-            asked.update(query.endpoints)
-        if _asks_gossiper(query):
-            asked -= {self._state.endpoint, query.opinion_of}
+            targets.update(query.endpoints)
+        if _is_internal(query):
+            targets -= {self._state.endpoint, query.opinion_of}
         now = self._state.now.monotonic
-        deadline = now + query.timeout_ms / 1000 if asked else now
-        self._asked[query.lamport_time] = _Asked(ticket, query.generation, deadline, asked)
+        deadline = now + query.timeout_ms / 1000 if targets else now
+        self._outgoing[query.lamport_time] = _OutgoingQuery(ticket, query.generation, deadline, targets)
         self._schedule()
 
-    def _take_answer(self, answer: QueryAnswer) -> list[Effect]:
-        asked = self._asked.get(answer.lamport_time)
-        known = self._state.table.row(answer.peer) is not None
-        if asked is None or asked.generation != answer.generation or answer.peer in asked.answered or not known:
+    def _handle_response(self, answer: QueryAnswer) -> list[Effect]:
+        outgoing = self._outgoing.get(answer.lamport_time)
+        is_known = self._state.table.find_slot(answer.peer) is not None
+        if (
+            outgoing is None
+            or outgoing.generation != answer.generation
+            or answer.peer in outgoing.responders
+            or not is_known
+        ):
             return []
-        asked.answered.add(answer.peer)
-        asked.silent.discard(answer.peer)
-        effects: list[Effect] = [Answered(asked.ticket, answer)]
-        return effects if asked.silent else [*effects, self._end(answer.lamport_time)]
+        outgoing.responders.add(answer.peer)
+        outgoing.pending_peers.discard(answer.peer)
+        effects: list[Effect] = [ResponseReceived(outgoing.ticket, answer)]
+        return effects if outgoing.pending_peers else [*effects, self._finish_query(answer.lamport_time)]
 
-    def _end(self, lamport_time: int) -> QueryOver:
-        asked = self._asked.pop(lamport_time)
-        return QueryOver(asked.ticket, tuple(sorted(asked.silent)))
+    def _finish_query(self, lamport_time: int) -> QueryFinished:
+        outgoing = self._outgoing.pop(lamport_time)
+        return QueryFinished(outgoing.ticket, tuple(sorted(outgoing.pending_peers)))
 
-    def _is_asked(self, query: Query, row: int) -> bool:
-        if query.endpoints and self._state.table.endpoint(row) not in query.endpoints:
+    def _is_target(self, query: Query, slot: int) -> bool:
+        if query.endpoints and self._state.table.get_endpoint(slot) not in query.endpoints:
             return False
-        return query.where is None or self._state.view(row).get(query.where[0]) == query.where[1]
+        return query.where is None or self._state.get_view(slot).get(query.where[0]) == query.where[1]
 
-    # -- answering ---------------------------------------------------------------------------------------------------
+    # -- incoming queries --------------------------------------------------------------------------------------------
 
-    def _open_query(self, query: Query) -> bool:
-        """A query has come. Whether the application is asked."""
+    def _register_incoming(self, query: Query) -> bool:
+        """Register an incoming query, and return True if it must be delivered to the application."""
         now = self._state.now.monotonic
-        if not self._is_asked(query, self._state.local_row):
+        if not self._is_target(query, self._state.local_slot):
             return False
-        if len(self._open) >= OPEN_MAX:
-            self._open = {key: query for key, query in self._open.items() if query.deadline > now}
-        if len(self._open) >= OPEN_MAX:
+        if len(self._incoming) >= INCOMING_QUERIES_MAX:
+            self._incoming = {key: query for key, query in self._incoming.items() if query.deadline > now}
+        if len(self._incoming) >= INCOMING_QUERIES_MAX:
             return False
-        self._open[_key(query)] = _Open(now + query.timeout_ms / 1000)
-        if _asks_gossiper(query) and query.endpoint != self._state.endpoint:
+        self._incoming[_query_key(query)] = _IncomingQuery(now + query.timeout_ms / 1000)
+        if _is_internal(query) and query.endpoint != self._state.endpoint:
             if query.opinion_of:
-                self._answer(query, b"", self._monitors.opinion(query.opinion_of))
+                self._respond(query, b"", self._monitors.build_opinion(query.opinion_of))
             else:
-                self._answer(query, encode_view(self._monitors.not_alive()))
-        return not _asks_gossiper(query)
+                self._respond(query, encode_view(self._monitors.find_not_alive()))
+        return not _is_internal(query)
 
     def is_open(self, query: Query, now: float) -> bool:
-        """Whether an answer to ``query`` from here still counts."""
-        waiting = self._open.get(_key(query))
-        return waiting is not None and waiting.answer is None and now < waiting.deadline
+        """Return True if this node can still respond to ``query``."""
+        incoming = self._incoming.get(_query_key(query))
+        return incoming is not None and incoming.answer is None and now < incoming.deadline
 
-    def _answer(self, query: Query, payload: bytes, opinion: Opinion | None = None) -> list[Effect]:
+    def _respond(self, query: Query, payload: bytes, opinion: Opinion | None = None) -> list[Effect]:
         now = self._state.now.monotonic
         if not self.is_open(query, now):
             return []
         answer = QueryAnswer(self._state.endpoint, payload, query.generation, query.lamport_time, opinion)
-        waiting = self._open[_key(query)]
-        waiting.answer = answer
+        incoming = self._incoming[_query_key(query)]
+        incoming.answer = answer
         if query.endpoint == self._state.endpoint:
-            return self._take_answer(answer)
-        spread_seconds = min(len(self._state.live_rows()) / ANSWERS_PER_SECOND, SPREAD_SHARE * (waiting.deadline - now))
-        waiting.due = now + self._rng.random() * spread_seconds
+            return self._handle_response(answer)
+        spread_seconds = min(
+            len(self._state.live_slots()) / ANSWERS_PER_SECOND, SPREAD_FRACTION * (incoming.deadline - now)
+        )
+        incoming.due = now + self._rng.random() * spread_seconds
         self._schedule()
         return []
 
-    def failed(self, peer: str, message: GossipDigestAck2) -> None:
-        """``peer`` has not taken the answers in a message."""
+    def handle_send_failure(self, peer: str, message: GossipDigestAck2) -> None:
+        """Schedule a retry for the responses in a message that could not be delivered to ``peer``."""
         for answer in message.answers:
-            waiting = self._open.get((peer, answer.generation, answer.lamport_time))
-            if waiting is not None:
-                waiting.due = self._state.now.monotonic + REPEAT_SECONDS
+            incoming = self._incoming.get((peer, answer.generation, answer.lamport_time))
+            if incoming is not None:
+                incoming.due = self._state.now.monotonic + RETRY_SECONDS
                 self._schedule()
 
-    # -- time --------------------------------------------------------------------------------------------------------
+    # -- timers ------------------------------------------------------------------------------------------------------
 
     def step(self) -> list[Effect]:
-        """Send the answers that are due, and end the queries whose time is over."""
-        now = self._state.now.monotonic + CLOCK_SECONDS
+        """Send the responses that are due, and finish the queries that have timed out."""
+        now = self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
         effects: list[Effect] = []
-        for (peer, _, _), waiting in self._open.items():
-            if waiting.answer is None or waiting.due > now:
+        for (peer, _, _), incoming in self._incoming.items():
+            if incoming.answer is None or incoming.due > now:
                 continue
-            waiting.due = math.inf
-            if self._state.table.row(peer) is not None:
-                effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(waiting.answer,))))
-            elif now < waiting.deadline:
-                waiting.due = now + REPEAT_SECONDS  # a node that has just joined will be known soon
-        effects += [self._end(time) for time, asked in list(self._asked.items()) if asked.deadline <= now]
+            incoming.due = math.inf
+            if self._state.table.find_slot(peer) is not None:
+                effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(incoming.answer,))))
+            elif now < incoming.deadline:
+                incoming.due = now + RETRY_SECONDS  # The sender may have just joined, and will be known soon.
+        effects += [
+            self._finish_query(time) for time, outgoing in list(self._outgoing.items()) if outgoing.deadline <= now
+        ]
         self._schedule()
         return effects
 
     def close(self) -> list[Effect]:
-        """Gossip ends here: end all queries."""
-        self._open.clear()
-        effects: list[Effect] = [self._end(time) for time in list(self._asked)]
+        """Finish all queries because gossip is stopping."""
+        self._incoming.clear()
+        effects: list[Effect] = [self._finish_query(time) for time in list(self._outgoing)]
         self._schedule()
         return effects
 
     def _schedule(self) -> None:
-        answers = (waiting.due for waiting in self._open.values() if waiting.due < waiting.deadline)
-        self.due = min((*answers, *(asked.deadline for asked in self._asked.values())), default=math.inf)
+        answers = (incoming.due for incoming in self._incoming.values() if incoming.due < incoming.deadline)
+        self.due = min((*answers, *(outgoing.deadline for outgoing in self._outgoing.values())), default=math.inf)
 
 
-def _asks_gossiper(query: Query) -> bool:
-    """Whether a query is not for the application."""
+def _is_internal(query: Query) -> bool:
+    """Return True if the gossiper handles the query itself instead of delivering it to the application."""
     return bool(query.opinion_of) or query.name == VIEW_QUERY
 
 
-def _key(query: Query) -> tuple[str, int, int]:
+def _query_key(query: Query) -> tuple[str, int, int]:
     return query.endpoint, query.generation, query.lamport_time
 
 
 def check(event: UserEvent | Query) -> None:
-    """Check that peers will accept an event.
+    """Check that peers will accept a user event or query.
 
     Raises:
-        PublishError: they will not.
+        PublishError: If a field is invalid or exceeds a limit.
     """
     opinion_of = event.opinion_of if isinstance(event, Query) else ""
     name_bytes = len(event.name.encode())
     if not (opinion_of or 0 < name_bytes <= USER_EVENT_NAME_BYTES_MAX):
-        raise PublishError(f"the name has {name_bytes} bytes; it must have 1 to {USER_EVENT_NAME_BYTES_MAX}")
+        raise PublishError(f"the name must be 1 to {USER_EVENT_NAME_BYTES_MAX} bytes long, got {name_bytes} bytes")
     check_payload(event.payload)
     if isinstance(event, Query):
         if not 0 < event.timeout_ms <= QUERY_TIMEOUT_MS_MAX:
             raise PublishError(
-                f"a query takes up to {QUERY_TIMEOUT_MS_MAX / 1000:g} s, not {event.timeout_ms / 1000:g}"
+                f"the query timeout must be positive and at most {QUERY_TIMEOUT_MS_MAX / 1000:g} s, "
+                f"got {event.timeout_ms / 1000:g} s"
             )
         if len(event.endpoints) > QUERY_ENDPOINTS_MAX:
-            raise PublishError(f"{len(event.endpoints)} endpoints; a query names at most {QUERY_ENDPOINTS_MAX}")
+            raise PublishError(
+                f"a query may list at most {QUERY_ENDPOINTS_MAX} endpoints, got {len(event.endpoints)}; "
+                "use `where` to select more"
+            )
         key, value = event.where or ("STATUS", "")
-        if not is_key(key) or len(key.encode()) > KEY_BYTES_MAX:
-            raise PublishError(f"{key!r} is no key of an application state")
+        if not is_valid_key(key) or len(key.encode()) > KEY_BYTES_MAX:
+            raise PublishError(f"invalid key {key!r} in `where`: expected the key of an application state")
         if len(value.encode()) > USER_EVENT_PAYLOAD_BYTES_MAX:
-            raise PublishError(f"a value to ask for has at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes")
+            raise PublishError(
+                f"the value in `where` must be at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes, got {len(value.encode())}"
+            )
 
 
 def check_payload(payload: bytes) -> None:
-    """Check the payload of a user event, a query or an answer.
+    """Check the payload of a user event, query or response.
 
     Raises:
-        PublishError: it is not acceptable.
+        PublishError: If the payload is not ``bytes`` or is too large.
     """
     if not isinstance(payload, bytes):
-        raise PublishError(f"the payload must be bytes, not {type(payload).__name__}")
+        raise PublishError(f"the payload must be bytes, got {type(payload).__name__}")
     if len(payload) > USER_EVENT_PAYLOAD_BYTES_MAX:
-        raise PublishError(f"the payload has {len(payload)} bytes; at most {USER_EVENT_PAYLOAD_BYTES_MAX} are allowed")
+        raise PublishError(
+            f"the payload must be at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes, got {len(payload)} bytes"
+        )

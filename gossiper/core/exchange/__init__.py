@@ -1,1 +1,1 @@
-"""Digests: what two nodes say and ask of each other in SYN, ACK and ACK2, and whom they choose for it."""
+"""The digest exchange (SYN, ACK and ACK2) and the selection of peers to exchange digests with."""

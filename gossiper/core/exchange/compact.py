@@ -1,15 +1,15 @@
-"""The compact form of digests: columns in the order of a roster instead of names and numbers per endpoint.
+"""Compact digests, which replace per-endpoint names and numbers with columns in roster order.
 
-Heartbeats. Both nodes compute from the clock time in the SYN which heartbeat each endpoint should have. The SYN says
-how much later each one is, as one small symbol per endpoint.
+For heartbeats, both nodes compute each endpoint's expected heartbeat from the timestamp in the SYN. The SYN encodes how
+far each actual heartbeat lags behind that, as one small symbol per endpoint.
 
-Application states. Those published in the last 12 ticks are listed one by one, as not everybody has them yet. All older
-ones are covered by one hash.
+For application states, versions published in the last 12 ticks are listed individually, because they may not have
+reached every node yet. A single hash covers all older versions.
 
-Whatever is not understood alike is told plainly in a further message. A wrong clock or an unlucky hash so costs bytes,
-but the result is that of plain digests.
+If the two nodes interpret the columns differently, they fall back to plain digests in a further message. A wrong clock
+or an unlucky hash therefore costs extra bytes, but the result is the same as with plain digests.
 
-Endpoints are compared as whole columns; no loop runs over them here.
+All comparisons are vectorized. This module never loops over endpoints.
 """
 
 from __future__ import annotations
@@ -21,85 +21,85 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.exchange.roster import Roster, Rosters
-from gossiper.core.messages import CompactAnswer, CompactDigests, Int64Column, Rows, Symbols
+from gossiper.core.messages import CompactAnswer, CompactDigests, Int64Column, Slots, Symbols
 from gossiper.core.table import EndpointTable, LivenessCode
 from gossiper.core.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.limits import INTEGER_MAX
 
-#: Symbols with a meaning of their own: the heartbeat is in ``escapes``; the endpoint is down and its heartbeat is
-#: covered by a hash; the generation of the roster has ended.
+#: The reserved symbols. ESCAPE means that the heartbeat is in ``escapes``. BEHIND means that the endpoint is down and a
+#: hash covers its heartbeat. SUPERSEDED means that the generation in the roster has ended.
 ESCAPE: Final = 0
 BEHIND: Final = 1
 SUPERSEDED: Final = 2
-#: The symbol of a heartbeat that is as late as the sender's own. Greater symbols are later.
+#: The symbol of a heartbeat with the same lag as the sender's own. Higher symbols mean more lag.
 LEVEL: Final = 19
-#: Heartbeats that are later than this have no symbol.
+#: The lag, in ticks, from which a heartbeat has no regular symbol.
 BEHIND_TICKS: Final = 120
-#: States published in so many ticks are listed. With 10 % of messages lost and no rumours, news needs up to 12
-#: intervals to reach the last of 1,000 nodes.
+#: The number of ticks for which a new version is listed individually. With 10% message loss and no rumours, an update
+#: takes up to 12 intervals to reach all of 1,000 nodes.
 RECENT_TICKS: Final = 12
-#: Versions are heartbeats times 16 and stay below ``INTEGER_MAX``.
+#: The upper bound for heartbeats. Versions are heartbeats times 16 and must stay below ``INTEGER_MAX``.
 _HEARTBEAT_MAX: Final = INTEGER_MAX >> COUNTER_BITS
-#: In an answer: the symbol of a heartbeat that is not newer, and the number of symbols.
+#: The ACK symbol for a heartbeat that is not newer at the responder, and the size of the symbol alphabet.
 _EQUAL: Final = 1
 _SYMBOLS: Final = 256
 
-NO_NUMBERS: Final = np.zeros(0, dtype=np.int64)
-NO_ROWS: Final = np.zeros(0, dtype=np.intp)
+EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
+NO_SLOTS: Final = np.zeros(0, dtype=np.intp)
 _NO_SYMBOLS: Final = np.zeros(0, dtype=np.uint8)
 
-RowsAndVersions = list[tuple[int, int]]
-"""(row, from_version): application states above this version are to be sent."""
+StateRequests = list[tuple[int, int]]
+"""A list of (slot, from_version) pairs, each selecting the application states above that version."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SentColumns:
-    """Kept by the sender of a compact SYN until the ACK comes."""
+    """The data that the initiator of a compact SYN keeps until the ACK arrives."""
 
     roster: Roster
     heartbeats: Int64Column
     symbols: Symbols
-    own_version: int
-    """The states_version of this node that the SYN told."""
+    local_version: int
+    """The local ``states_version`` that the SYN advertised."""
 
 
 @dataclass(slots=True, eq=False)
 class Differences:
-    """Things that a node and its peer know differently."""
+    """The differences between the local state and a peer's state."""
 
-    take_rows: Rows
-    """Endpoints whose heartbeat is newer at the peer."""
-    take_heartbeats: Int64Column
-    send_states: RowsAndVersions
-    """Endpoints whose application states are newer here."""
-    own_version: int = 0
-    """The states_version of this node that the peer knows; 0: not said."""
+    newer_slots: Slots
+    """The slots whose heartbeat is newer at the peer."""
+    newer_heartbeats: Int64Column
+    states_to_send: StateRequests
+    """The slots whose application states are newer locally, each with the version that the peer knows."""
+    local_version: int = 0
+    """The local ``states_version`` that the peer knows, or 0 if the message did not reveal it."""
 
 
 # -- the SYN -----------------------------------------------------------------------------------------------------------
 
 
-def describe(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[CompactDigests, SentColumns]:
-    """The columns of a SYN over a roster that is not empty."""
-    heartbeats = table.heartbeat[roster.rows]
-    late = roster.expected_heartbeats(as_of_ms) - heartbeats
-    base = int(late[max(roster.own, 0)])
-    late += LEVEL - base
-    symbols = late.astype(np.uint8)
-    if int(late.min()) <= SUPERSEDED or int(late.max()) >= LEVEL + BEHIND_TICKS:
-        no_symbol = (late <= SUPERSEDED) | (late >= LEVEL + BEHIND_TICKS)
+def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[CompactDigests, SentColumns]:
+    """Build the columns of a SYN for a non-empty roster, and the context needed to interpret the ACK."""
+    heartbeats = table.heartbeat[roster.slots]
+    lag = roster.expected_heartbeats(as_of_ms) - heartbeats
+    base = int(lag[max(roster.local_index, 0)])
+    lag += LEVEL - base
+    symbols = lag.astype(np.uint8)
+    if int(lag.min()) <= SUPERSEDED or int(lag.max()) >= LEVEL + BEHIND_TICKS:
+        no_symbol = (lag <= SUPERSEDED) | (lag >= LEVEL + BEHIND_TICKS)
         symbols[no_symbol] = ESCAPE
-        symbols[no_symbol & (table.liveness[roster.rows] == LivenessCode.DOWN)] = BEHIND
+        symbols[no_symbol & (table.liveness[roster.slots] == LivenessCode.DOWN)] = BEHIND
     if not roster.is_current:
         symbols[roster.superseded] = SUPERSEDED
-    escapes, behind = NO_NUMBERS, NO_NUMBERS
-    if _is_any_untold(symbols):
+    escapes, behind = EMPTY_COLUMN, EMPTY_COLUMN
+    if _has_reserved_symbols(symbols):
         escapes, behind = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
-    versions = _unless_superseded(roster, table.states_version[roster.rows])
-    floors = _recent_floors(symbols, heartbeats, RECENT_TICKS)
-    recent = (versions >= floors).nonzero()[0]
-    offsets = versions[recent] - floors[recent]
+    versions = _zero_superseded(roster, table.states_version[roster.slots])
+    thresholds = _compute_recent_thresholds(symbols, heartbeats, RECENT_TICKS)
+    recent = (versions >= thresholds).nonzero()[0]
+    offsets = versions[recent] - thresholds[recent]
     versions[recent] = 0
     compact = CompactDigests(
         cut_ms=roster.cut_ms,
@@ -114,179 +114,200 @@ def describe(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[Compa
         recent_offsets=offsets,
         states_hash=_hash(versions, as_of_ms),
     )
-    own_version = int(table.states_version[roster.rows[roster.own]]) if roster.own >= 0 else 0
-    return compact, SentColumns(roster, heartbeats, symbols, own_version)
+    local_version = int(table.states_version[roster.slots[roster.local_index]]) if roster.local_index >= 0 else 0
+    return compact, SentColumns(roster, heartbeats, symbols, local_version)
 
 
 # -- the ACK -----------------------------------------------------------------------------------------------------------
 
 
-def examine_compact(
+def compare_compact(
     table: EndpointTable, rosters: Rosters, compact: CompactDigests, as_of_ms: int
 ) -> tuple[CompactAnswer, Roster | None, Differences]:
-    """Compare a peer's columns with what is known here. Nothing is changed.
+    """Compare a peer's compact digests with the local state, without modifying that state.
 
-    When the rosters differ, there is none, and nothing was compared.
+    Returns:
+        The columns of the ACK, the shared roster and the differences. If the rosters do not match, the roster is None
+        and nothing was compared.
 
     Raises:
-        PeerProtocolError: a heartbeat or a version is impossibly great.
+        PeerProtocolError: If a heartbeat or version is out of range.
     """
-    roster = rosters.at(compact.cut_ms)
+    roster = rosters.get(compact.cut_ms)
     if len(roster) != compact.count or roster.digest != compact.roster_hash:
-        answer = CompactAnswer(_NO_SYMBOLS, NO_NUMBERS, NO_NUMBERS, NO_NUMBERS, NO_NUMBERS, differs=True)
-        return answer, None, Differences(NO_ROWS, NO_NUMBERS, [])
-    mine = _unless_superseded(roster, table.heartbeat[roster.rows])
-    theirs = _told_heartbeats(compact, roster.expected_heartbeats(as_of_ms), mine)
-    newer_here = _unless_superseded(roster, mine - theirs)
-    floors = _recent_floors(compact.symbols, theirs, compact.recent_ticks)
-    listed = compact.recent_index
-    index, versions, differences = _compare_listed(table, roster, listed, compact.recent_offsets + floors[listed])
-    mine_before, recent = _versions_before(table, roster, compact, floors)
+        reply = CompactAnswer(_NO_SYMBOLS, EMPTY_COLUMN, EMPTY_COLUMN, EMPTY_COLUMN, EMPTY_COLUMN, differs=True)
+        return reply, None, Differences(NO_SLOTS, EMPTY_COLUMN, [])
+    local_heartbeats = _zero_superseded(roster, table.heartbeat[roster.slots])
+    peer_heartbeats = _decode_heartbeats(compact, roster.expected_heartbeats(as_of_ms), local_heartbeats)
+    local_lead = _zero_superseded(roster, local_heartbeats - peer_heartbeats)
+    thresholds = _compute_recent_thresholds(compact.symbols, peer_heartbeats, compact.recent_ticks)
+    listed_indexes = compact.recent_index
+    index, versions, differences = _compare_listed(
+        table, roster, listed_indexes, compact.recent_offsets + thresholds[listed_indexes]
+    )
+    settled_versions, recent = _find_settled_versions(table, roster, compact, thresholds)
     if len(recent):
-        # Recent here and not listed: the peer has not heard of it. It knows what was known here before.
+        # These versions are recent locally but not listed in the SYN, so the peer only knows the previous version.
         recent = recent[~roster.superseded[recent]]
-        differences.send_states += zip(roster.rows[recent].tolist(), mine_before[recent].tolist(), strict=True)
-    differs = _hash(mine_before, as_of_ms) != compact.states_hash
-    if roster.own >= 0 and not (differs or differences.own_version):
-        differences.own_version = int(mine_before[roster.own])
-    take = (newer_here < 0).nonzero()[0]
-    take = take[take != roster.own]
-    differences.take_rows, differences.take_heartbeats = roster.rows[take], theirs[take]
-    behind = mine[compact.symbols == BEHIND]
+        differences.states_to_send += zip(roster.slots[recent].tolist(), settled_versions[recent].tolist(), strict=True)
+    differs = _hash(settled_versions, as_of_ms) != compact.states_hash
+    if roster.local_index >= 0 and not (differs or differences.local_version):
+        differences.local_version = int(settled_versions[roster.local_index])
+    newer_indexes = (local_lead < 0).nonzero()[0]
+    newer_indexes = newer_indexes[newer_indexes != roster.local_index]
+    differences.newer_slots, differences.newer_heartbeats = roster.slots[newer_indexes], peer_heartbeats[newer_indexes]
+    behind = local_heartbeats[compact.symbols == BEHIND]
     if not compact.behind_hash or _hash(behind, as_of_ms) == compact.behind_hash:
-        behind = NO_NUMBERS
-    symbols, escapes = _newer_symbols(newer_here)
+        behind = EMPTY_COLUMN
+    symbols, escapes = _encode_lead(local_lead)
     return CompactAnswer(symbols, escapes, index, versions, behind, differs), roster, differences
 
 
 def _compare_listed(
-    table: EndpointTable, roster: Roster, listed: Int64Column, theirs: Int64Column
+    table: EndpointTable, roster: Roster, listed_indexes: Int64Column, peer_versions: Int64Column
 ) -> tuple[Int64Column, Int64Column, Differences]:
-    """Compare the states_versions that a SYN lists. Returns what to request (index, own version), and the rest."""
-    if not len(listed):
-        return NO_NUMBERS, NO_NUMBERS, Differences(NO_ROWS, NO_NUMBERS, [])
-    if int(theirs.max()) >= INTEGER_MAX:
-        raise PeerProtocolError("invalid_field", "a states_version beyond 2**62")
-    rows = roster.rows[listed]
-    mine, current, own = table.states_version[rows], ~roster.superseded[listed], listed == roster.own
-    wanted = (theirs > mine) & current & ~own
-    older = (theirs < mine) & current
-    send = list(zip(rows[older].tolist(), theirs[older].tolist(), strict=True))
-    differences = Differences(NO_ROWS, NO_NUMBERS, send, int(theirs[own].max(initial=0)))
-    return listed[wanted], mine[wanted], differences
+    """Compare the versions listed in a SYN. Return the indexes and local versions to request, and the differences."""
+    if not len(listed_indexes):
+        return EMPTY_COLUMN, EMPTY_COLUMN, Differences(NO_SLOTS, EMPTY_COLUMN, [])
+    if int(peer_versions.max()) >= INTEGER_MAX:
+        raise PeerProtocolError("invalid_field", f"states_version must be below 2**62, got {int(peer_versions.max())}")
+    slots = roster.slots[listed_indexes]
+    local_versions, is_current, is_local = (
+        table.states_version[slots],
+        ~roster.superseded[listed_indexes],
+        listed_indexes == roster.local_index,
+    )
+    is_requested = (peer_versions > local_versions) & is_current & ~is_local
+    is_stale = (peer_versions < local_versions) & is_current
+    states_to_send = list(zip(slots[is_stale].tolist(), peer_versions[is_stale].tolist(), strict=True))
+    differences = Differences(NO_SLOTS, EMPTY_COLUMN, states_to_send, int(peer_versions[is_local].max(initial=0)))
+    return listed_indexes[is_requested], local_versions[is_requested], differences
 
 
-def _newer_symbols(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
-    """By how many ticks heartbeats are newer here, as symbols and escapes; nothing when none is."""
+def _encode_lead(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
+    """Encode the lead of the local heartbeats as symbols and escapes. Both are empty if no heartbeat is newer."""
     newer = np.maximum(ticks, 0)
     if not newer.any():
-        return _NO_SYMBOLS, NO_NUMBERS
-    far = newer + _EQUAL >= _SYMBOLS
-    return np.where(far, ESCAPE, newer + _EQUAL).astype(np.uint8), newer[far]
+        return _NO_SYMBOLS, EMPTY_COLUMN
+    needs_escape = newer + _EQUAL >= _SYMBOLS
+    return np.where(needs_escape, ESCAPE, newer + _EQUAL).astype(np.uint8), newer[needs_escape]
 
 
 # -- after the ACK -----------------------------------------------------------------------------------------------------
 
 
-def examine_answer(table: EndpointTable, sent: SentColumns, answer: CompactAnswer) -> Differences:
-    """The differences that the answer to a SYN of this node shows."""
-    if not (len(answer.symbols) or len(answer.behind_heartbeats) or len(answer.request_index)):
-        return Differences(NO_ROWS, NO_NUMBERS, [])
-    roster, rows = sent.roster, sent.roster.rows
-    here, same = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
-    if table.incarnations != roster.incarnations:
-        # Since the SYN, endpoints have restarted, or their rows belong to others.
-        here = (table.name_high[rows] == roster.content[:, 0]) & (table.name_low[rows] == roster.content[:, 1])
-        same = here & (table.generation[rows] == roster.generations)
-    take, heartbeats = NO_ROWS, NO_NUMBERS
-    if len(answer.symbols):
-        newer = same & (answer.symbols != _EQUAL) & (sent.symbols != BEHIND) & (sent.symbols != SUPERSEDED)
-        ticks = answer.symbols.astype(np.int64) - _EQUAL
-        ticks[answer.symbols == ESCAPE] = answer.escapes
-        take, heartbeats = roster.rows[newer], (sent.heartbeats + ticks)[newer]
-    send: RowsAndVersions = []
-    if len(answer.behind_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
+def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer) -> Differences:
+    """Return the differences revealed by the reply to a compact SYN from this node."""
+    if not (len(reply.symbols) or len(reply.behind_heartbeats) or len(reply.request_index)):
+        return Differences(NO_SLOTS, EMPTY_COLUMN, [])
+    roster, slots = sent.roster, sent.roster.slots
+    same_endpoint, same_generation = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
+    if table.membership_version != roster.membership_version:
+        # Since the SYN was sent, endpoints may have restarted or their slots may have been reused.
+        same_endpoint = (table.hash_high[slots] == roster.content[:, 0]) & (
+            table.hash_low[slots] == roster.content[:, 1]
+        )
+        same_generation = same_endpoint & (table.generation[slots] == roster.generations)
+    newer_slots, heartbeats = NO_SLOTS, EMPTY_COLUMN
+    if len(reply.symbols):
+        newer = same_generation & (reply.symbols != _EQUAL) & (sent.symbols != BEHIND) & (sent.symbols != SUPERSEDED)
+        ticks = reply.symbols.astype(np.int64) - _EQUAL
+        ticks[reply.symbols == ESCAPE] = reply.escapes
+        newer_slots, heartbeats = roster.slots[newer], (sent.heartbeats + ticks)[newer]
+    states_to_send: StateRequests = []
+    if len(reply.behind_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
         behind = (sent.symbols == BEHIND).nonzero()[0]
-        theirs, mine = answer.behind_heartbeats, sent.heartbeats[behind]
-        later = same[behind] & (theirs > mine)
-        earlier = rows[behind][same[behind] & (theirs > 0) & (theirs < mine)]
-        take, heartbeats = np.concatenate((take, rows[behind][later])), np.concatenate((heartbeats, theirs[later]))
-        # A state without values tells the heartbeat.
-        send += zip(earlier.tolist(), table.states_version[earlier].tolist(), strict=True)
-    index = answer.request_index
+        peer_heartbeats, local_heartbeats = reply.behind_heartbeats, sent.heartbeats[behind]
+        is_newer = same_generation[behind] & (peer_heartbeats > local_heartbeats)
+        stale_slots = slots[behind][
+            same_generation[behind] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
+        ]
+        newer_slots, heartbeats = (
+            np.concatenate((newer_slots, slots[behind][is_newer])),
+            np.concatenate((heartbeats, peer_heartbeats[is_newer])),
+        )
+        # A delta without values carries just the heartbeat.
+        states_to_send += zip(stale_slots.tolist(), table.states_version[stale_slots].tolist(), strict=True)
+    index = reply.request_index
     if len(index):
-        versions = np.where(same[index], answer.request_versions, 0)  # who restarted since is sent whole
-        send += zip(rows[index][here[index]].tolist(), versions[here[index]].tolist(), strict=True)
-    return Differences(take, heartbeats, send)
+        versions = np.where(same_generation[index], reply.request_versions, 0)  # After a restart, send the full state.
+        states_to_send += zip(
+            slots[index][same_endpoint[index]].tolist(), versions[same_endpoint[index]].tolist(), strict=True
+        )
+    return Differences(newer_slots, heartbeats, states_to_send)
 
 
 # -- columns -----------------------------------------------------------------------------------------------------------
 
 
-def _versions(table: EndpointTable, roster: Roster) -> Int64Column:
-    """The states_version that is known of each entry's generation."""
-    versions: Int64Column = table.states_version[roster.rows]
+def _get_versions(table: EndpointTable, roster: Roster) -> Int64Column:
+    """Return the known ``states_version`` for the generation of each roster entry."""
+    versions: Int64Column = table.states_version[roster.slots]
     if not roster.is_current:
-        versions[roster.superseded] = table.past_version[roster.rows[roster.superseded]]
+        versions[roster.superseded] = table.previous_states_version[roster.slots[roster.superseded]]
     return versions
 
 
-def _recent_floors(symbols: Symbols, heartbeats: Int64Column, recent_ticks: int) -> Int64Column:
-    """The least version of each entry that is recent; without a heartbeat in the SYN none is."""
-    floors: Int64Column = heartbeats - recent_ticks
-    floors <<= COUNTER_BITS
-    np.maximum(floors, 1, out=floors)
-    if _is_any_untold(symbols):
-        floors[(symbols == BEHIND) | (symbols == SUPERSEDED)] = INTEGER_MAX
-    return floors
+def _compute_recent_thresholds(symbols: Symbols, heartbeats: Int64Column, recent_ticks: int) -> Int64Column:
+    """Return the lowest version that counts as recent for each entry. None does if the SYN omits the heartbeat."""
+    thresholds: Int64Column = heartbeats - recent_ticks
+    thresholds <<= COUNTER_BITS
+    np.maximum(thresholds, 1, out=thresholds)
+    if _has_reserved_symbols(symbols):
+        thresholds[(symbols == BEHIND) | (symbols == SUPERSEDED)] = INTEGER_MAX
+    return thresholds
 
 
-def _versions_before(
-    table: EndpointTable, roster: Roster, compact: CompactDigests, floors: Int64Column
+def _find_settled_versions(
+    table: EndpointTable, roster: Roster, compact: CompactDigests, thresholds: Int64Column
 ) -> tuple[Int64Column, Int64Column]:
-    """The states_version of each entry when nothing recent was known, and the index of those that have become recent.
+    """Return each entry's ``states_version`` before its recent updates, and the indexes of entries that have any.
 
-    It is 0 where the SYN lists the version or says that the generation has ended, and where it is not remembered.
+    The version is 0 if the SYN lists it or marks the generation as superseded, or if it is no longer in the history.
     """
-    versions = _versions(table, roster)
+    versions = _get_versions(table, roster)
     versions[compact.recent_index] = 0
-    if _is_any_untold(compact.symbols):
+    if _has_reserved_symbols(compact.symbols):
         versions[compact.symbols == SUPERSEDED] = 0
-    recent = (versions >= floors).nonzero()[0]
+    recent = (versions >= thresholds).nonzero()[0]
     if not len(recent):
         return versions, recent
-    rows, below = roster.rows[recent], floors[recent]
-    before = np.zeros(len(recent), dtype=np.int64)
-    for past in (table.version_3[rows], table.version_2[rows], table.version_1[rows]):
-        before = np.where(past < below, past, before)
-    versions[recent] = before
+    slots, limits = roster.slots[recent], thresholds[recent]
+    settled = np.zeros(len(recent), dtype=np.int64)
+    for older_versions in (table.older_version_3[slots], table.older_version_2[slots], table.older_version_1[slots]):
+        settled = np.where(older_versions < limits, older_versions, settled)
+    versions[recent] = settled
     return versions, recent
 
 
-def _told_heartbeats(compact: CompactDigests, expected: Int64Column, mine: Int64Column) -> Int64Column:
-    """The heartbeat of each entry at the sender of a SYN; ``mine`` where the SYN does not tell it."""
-    theirs = expected - (compact.base - LEVEL) - compact.symbols
-    if _is_any_untold(compact.symbols):
-        untold = compact.symbols <= SUPERSEDED
-        theirs[untold] = mine[untold]
-        theirs[compact.symbols == ESCAPE] = compact.escapes
-    if int(theirs.min()) < 0 or int(theirs.max()) >= _HEARTBEAT_MAX:
-        raise PeerProtocolError("invalid_heartbeat", "a heartbeat below 0 or beyond 2**58 in the compact column")
-    return theirs
+def _decode_heartbeats(compact: CompactDigests, expected: Int64Column, local_heartbeats: Int64Column) -> Int64Column:
+    """Decode the sender's heartbeat for each entry, using the local heartbeat where the SYN omits it."""
+    peer_heartbeats = expected - (compact.base - LEVEL) - compact.symbols
+    if _has_reserved_symbols(compact.symbols):
+        is_reserved = compact.symbols <= SUPERSEDED
+        peer_heartbeats[is_reserved] = local_heartbeats[is_reserved]
+        peer_heartbeats[compact.symbols == ESCAPE] = compact.escapes
+    if int(peer_heartbeats.min()) < 0 or int(peer_heartbeats.max()) >= _HEARTBEAT_MAX:
+        raise PeerProtocolError(
+            "invalid_heartbeat",
+            "compact heartbeats must be at least 0 and below 2**58, "
+            f"got values from {int(peer_heartbeats.min())} to {int(peer_heartbeats.max())}",
+        )
+    return peer_heartbeats
 
 
-def _unless_superseded(roster: Roster, column: Int64Column) -> Int64Column:
-    """``column`` with 0 where the roster has a generation that has ended."""
+def _zero_superseded(roster: Roster, column: Int64Column) -> Int64Column:
+    """Zero the entries of ``column`` whose roster generation has ended, in place, and return the column."""
     if not roster.is_current:
         column[roster.superseded] = 0
     return column
 
 
-def _is_any_untold(symbols: Symbols) -> bool:
-    """Whether some heartbeat is no plain symbol. In a steady cluster there is none, and a look at all is saved."""
+def _has_reserved_symbols(symbols: Symbols) -> bool:
+    """Return True if any symbol is reserved. A stable cluster has none, which lets callers skip extra passes."""
     return int(symbols.min(initial=LEVEL)) <= SUPERSEDED
 
 
 def _hash(column: Int64Column, seed: int) -> int:
-    """xxh3_64 of a column; 0 is kept for an empty one."""
+    """Return the xxh3_64 hash of a column. The value 0 is reserved for an empty column."""
     return xxh3_64_intdigest(column.tobytes(), seed) or 1 if len(column) else 0

@@ -1,26 +1,27 @@
-"""DigestExchange: one node's side of SYN, ACK and ACK2, and the comparison of plain digests.
+"""One node's side of the SYN, ACK and ACK2 exchange, and the comparison of plain digests.
 
-What the receiver of a digest does:
+The receiver handles each digest as follows:
 
 =============================================  =========================================================
 what the digest says                           what the receiver does
 =============================================  =========================================================
-endpoint unknown, or a greater generation      request everything
-equal generation, greater states_version       request what is newer than the own states_version
-equal generation, smaller states_version       send what is newer than the digest's states_version
-smaller generation                             send everything
-gone for good up to that generation            ignore it (quarantine)
-equal generation, greater heartbeat            take the heartbeat from the digest
-equal generation, smaller heartbeat            send the heartbeat
-endpoint not in the digests                    send everything
+unknown endpoint, or higher generation         request the full state
+same generation, higher states_version         request the values above the local states_version
+same generation, lower states_version          send the values above the digest's states_version
+lower generation                               send the full state
+quarantined generation                         ignore the digest
+same generation, higher heartbeat              apply the heartbeat from the digest
+same generation, lower heartbeat               send the heartbeat
+endpoint missing from the digests              send the full state
 =============================================  =========================================================
 
-Peers that can do so use the compact form (see ``compact``). The label of ``gossiper_exchanges_total`` says how it went:
+Peers use compact digests (see ``compact``) if both support them. The label of ``gossiper_exchanges_total`` records the
+form of each exchange:
 
-* ``compact``: one round trip, and an ACK2 if states were requested.
-* ``plain``: the peer does not speak the compact form, there is no roster yet, or more differed than columns show.
+* ``compact`` takes one round trip, plus an ACK2 if states were requested.
+* ``plain`` is used if the peer lacks compact digests, there is no roster yet, or the columns missed a difference.
 
-An exchange that becomes plain after an attempt in columns is counted as both, and in
+An exchange that falls back from compact to plain digests is counted under both labels, and also in
 ``gossiper_exchanges_ended_plain_total``.
 """
 
@@ -31,17 +32,17 @@ from typing import Final
 
 import numpy as np
 
-from gossiper.core.effects import Answer, Count, Effect, Send, Warn
+from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
 from gossiper.core.exchange.compact import (
-    NO_NUMBERS,
-    NO_ROWS,
+    EMPTY_COLUMN,
+    NO_SLOTS,
     Differences,
     SentColumns,
-    describe,
-    examine_answer,
-    examine_compact,
+    build_compact,
+    compare_compact,
+    compare_reply,
 )
-from gossiper.core.exchange.roster import Rosters, cut_of
+from gossiper.core.exchange.roster import Rosters, compute_cut
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     CompactAnswer,
@@ -50,253 +51,287 @@ from gossiper.core.messages import (
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
-    Rows,
+    Slots,
 )
-from gossiper.core.quarantine import refused_state, saved_state
+from gossiper.core.quarantine import build_rejection_state, build_saved_state
 from gossiper.core.state import ClusterState
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class PlainDifferences(Differences):
-    """Differences that a list of digests shows."""
+    """The differences revealed by a list of plain digests."""
 
     requests: DigestColumns
-    """Wanted from the peer; heartbeat and states_version are those known here, 0 when everything is wanted."""
-    send_heartbeats: Rows
-    own_generation: int
-    """The generation of this node that the peer knows; 0: not said."""
-    refused_generations: int
+    """The digests to request from the peer. They hold the local heartbeat and version, or 0 for the full state."""
+    heartbeats_to_send: Slots
+    local_generation: int
+    """The local generation that the peer knows, or 0 if the digests did not include it."""
+    rejected_generations: int
 
 
 _NO_DIFFERENCES: Final = PlainDifferences(
-    take_rows=NO_ROWS,
-    take_heartbeats=NO_NUMBERS,
-    send_states=[],
+    newer_slots=NO_SLOTS,
+    newer_heartbeats=EMPTY_COLUMN,
+    states_to_send=[],
     requests=DigestColumns.empty(),
-    send_heartbeats=NO_ROWS,
-    own_generation=0,
-    refused_generations=0,
+    heartbeats_to_send=NO_SLOTS,
+    local_generation=0,
+    rejected_generations=0,
 )
 
 
-def examine(state: ClusterState, digests: DigestColumns, outside: Rows | None = None) -> PlainDifferences:
-    """Compare a peer's digests with what is known here. Nothing is changed.
+def compare_digests(
+    state: ClusterState, digests: DigestColumns, uncovered_slots: Slots | None = None
+) -> PlainDifferences:
+    """Return the differences between a peer's digests and the local state, without modifying that state.
 
-    ``outside``: the rows that are unknown to the peer when ``digests`` does not list them; None: all.
+    ``uncovered_slots`` are the slots that the peer lacks unless ``digests`` lists them. None means all slots.
     """
-    if not len(digests) and outside is not None and not len(outside):
+    if not len(digests) and uncovered_slots is not None and not len(uncovered_slots):
         return _NO_DIFFERENCES
     table, now = state.table, state.now
-    rows = table.index_of(digests.endpoints)
-    known, own = rows >= 0, rows == state.local_row
-    possible = digests.generations <= state.latest_wall + GENERATION_AHEAD_SECONDS_MAX
-    generation = np.where(known, table.generation[rows], -1)
-    heartbeat = np.where(known, table.heartbeat[rows], 0)
-    states_version = np.where(known, table.states_version[rows], 0)
+    slots = table.find_slots(digests.endpoints)
+    is_known, is_local = slots >= 0, slots == state.local_slot
+    is_plausible = digests.generations <= state.latest_wall + GENERATION_AHEAD_SECONDS_MAX
+    generation = np.where(is_known, table.generation[slots], -1)
+    heartbeat = np.where(is_known, table.heartbeat[slots], 0)
+    states_version = np.where(is_known, table.states_version[slots], 0)
 
-    greater = (digests.generations > generation) & possible
-    same = known & (digests.generations == generation)
-    want_newer = same & (digests.states_versions > states_version) & ~own
-    send_newer = same & (digests.states_versions < states_version)
-    take = same & (digests.heartbeats > heartbeat) & ~own
+    higher_generation = (digests.generations > generation) & is_plausible
+    same_generation = is_known & (digests.generations == generation)
+    should_request = same_generation & (digests.states_versions > states_version) & ~is_local
+    should_send = same_generation & (digests.states_versions < states_version)
+    has_newer_heartbeat = same_generation & (digests.heartbeats > heartbeat) & ~is_local
 
-    wanted = np.flatnonzero(greater | want_newer)
+    requested_indexes = np.flatnonzero(higher_generation | should_request)
     if len(state.quarantine):
-        refuses = state.quarantine.refuses
-        pairs = [(digests.endpoints[i], int(digests.generations[i])) for i in wanted.tolist()]
-        wanted = wanted[[not refuses(endpoint, generation, now.monotonic) for endpoint, generation in pairs]]
+        is_rejected = state.quarantine.is_rejected
+        pairs = [(digests.endpoints[i], int(digests.generations[i])) for i in requested_indexes.tolist()]
+        requested_indexes = requested_indexes[
+            [not is_rejected(endpoint, generation, now.monotonic) for endpoint, generation in pairs]
+        ]
     requests = DigestColumns(
-        tuple(digests.endpoints[i] for i in wanted.tolist()),
-        digests.generations[wanted],
-        np.where(same, heartbeat, 0)[wanted],
-        np.where(same, states_version, 0)[wanted],
+        tuple(digests.endpoints[i] for i in requested_indexes.tolist()),
+        digests.generations[requested_indexes],
+        np.where(same_generation, heartbeat, 0)[requested_indexes],
+        np.where(same_generation, states_version, 0)[requested_indexes],
     )
-    if outside is None:
-        unlisted = table.used & (table.generation > 0)
+    if uncovered_slots is None:
+        unlisted = table.in_use & (table.generation > 0)
     else:
         unlisted = np.zeros(table.capacity, dtype=np.bool_)
-        unlisted[outside] = True
-    unlisted[rows[known]] = False
-    send_states = list(zip(rows[send_newer].tolist(), digests.states_versions[send_newer].tolist(), strict=True))
-    whole = np.concatenate((rows[known & (digests.generations < generation)], unlisted.nonzero()[0]))
+        unlisted[uncovered_slots] = True
+    unlisted[slots[is_known]] = False
+    states_to_send = list(zip(slots[should_send].tolist(), digests.states_versions[should_send].tolist(), strict=True))
+    full_state_slots = np.concatenate((slots[is_known & (digests.generations < generation)], unlisted.nonzero()[0]))
     return PlainDifferences(
-        take_rows=rows[take],
-        take_heartbeats=digests.heartbeats[take],
-        send_states=send_states + [(row, 0) for row in whole.tolist()],
-        own_version=int(digests.states_versions[own].max(initial=0)),
+        newer_slots=slots[has_newer_heartbeat],
+        newer_heartbeats=digests.heartbeats[has_newer_heartbeat],
+        states_to_send=states_to_send + [(slot, 0) for slot in full_state_slots.tolist()],
+        local_version=int(digests.states_versions[is_local].max(initial=0)),
         requests=requests,
-        send_heartbeats=rows[same & (digests.heartbeats < heartbeat) & ~send_newer],
-        own_generation=int(digests.generations[own].max(initial=0)),
-        refused_generations=int((~possible & ~own).sum()),
+        heartbeats_to_send=slots[same_generation & (digests.heartbeats < heartbeat) & ~should_send],
+        local_generation=int(digests.generations[is_local].max(initial=0)),
+        rejected_generations=int((~is_plausible & ~is_local).sum()),
     )
 
 
-def requested_states(state: ClusterState, requests: DigestColumns) -> list[tuple[int, int]]:
-    """The (row, from_version) pairs that a peer asks for. Endpoints that have restarted since are sent whole."""
+def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple[int, int]]:
+    """Return the (slot, from_version) pairs that a peer requests. Restarted endpoints get their full state sent."""
     table = state.table
-    rows = table.index_of(requests.endpoints)
-    answerable = (rows >= 0) & (requests.generations <= table.generation[rows])
-    versions = np.where(requests.generations == table.generation[rows], requests.states_versions, 0)
-    return list(zip(rows[answerable].tolist(), versions[answerable].tolist(), strict=True))
+    slots = table.find_slots(requests.endpoints)
+    can_serve = (slots >= 0) & (requests.generations <= table.generation[slots])
+    versions = np.where(requests.generations == table.generation[slots], requests.states_versions, 0)
+    return list(zip(slots[can_serve].tolist(), versions[can_serve].tolist(), strict=True))
 
 
 class DigestExchange:
-    """Makes SYNs, answers them, and takes the answers."""
+    """The initiator and responder logic of the digest exchange."""
 
     def __init__(self, state: ClusterState, *, compact: bool) -> None:
         self._state = state
         self._table = state.table
         self._compact = compact
-        self._rosters = Rosters(state.table, state.local_row)
+        self._rosters = Rosters(state.table, state.local_slot)
 
     # -- SYN ---------------------------------------------------------------------------------------------------------
 
-    def syn(self, peer: str) -> GossipDigestSyn:
-        """The first leg, in a form that the peer understands."""
-        row = self._table.row(peer)
-        if self._compact and row is not None and self._table.speaks_compact[row]:
+    def build_syn(self, peer: str) -> GossipDigestSyn:
+        """Build a SYN for ``peer``, in compact form if possible."""
+        slot = self._table.find_slot(peer)
+        if self._compact and slot is not None and self._table.supports_compact[slot]:
             as_of_ms = self._state.now.wall_ms
-            roster = self._rosters.at(cut_of(as_of_ms, int(self._table.interval_ms[self._state.local_row])))
+            roster = self._rosters.get(compute_cut(as_of_ms, int(self._table.interval_ms[self._state.local_slot])))
             if len(roster):
-                compact, sent = describe(self._table, roster, as_of_ms)
-                digests = self._table.digests(roster.outside)
-                return GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, sent)
-        return self.plain_syn()
+                compact, context = build_compact(self._table, roster, as_of_ms)
+                digests = self._table.build_digests(roster.uncovered_slots)
+                return GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context)
+        return self.build_plain_syn()
 
-    def plain_syn(self) -> GossipDigestSyn:
-        """Digests of all endpoints."""
-        return GossipDigestSyn(self._state.sender, self._state.now.wall_ms, self._table.digests())
+    def build_plain_syn(self) -> GossipDigestSyn:
+        """Build a SYN with plain digests of all endpoints."""
+        return GossipDigestSyn(self._state.sender, self._state.now.wall_ms, self._table.build_digests())
 
     # -- ACK ---------------------------------------------------------------------------------------------------------
 
-    def answer(self, syn: GossipDigestSyn) -> list[Effect]:
-        """Answer a SYN with an ACK, and take the newer heartbeats from it."""
+    def handle_syn(self, syn: GossipDigestSyn) -> list[Effect]:
+        """Reply to a SYN with an ACK, and apply the newer heartbeats that the SYN contains."""
         state, peer = self._state, syn.sender.endpoint
-        answer: CompactAnswer | None = None
-        columns = Differences(NO_ROWS, NO_NUMBERS, [])
-        outside: Rows | None = None
+        compact_reply: CompactAnswer | None = None
+        compact_differences = Differences(NO_SLOTS, EMPTY_COLUMN, [])
+        uncovered_slots: Slots | None = None
         if syn.compact is not None:
-            answer, roster, columns = examine_compact(self._table, self._rosters, syn.compact, syn.as_of_ms)
+            compact_reply, roster, compact_differences = compare_compact(
+                self._table, self._rosters, syn.compact, syn.as_of_ms
+            )
             if roster is None:
                 empty = DigestColumns.empty()
                 return [
-                    Answer(GossipDigestAck(state.sender, self._state.now.wall_ms, empty, empty, (), compact=answer))
+                    SendReply(
+                        GossipDigestAck(state.sender, self._state.now.wall_ms, empty, empty, (), compact=compact_reply)
+                    )
                 ]
-            outside = roster.outside
-        listed = examine(state, syn.digests, outside)
-        effects = self._ack(syn, columns.send_states + listed.send_states, listed, answer)
+            uncovered_slots = roster.uncovered_slots
+        plain_differences = compare_digests(state, syn.digests, uncovered_slots)
+        effects = self._build_ack(
+            syn, compact_differences.states_to_send + plain_differences.states_to_send, plain_differences, compact_reply
+        )
         if syn.sender.generation == SHADOW_GENERATION:
             return effects
-        for newer in (columns, listed):
-            state.take_heartbeats(newer.take_rows, newer.take_heartbeats, peer)
-        state.heard_of_local(peer, listed.own_generation, listed.own_version)
-        if columns.own_version:
-            state.heard_of_local(peer, state.sender.generation, columns.own_version)
-        entries = len(syn.digests) + (syn.compact.count if syn.compact is not None else 0)
-        return effects + _count_refused(listed.refused_generations, entries)
+        for differences in (compact_differences, plain_differences):
+            state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, peer)
+        state.record_peer_knowledge(peer, plain_differences.local_generation, plain_differences.local_version)
+        if compact_differences.local_version:
+            state.record_peer_knowledge(peer, state.sender.generation, compact_differences.local_version)
+        entry_count = len(syn.digests) + (syn.compact.count if syn.compact is not None else 0)
+        return effects + _count_rejected(plain_differences.rejected_generations, entry_count)
 
-    def _ack(
+    def _build_ack(
         self,
         syn: GossipDigestSyn,
-        wanted: list[tuple[int, int]],
-        listed: PlainDifferences,
-        answer: CompactAnswer | None,
+        states_to_send: list[tuple[int, int]],
+        plain_differences: PlainDifferences,
+        compact_reply: CompactAnswer | None,
     ) -> list[Effect]:
-        requests, more = listed.requests, 0
+        requests, deferred_saved = plain_differences.requests, 0
         if syn.sender.generation == SHADOW_GENERATION:
-            # A node that is about to start has nothing to give. It needs to know first what is known of itself.
+            # A starting node has no state to offer, and needs the cluster's record of its own endpoint first.
             requests = DigestColumns.empty()
-            own_row = self._table.row(syn.sender.endpoint)
-            # It takes whom it is told of for members that count, so who may be invented is left out.
-            real = self._table.confirmed | self._table.dead_status
-            wanted = [pair for pair in wanted if pair[0] == own_row or real[pair[0]]]
-            wanted.sort(key=lambda pair: pair[0] != own_row)
-        states, deferred = self._table.endpoint_states(wanted)
+            sender_slot = self._table.find_slot(syn.sender.endpoint)
+            # It treats every endpoint in the reply as confirmed, so omit those that may be fabricated.
+            is_genuine = self._table.is_confirmed | self._table.has_dead_status
+            states_to_send = [pair for pair in states_to_send if pair[0] == sender_slot or is_genuine[pair[0]]]
+            states_to_send.sort(key=lambda pair: pair[0] != sender_slot)
+        states, deferred = self._table.build_states(states_to_send)
         if syn.sender.generation == SHADOW_GENERATION:
-            saved, more = self._saved_peers(syn, 0 if deferred else STATES_PER_MESSAGE_MAX - 1 - len(states))
-            states += saved
-        states += self._refusal(syn, states)
-        heartbeats = self._table.digests(listed.send_heartbeats)
+            saved_states, deferred_saved = self._build_saved_states(
+                syn, 0 if deferred else STATES_PER_MESSAGE_MAX - 1 - len(states)
+            )
+            states += saved_states
+        states += self._build_rejection(syn, states)
+        heartbeats = self._table.build_digests(plain_differences.heartbeats_to_send)
         ack = GossipDigestAck(
-            self._state.sender, self._state.now.wall_ms, requests, heartbeats, states, deferred + more, answer
+            self._state.sender,
+            self._state.now.wall_ms,
+            requests,
+            heartbeats,
+            states,
+            deferred + deferred_saved,
+            compact_reply,
         )
-        return [Answer(ack), *_count_deferred(deferred)]
+        return [SendReply(ack), *_count_deferred(deferred)]
 
-    def _saved_peers(self, syn: GossipDigestSyn, room: int) -> tuple[tuple[EndpointState, ...], int]:
-        """Members of an earlier run that stay dead, for a node that may want to replace one; how many did not fit."""
-        told = set(syn.digests.endpoints)
-        peers = [peer for peer in self._state.saved.all() if peer.endpoint not in told]
-        some = peers[:room]
-        return tuple(saved_state(peer, self._interval_ms()) for peer in some), len(peers) - len(some)
+    def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
+        """Return the states of saved peers that a starting node may replace, and the number that did not fit."""
+        listed_endpoints = set(syn.digests.endpoints)
+        peers = [peer for peer in self._state.saved_peers.all() if peer.endpoint not in listed_endpoints]
+        batch = peers[:count_max]
+        return tuple(build_saved_state(peer, self._interval_ms()) for peer in batch), len(peers) - len(batch)
 
-    def _refusal(self, syn: GossipDigestSyn, states: tuple[EndpointState, ...]) -> tuple[EndpointState, ...]:
-        """Tell a node whose generation is refused. It would go on for ever, and nobody would listen."""
+    def _build_rejection(self, syn: GossipDigestSyn, states: tuple[EndpointState, ...]) -> tuple[EndpointState, ...]:
+        """Build a notice if the sender's generation is quarantined. It would otherwise be ignored forever."""
         endpoint, generation = syn.sender.endpoint, syn.sender.generation
         if generation != SHADOW_GENERATION:
-            refused = generation if self._state.quarantine.refuses_for_ever(endpoint, generation) else None
+            rejected_generation = (
+                generation if self._state.quarantine.is_rejected_forever(endpoint, generation) else None
+            )
         elif any(state.endpoint == endpoint for state in states):
-            refused = None
+            rejected_generation = None
         else:
-            refused = self._state.quarantine.last_refused(endpoint, self._state.now.monotonic)
-        return () if refused is None else (refused_state(endpoint, refused, self._interval_ms()),)
+            rejected_generation = self._state.quarantine.last_rejected_generation(endpoint, self._state.now.monotonic)
+        return (
+            ()
+            if rejected_generation is None
+            else (build_rejection_state(endpoint, rejected_generation, self._interval_ms()),)
+        )
 
     def _interval_ms(self) -> int:
-        return int(self._table.interval_ms[self._state.local_row])
+        return int(self._table.interval_ms[self._state.local_slot])
 
     # -- ACK2 --------------------------------------------------------------------------------------------------------
 
-    def conclude(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
-        """Take what an ACK tells; send what it asks for, and a plain SYN where hashes differed."""
-        state, sent = self._state, syn.context
+    def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+        """Apply an ACK, send the states that it requests, and fall back to a plain SYN if the hashes differed."""
+        state, context = self._state, syn.context
         state.apply(ack.states, ack.sender.endpoint)
         if len(ack.heartbeats):
-            rows = self._table.index_of(ack.heartbeats.endpoints)
-            current = (rows >= 0) & (self._table.generation[rows] == ack.heartbeats.generations)
-            state.take_heartbeats(rows[current], ack.heartbeats.heartbeats[current], ack.sender.endpoint)
-        self._note_what_peer_knows(syn, ack)
-        wanted = requested_states(state, ack.requests) if len(ack.requests) else []
+            slots = self._table.find_slots(ack.heartbeats.endpoints)
+            current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
+            state.apply_heartbeats(slots[current], ack.heartbeats.heartbeats[current], ack.sender.endpoint)
+        self._record_peer_knowledge(syn, ack)
+        states_to_send = resolve_requests(state, ack.requests) if len(ack.requests) else []
         kind, differs = "plain", False
-        if isinstance(sent, SentColumns) and ack.compact is not None:
-            told = examine_answer(self._table, sent, ack.compact)
-            state.take_heartbeats(told.take_rows, told.take_heartbeats, ack.sender.endpoint)
-            wanted = told.send_states + wanted
+        if isinstance(context, SentColumns) and ack.compact is not None:
+            differences = compare_reply(self._table, context, ack.compact)
+            state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, ack.sender.endpoint)
+            states_to_send = differences.states_to_send + states_to_send
             kind, differs = "compact", ack.compact.differs
-        states, deferred = self._table.endpoint_states(wanted)
+        states, deferred = self._table.build_states(states_to_send)
         effects: list[Effect] = []
         if states:
             effects.append(Send(peer, GossipDigestAck2(state.sender, states)))
         effects += _count_deferred(deferred)
         effects.append(Count("gossiper_exchanges_total", kind, label_name="kind"))
         if differs:
-            effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.plain_syn())]
+            effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.build_plain_syn())]
         return effects
 
-    def _note_what_peer_knows(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> None:
-        """A peer that does not ask for what the SYN said of this node knows it."""
-        own, peer, sent, answer = self._state.endpoint, ack.sender.endpoint, syn.context, ack.compact
-        if own in ack.requests.endpoints:
+    def _record_peer_knowledge(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> None:
+        """Record that the peer knows the local state advertised in the SYN, unless its ACK requests that state."""
+        local_endpoint, peer, context, compact_reply = (
+            self._state.endpoint,
+            ack.sender.endpoint,
+            syn.context,
+            ack.compact,
+        )
+        if local_endpoint in ack.requests.endpoints:
             return
-        if own in syn.digests.endpoints:
-            at = syn.digests.endpoints.index(own)
-            self._state.heard_of_local(peer, int(syn.digests.generations[at]), int(syn.digests.states_versions[at]))
-        elif isinstance(sent, SentColumns) and answer is not None and sent.roster.own >= 0:
-            at = sent.roster.own
-            if not (answer.differs or at in answer.request_index.tolist()):
-                self._state.heard_of_local(peer, int(sent.roster.generations[at]), sent.own_version)
+        if local_endpoint in syn.digests.endpoints:
+            index = syn.digests.endpoints.index(local_endpoint)
+            self._state.record_peer_knowledge(
+                peer, int(syn.digests.generations[index]), int(syn.digests.states_versions[index])
+            )
+        elif isinstance(context, SentColumns) and compact_reply is not None and context.roster.local_index >= 0:
+            index = context.roster.local_index
+            if not (compact_reply.differs or index in compact_reply.request_index.tolist()):
+                self._state.record_peer_knowledge(peer, int(context.roster.generations[index]), context.local_version)
 
 
 def _count_deferred(deferred: int) -> list[Effect]:
     return [Count("gossiper_states_deferred_total", "", deferred)] if deferred else []
 
 
-def _count_refused(refused: int, entries: int) -> list[Effect]:
-    """Count generations from the future. When nearly all are, the own clock is wrong."""
-    if not refused:
+def _count_rejected(rejected_count: int, entry_count: int) -> list[Effect]:
+    """Count generations from the future, and warn if nearly all are, because the local clock is then wrong."""
+    if not rejected_count:
         return []
-    effects: list[Effect] = [Count("gossiper_refused_entries_total", "invalid_generation", refused)]
-    # The peer lists itself, and perhaps this node.
-    if refused >= max(1, entries - 1):
-        text = f"{refused} of {entries} generations lie more than a day ahead: is the clock of this node behind?"
+    effects: list[Effect] = [Count("gossiper_refused_entries_total", "invalid_generation", rejected_count)]
+    # The digests include the peer itself, and possibly this node.
+    if rejected_count >= max(1, entry_count - 1):
+        text = (
+            f"{rejected_count} of {entry_count} generations are more than a day ahead; "
+            "check whether the clock of this node is behind"
+        )
         effects.append(Warn("own_clock", text))
     return effects

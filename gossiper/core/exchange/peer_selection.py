@@ -1,10 +1,10 @@
-"""Whom to gossip with in a round: a live peer, an unreachable one while there is one, and sometimes a seed.
+"""Peer selection for a gossip round: one live peer, one unreachable peer if there is any, and sometimes a seed.
 
-Source: Cassandra's ``Gossiper.GossipTask``. There an unreachable peer is tried with probability U / (L + 1) only, so
-that in a large cluster two nodes that lost each other meet again after minutes (CASSANDRA-14001).
+Source: Cassandra's ``Gossiper.GossipTask``. Cassandra only tries an unreachable peer with probability U / (L + 1), so
+in a large cluster two nodes that lost contact can take minutes to reconnect (CASSANDRA-14001).
 
-In a large cluster the live peer is one of a few partners: a connection that stays open costs nothing, a new one costs
-more than the digests. The partner of longest standing is replaced from time to time.
+In a large cluster, the live peer is drawn from a small set of partners. Reusing an open connection is free, whereas a
+new connection costs more than the digests. The oldest partner is replaced periodically.
 """
 
 from __future__ import annotations
@@ -13,29 +13,31 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-#: With one exchange per interval each partner is met about twice a minute, before servers close idle connections.
+#: The default number of partners. At one exchange per second, each is contacted about twice a minute, which is before
+#: servers close idle connections.
 PARTNERS_DEFAULT: Final = 32
-#: With fewer partners news takes noticeably longer.
+#: The minimum number of partners. With fewer, updates spread noticeably more slowly.
 PARTNERS_MIN: Final = 8
-#: One partner is replaced after so many rounds.
+#: The number of rounds after which the oldest partner is replaced.
 PARTNER_ROUNDS: Final = 60
 
 
 class PeerSelector:
-    """Draws the peers of each round. Peers are given as rows of the endpoint table."""
+    """A random selector of the peers for each round. Peers are identified by their slot in the endpoint table."""
 
     def __init__(self, partners: int, rng: Random) -> None:
-        """``partners``: live peers from which that of a round is drawn; 0: all."""
+        """Create a selector that draws from ``partners`` live peers, or from all live peers if that is 0."""
         self._size = partners
         self._rng = rng
         self._partners: list[int] = []
         self._rounds = 0
 
     def choose(self, live: list[int], unreachable: list[int], seeds: Sequence[int | str]) -> list[int | str]:
-        """The peers of one round, without duplicates. ``seeds``: without this node; those without a row as text.
+        """Return the distinct peers for one round.
 
-        A seed is added when none was drawn, with probability S / (L + U), and always when no peer is live. So groups of
-        nodes that do not know each other meet (CASSANDRA-150).
+        ``seeds`` must exclude the local node, and gives seeds that have no slot as endpoint strings. If no seed was
+        drawn, one is added with probability S / (L + U), where S, L and U count the seeds, live and unreachable peers.
+        A seed is always added if no peer is live. This lets disjoint groups of nodes find each other (CASSANDRA-150).
         """
         partners = self._choose_partners(live)
         targets: list[int | str] = [self._rng.choice(partners)] if partners else []
@@ -51,12 +53,12 @@ class PeerSelector:
         if not self._size or len(live) <= self._size:
             self._partners, self._rounds = [], 0
             return live
-        alive = set(live)
-        kept = [row for row in self._partners if row in alive]
+        live_set = set(live)
+        retained = [slot for slot in self._partners if slot in live_set]
         self._rounds += 1
         if self._rounds > PARTNER_ROUNDS:
             self._rounds = 1
-            kept = kept[1:]
-        others = sorted(alive.difference(kept))
-        self._partners = kept + self._rng.sample(others, self._size - len(kept))
+            retained = retained[1:]
+        candidates = sorted(live_set.difference(retained))
+        self._partners = retained + self._rng.sample(candidates, self._size - len(retained))
         return self._partners

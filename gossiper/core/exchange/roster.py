@@ -1,11 +1,11 @@
-"""Rosters: lists of endpoints that two nodes share without sending them, so that columns can refer to them by index.
+"""Rosters: endpoint lists that two nodes derive independently, so that columns can refer to endpoints by index.
 
-A roster has, for every endpoint, the generation that was current at a *cut*, a time at least 16 intervals ago, when
-everybody has heard of it. Nodes that know the same have the same roster, whatever each has learned since. Who joined or
-restarted after the cut is told plainly.
+A roster lists each endpoint with the generation that was current at a *cut*. The cut is at least 16 intervals in the
+past, so every node has learned of those generations. Nodes that agree on the state at the cut have the same roster,
+regardless of what they have learned since. Endpoints that joined or restarted after the cut are sent as plain digests.
 
-Not in a roster: endpoints of which only the address is known, and those that will be forgotten soon, as nodes forget at
-slightly different times.
+A roster excludes endpoints for which only the address is known. It also excludes those that will be forgotten soon,
+because nodes forget them at slightly different times.
 """
 
 from __future__ import annotations
@@ -16,102 +16,104 @@ from typing import Final
 import numpy as np
 from xxhash import xxh3_128_digest
 
-from gossiper.core.messages import Int64Column, Mask, Rows
+from gossiper.core.messages import Int64Column, Mask, Slots
 from gossiper.core.table import EndpointTable
 
-#: A cut lies between 16 and 32 intervals ago. Without rumours, news reaches all of 1,000 nodes within 8 intervals, and
-#: within 12 when every tenth message is lost.
+#: The minimum age of a cut, which is between 16 and 32 intervals old. Without rumours, an update reaches all of 1,000
+#: nodes within 8 intervals, or within 12 intervals at 10% message loss.
 ROSTER_SETTLE_INTERVALS: Final = 16
-#: An endpoint leaves the rosters so long before it is forgotten.
+#: The time before its expiry at which an endpoint is dropped from rosters.
 ROSTER_EXPIRY_MS: Final = 300_000
-#: Rosters that are kept, for the cuts of peers whose clocks differ.
+#: The maximum number of cached rosters. Peers with skewed clocks use different cuts.
 ROSTERS_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Roster:
-    """Entries in the order of the xxh3_128 of their endpoints, as columns."""
+    """The endpoints at one cut, stored as columns and sorted by the xxh3_128 hash of the endpoint."""
 
     cut_ms: int
-    rows: Rows
-    """Rows of the table, as long as ``incarnations`` of the table is the same."""
-    incarnations: int
+    slots: Slots
+    """The table slot of each entry. These are valid while the table's ``membership_version`` is unchanged."""
+    membership_version: int
     content: Int64Column
-    """Shape (n, 4): the two halves of the xxh3_128 of the endpoint, generation, interval_ms."""
+    """An (n, 4) array with both halves of the endpoint's hash, the generation and the interval in milliseconds."""
     generations: Int64Column
     interval_ms: Int64Column
-    """Of each entry, or a single number when all have the same: dividing by one number is ten times as fast."""
+    """The interval of each entry, or a scalar if all are equal, because scalar division is ten times faster."""
     digest: bytes
-    """xxh3_128 over ``content``, little-endian."""
+    """The xxh3_128 hash of ``content`` in little-endian byte order."""
     superseded: Mask
-    """Entries whose endpoint has begun a greater generation after the cut."""
+    """A mask of the entries whose endpoint started a higher generation after the cut."""
     is_current: bool
-    """No entry is superseded."""
-    outside: Rows
-    """Rows of endpoints whose present generation is not in the roster."""
-    own: int
-    """The index of this node's present generation; -1: not in the roster."""
+    """Whether none of the entries is superseded."""
+    uncovered_slots: Slots
+    """The slots of endpoints whose current generation is not in the roster."""
+    local_index: int
+    """The index of the local node's current generation, or -1 if it is not in the roster."""
 
     def __len__(self) -> int:
-        """The number of entries."""
-        return len(self.rows)
+        """Return the number of entries."""
+        return len(self.slots)
 
     def expected_heartbeats(self, as_of_ms: int) -> Int64Column:
-        """The heartbeat of each entry by the clock alone."""
+        """Return the heartbeat that each entry should have at wall-clock time ``as_of_ms``."""
         expected: Int64Column = (as_of_ms - 1000 * self.generations) // self.interval_ms
         return expected
 
 
 class Rosters:
-    """The rosters of a table, each made when it is first asked for and kept until the membership changes."""
+    """A cache of rosters by cut. Each roster is built on first use and is valid until the membership changes."""
 
-    def __init__(self, table: EndpointTable, local_row: int) -> None:
+    def __init__(self, table: EndpointTable, local_slot: int) -> None:
         self._table = table
-        self._local_row = local_row
-        self._kept: dict[int, Roster] = {}
+        self._local_slot = local_slot
+        self._cache: dict[int, Roster] = {}
 
-    def at(self, cut_ms: int) -> Roster:
-        """The roster of a cut."""
-        roster = self._kept.pop(cut_ms, None)
-        if roster is None or roster.incarnations != self._table.incarnations:
+    def get(self, cut_ms: int) -> Roster:
+        """Return the roster for a cut, building it if necessary."""
+        roster = self._cache.pop(cut_ms, None)
+        if roster is None or roster.membership_version != self._table.membership_version:
             roster = self._build(cut_ms)
-        self._kept[cut_ms] = roster
-        if len(self._kept) > ROSTERS_MAX:
-            # The one that was asked for least recently. The oldest cut would keep those of clocks that run ahead.
-            del self._kept[next(iter(self._kept))]
+        self._cache[cut_ms] = roster
+        if len(self._cache) > ROSTERS_MAX:
+            # Evict the least recently used roster. Evicting the oldest cut would favor peers whose clocks run ahead.
+            del self._cache[next(iter(self._cache))]
         return roster
 
     def _build(self, cut_ms: int) -> Roster:
         table = self._table
-        known = table.used & (table.generation > 0) & (table.expire_ms > cut_ms + ROSTER_EXPIRY_MS)
-        current = known & (table.began_ms < cut_ms)
-        past = known & ~current & (table.past_generation > 0) & (table.past_began_ms < cut_ms)
-        rows = np.flatnonzero(current | past)
-        order = np.lexsort((table.name_low[rows].view(np.uint64), table.name_high[rows].view(np.uint64)))
-        rows = rows[order]
-        generations = np.where(past[rows], table.past_generation[rows], table.generation[rows])
-        intervals_ms = np.where(past[rows], table.past_interval_ms[rows], table.interval_ms[rows])
-        content = np.stack((table.name_high[rows], table.name_low[rows], generations, intervals_ms), axis=1)
-        superseded: Mask = table.generation[rows] != generations
-        outside = table.used & (table.generation > 0)
-        outside[rows[~superseded]] = False
-        own = ((rows == self._local_row) & ~superseded).nonzero()[0]
+        is_eligible = table.in_use & (table.generation > 0) & (table.expire_ms > cut_ms + ROSTER_EXPIRY_MS)
+        uses_current = is_eligible & (table.started_ms < cut_ms)
+        uses_previous = (
+            is_eligible & ~uses_current & (table.previous_generation > 0) & (table.previous_started_ms < cut_ms)
+        )
+        slots = np.flatnonzero(uses_current | uses_previous)
+        order = np.lexsort((table.hash_low[slots].view(np.uint64), table.hash_high[slots].view(np.uint64)))
+        slots = slots[order]
+        generations = np.where(uses_previous[slots], table.previous_generation[slots], table.generation[slots])
+        intervals_ms = np.where(uses_previous[slots], table.previous_interval_ms[slots], table.interval_ms[slots])
+        content = np.stack((table.hash_high[slots], table.hash_low[slots], generations, intervals_ms), axis=1)
+        superseded: Mask = table.generation[slots] != generations
+        uncovered_slots = table.in_use & (table.generation > 0)
+        uncovered_slots[slots[~superseded]] = False
+        local_index = ((slots == self._local_slot) & ~superseded).nonzero()[0]
         return Roster(
             cut_ms=cut_ms,
-            rows=rows,
-            incarnations=table.incarnations,
+            slots=slots,
+            membership_version=table.membership_version,
             content=content,
             generations=generations,
-            interval_ms=intervals_ms[0] if len(rows) and (intervals_ms == intervals_ms[0]).all() else intervals_ms,
+            interval_ms=intervals_ms[0] if len(slots) and (intervals_ms == intervals_ms[0]).all() else intervals_ms,
             digest=xxh3_128_digest(content.astype("<i8", copy=False).tobytes()),
             superseded=superseded,
             is_current=not superseded.any(),
-            outside=outside.nonzero()[0],
-            own=int(own[0]) if len(own) else -1,
+            uncovered_slots=uncovered_slots.nonzero()[0],
+            local_index=int(local_index[0]) if len(local_index) else -1,
         )
 
 
-def cut_of(as_of_ms: int, interval_ms: int) -> int:
-    """The cut at ``as_of_ms``: a multiple of 16 intervals, at least 16 intervals ago."""
+def compute_cut(as_of_ms: int, interval_ms: int) -> int:
+    """Return the cut for ``as_of_ms``, which is the latest multiple of 16 intervals at least 16 intervals earlier."""
     settle_ms = ROSTER_SETTLE_INTERVALS * interval_ms
     return max(0, as_of_ms // settle_ms - 1) * settle_ms

@@ -1,1 +1,1 @@
-"""Who a node is: the start, generations, host ids, removal and replacement."""
+"""Node identity: startup checks, generations, host ids, removal and replacement."""

@@ -1,8 +1,8 @@
-"""Operations on other nodes: remove a dead one, assassinate a stuck one.
+"""Operations on other nodes: removing a dead node and assassinating a stuck one.
 
-Both make a new generation of that node, which says REMOVED_BY. This is the only exception from the rule that only the
-owner writes. Nothing waits: when an endpoint was last heard of is known already. (Cassandra's assassinate held up
-gossip for 34 s.)
+Both create a new generation for that node, which carries REMOVED_BY. This is the only exception to the rule that only
+the owner writes. Neither operation blocks, because the time of the endpoint's last heartbeat is already known.
+(Cassandra's assassinate blocked gossip for 34 s.)
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from gossiper.core.application_states import (
     GONE_STATUSES,
     JOINED_STATUSES,
     ApplicationState,
-    left_value,
-    removed_value,
+    format_left_status,
+    format_removed_status,
 )
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import EndpointState, VersionedValue
@@ -27,118 +27,126 @@ from gossiper.core.versions import COUNTER_BITS, REMOVAL_STEP
 from gossiper.errors import LifecycleError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, INTERVAL_MS_MIN
 
-#: A heartbeat that did not move for so many intervals stands still.
-STANDSTILL_INTERVALS: Final = 10
-#: The heartbeat of a removed generation. When two operators remove one node at once, both make the same generation. The
-#: version follows from the content, so that all nodes end with the same one of the two. There is room for a million
-#: versions below this tick.
+#: The number of intervals without a new heartbeat after which an endpoint counts as stalled.
+STALL_INTERVALS: Final = 10
+#: The heartbeat of a removal generation. Two operators who remove a node concurrently create the same generation. Its
+#: version is derived from the content, so that all nodes converge on the same one of the two. This tick leaves room for
+#: a million versions.
 REMOVAL_TICK: Final = 1 << 16
-#: With the shortest interval that tick is reached after eleven minutes. A generation must be at least so old.
+#: The interval of a removal generation. The minimum is used, so that ``REMOVAL_TICK`` stands for only eleven minutes.
+#: Peers reject the heartbeat unless that much time can have passed.
 REMOVAL_INTERVAL_MS: Final = INTERVAL_MS_MIN
 
 
-def removal(state: ClusterState, host_id: str) -> EndpointState:
-    """A generation that says that the node with ``host_id`` was removed.
+def build_removal(state: ClusterState, host_id: str) -> EndpointState:
+    """Return a new generation that marks the node with ``host_id`` as removed.
 
     Raises:
-        LifecycleError: it is unknown, this node itself, alive, or gone already.
+        LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
     """
-    status = removed_value(host_id, state.now.wall)
-    endpoint = state.endpoint_of(host_id)
-    row = None if endpoint is None else state.table.row(endpoint)
-    if row is None:
-        # Perhaps it has been dead since before the whole cluster restarted.
-        saved = state.saved.with_host_id(host_id)
-        row = None if saved is None else state.table.row(saved.endpoint)
-        if saved is None or row is None:
-            raise LifecycleError(f"no node has host id {host_id}; see 'nodetool status'")
-        _refuse_if_it_may_turn_up(state, row)
-        return _removed_generation(state, row, status, host_id)
-    _refuse_this_node_and_gone(state, row)
-    if state.table.liveness[row] != LivenessCode.DOWN:
+    status = format_removed_status(host_id, state.now.wall)
+    endpoint = state.find_endpoint(host_id)
+    slot = None if endpoint is None else state.table.find_slot(endpoint)
+    if slot is None:
+        # The node may have been dead since before a full cluster restart.
+        saved_peer = state.saved_peers.find_by_host_id(host_id)
+        slot = None if saved_peer is None else state.table.find_slot(saved_peer.endpoint)
+        if saved_peer is None or slot is None:
+            raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+        _check_startup_grace(state, slot)
+        return _build_next_generation(state, slot, status, host_id)
+    _check_removable(state, slot)
+    if state.table.liveness[slot] != LivenessCode.DOWN:
         raise LifecycleError(
-            f"{endpoint} is {state.view(row).liveness.value}; run 'nodetool decommission' on it, or stop it"
+            f"cannot remove {endpoint}: it is {state.get_view(slot).liveness.value}, not down; "
+            "run 'nodetool decommission' on it, or stop it first"
         )
-    return _removed_generation(state, row, status, host_id)
+    return _build_next_generation(state, slot, status, host_id)
 
 
-def assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
-    """A generation that says that whatever was at ``endpoint`` has left.
+def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
+    """Return a new generation that marks whichever node was at ``endpoint`` as having left.
 
-    ``health``: of this node; while it stood still, nobody was silent.
+    ``health`` supplies the local pauses, which do not count as silence of the endpoint.
 
     Raises:
-        LifecycleError: it is this node itself, gone already, or its heartbeat moves (unless ``force``).
+        LifecycleError: If the endpoint is the local node, has already left or been removed, or may still be sending
+            heartbeats and ``force`` is not set.
     """
-    now, status = state.now, left_value(state.now.wall)
-    row, saved = state.table.row(endpoint), state.saved.at(endpoint)
-    if row is not None and not state.table.generation[row] and not force:
-        _refuse_if_it_may_turn_up(state, row)
-    if row is None or (saved is None and not state.table.generation[row]):
-        # Nobody knows its generations; this one is greater than that of any earlier start.
-        return _make(state, endpoint, int(now.wall), {ApplicationState.STATUS: status})
-    if saved is not None:
-        return _removed_generation(state, row, status, saved.host_id)
-    _refuse_this_node_and_gone(state, row)
-    heard_at = float(state.table.heard_at[row])
-    slept_seconds = float(health.slept_since(np.array([heard_at]))[0])
-    silence_seconds = now.monotonic - heard_at
-    interval_ms = max(int(state.table.interval_ms[row]), int(state.table.interval_ms[state.local_row]))
-    if silence_seconds - slept_seconds < STANDSTILL_INTERVALS * interval_ms / 1000 and not force:
-        if slept_seconds > 1:
+    now, status = state.now, format_left_status(state.now.wall)
+    slot, saved_peer = state.table.find_slot(endpoint), state.saved_peers.get(endpoint)
+    if slot is not None and not state.table.generation[slot] and not force:
+        _check_startup_grace(state, slot)
+    if slot is None or (saved_peer is None and not state.table.generation[slot]):
+        # Its generations are unknown, but the current time is higher than that of any earlier start.
+        return _build_state(state, endpoint, int(now.wall), {ApplicationState.STATUS: status})
+    if saved_peer is not None:
+        return _build_next_generation(state, slot, status, saved_peer.host_id)
+    _check_removable(state, slot)
+    received_at = float(state.table.received_at[slot])
+    paused_seconds = float(health.paused_seconds_since(np.array([received_at]))[0])
+    silence_seconds = now.monotonic - received_at
+    interval_ms = max(int(state.table.interval_ms[slot]), int(state.table.interval_ms[state.local_slot]))
+    if silence_seconds - paused_seconds < STALL_INTERVALS * interval_ms / 1000 and not force:
+        if paused_seconds > 1:
             raise LifecycleError(
-                f"this node itself stood still for {slept_seconds:.0f} s since it heard of {endpoint}, which may be "
-                "alive; try again soon, or with --force"
+                f"cannot assassinate {endpoint}: it may be alive, because this node was paused for "
+                f"{paused_seconds:.0f} s since its last heartbeat; try again shortly, or use --force"
             )
         raise LifecycleError(
-            f"{endpoint} is alive: its heartbeat moved {silence_seconds:.1f} s ago; stop it first, or use --force"
+            f"cannot assassinate {endpoint}: it is alive and sent a heartbeat {silence_seconds:.1f} s ago; "
+            "stop it first, or use --force"
         )
-    return _removed_generation(state, row, status, state.view(row).host_id)
+    return _build_next_generation(state, slot, status, state.get_view(slot).host_id)
 
 
-def _refuse_this_node_and_gone(state: ClusterState, row: int) -> None:
-    if row == state.local_row:
+def _check_removable(state: ClusterState, slot: int) -> None:
+    if slot == state.local_slot:
         raise LifecycleError(
-            "this is the node itself; run 'nodetool decommission' on it, or remove it from another one once it is down"
+            "a node cannot remove itself; run 'nodetool decommission' on it, or stop it and remove it from another node"
         )
-    view = state.view(row)
+    view = state.get_view(slot)
     if view.status in GONE_STATUSES:
-        raise LifecycleError(f"{view.endpoint} is gone already (status {view.status})")
+        raise LifecycleError(f"{view.endpoint} is already gone from the cluster (status {view.status})")
 
 
-def _refuse_if_it_may_turn_up(state: ClusterState, row: int) -> None:
-    """This node may have started a moment ago, and not have heard yet of an endpoint that it knows from disk."""
-    waited_seconds = state.now.monotonic - float(state.table.known_since[row])
-    wait_seconds = STANDSTILL_INTERVALS * int(state.table.interval_ms[state.local_row]) / 1000
+def _check_startup_grace(state: ClusterState, slot: int) -> None:
+    """Check that this node has run long enough to have heard from an endpoint that it only knows from disk."""
+    waited_seconds = state.now.monotonic - float(state.table.known_since[slot])
+    wait_seconds = STALL_INTERVALS * int(state.table.interval_ms[state.local_slot]) / 1000
     if waited_seconds < wait_seconds:
         raise LifecycleError(
-            f"{state.table.endpoint(row)} is only known from disk, and this node started {waited_seconds:.1f} s ago: "
-            f"it may still hear of it; try again in {wait_seconds - waited_seconds:.1f} s"
+            f"{state.table.get_endpoint(slot)} is only known from disk and may still be alive, because this node "
+            f"started just {waited_seconds:.1f} s ago; try again in {wait_seconds - waited_seconds:.1f} s"
         )
 
 
-def _removed_generation(state: ClusterState, row: int, status: str, host_id: str | None) -> EndpointState:
-    """The generation after the one that is known."""
-    endpoint = state.table.endpoint(row)
-    saved = state.saved.at(endpoint)
-    generation = (int(state.table.generation[row]) if saved is None else saved.generation) + REMOVAL_STEP
+def _build_next_generation(state: ClusterState, slot: int, status: str, host_id: str | None) -> EndpointState:
+    """Build the removal generation that directly follows the endpoint's known generation."""
+    endpoint = state.table.get_endpoint(slot)
+    saved_peer = state.saved_peers.get(endpoint)
+    generation = (int(state.table.generation[slot]) if saved_peer is None else saved_peer.generation) + REMOVAL_STEP
     if generation > state.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
-        raise LifecycleError("its generation lies too far in the future for a greater one to be accepted")
+        raise LifecycleError(
+            f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
+        )
     values = {ApplicationState.STATUS: status}
     if host_id is not None:
         values[ApplicationState.HOST_ID] = host_id
-    # Whom it has replaced stays replaced, if it was a member.
-    view = state.view(row)
+    # If the node had joined, the nodes that it replaced must stay replaced.
+    view = state.get_view(slot)
     replaces = view.get(ApplicationState.REPLACES)
     if replaces is not None and view.status in JOINED_STATUSES:
         values[ApplicationState.REPLACES] = replaces
-    return _make(state, endpoint, generation, values)
+    return _build_state(state, endpoint, generation, values)
 
 
-def _make(state: ClusterState, endpoint: str, generation: int, values: dict[ApplicationState, str]) -> EndpointState:
-    values[ApplicationState.REMOVED_BY] = state.host_id_at(state.local_row) or ""
+def _build_state(
+    state: ClusterState, endpoint: str, generation: int, values: dict[ApplicationState, str]
+) -> EndpointState:
+    values[ApplicationState.REMOVED_BY] = state.get_host_id(state.local_slot) or ""
     content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
-    # Of two removals the greater version wins, whole: ``gc_version`` says that nothing older is left.
+    # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.
     version = 1 + zlib.crc32(content.encode()) % (REMOVAL_TICK << COUNTER_BITS)
     return EndpointState(
         endpoint=endpoint,

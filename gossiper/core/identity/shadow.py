@@ -1,11 +1,11 @@
-"""The shadow round: before a node takes part, it asks the cluster what it knows of its address and its host id.
+"""The shadow round, in which a starting node asks the cluster what it knows about its address and host id.
 
-It sends SYNs as a sender of generation 0, and keeps the answers to itself. In the end there is a ``Verdict``, or a
-``JoinError`` that says what to do.
+The node sends SYNs with generation 0 and does not gossip what it learns. The round ends with a ``ShadowResult``, or
+with a ``JoinError`` that tells the operator what to do.
 
-Source: Cassandra's ``doShadowRound``, ``checkForEndpointCollision`` and ``prepareForReplacement``; but the SYN is
-repeated (CASSANDRA-8072), peers known from disk are asked, too (CASSANDRA-13851), and an answer that lists this node
-without a host id is not enough (CASSANDRA-16588).
+Source: Cassandra's ``doShadowRound``, ``checkForEndpointCollision`` and ``prepareForReplacement``. Unlike those, this
+implementation repeats the SYN (CASSANDRA-8072), also contacts peers known from disk (CASSANDRA-13851), and does not
+accept a reply that lists this node without a host id (CASSANDRA-16588).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from gossiper.core.application_states import (
     PROOF_KEYS,
     STOPPED_STATUSES,
     ApplicationState,
-    Replaced,
-    replaced_in,
-    replaces_value,
-    status_of,
+    ReplacedNode,
+    format_replaces,
+    parse_replaces,
+    parse_status,
 )
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -36,89 +36,89 @@ from gossiper.core.messages import (
     Sender,
     Signatures,
 )
-from gossiper.core.quarantine import REMEMBERED_HEARTBEAT
-from gossiper.core.state import whole_after
+from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
+from gossiper.core.state import merge_delta
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, JoinError, TransportError
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX
 
-#: Who has not answered is asked again after so many gossip intervals.
-REPEAT_INTERVALS: Final = 5
-#: Whoever may come to an address that refuses connections has come after so many.
+#: The number of gossip intervals after which the SYN is sent again.
+RETRY_INTERVALS: Final = 5
+#: The number of intervals to wait for a node to start at an address that refuses connections.
 ABSENT_INTERVALS: Final = 10
-#: A node whose heartbeat stood still for so many intervals is dead. News of its last heartbeats takes less.
-STANDSTILL_INTERVALS: Final = 10
-#: A clock that differs by more from those of most peers is warned of. NTP keeps them within a second.
+#: The number of intervals without a new heartbeat after which a node is dead. Its last heartbeats spread in less time.
+STALL_INTERVALS: Final = 10
+#: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
 CLOCK_OFFSET_SECONDS_WARN: Final = 60
-#: Peers that are named in a line about the clock.
-_CLOCK_PEERS_NAMED_MAX: Final = 5
+#: The maximum number of peers that a message about clock skew lists.
+_LISTED_PEERS_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShadowConfig:
-    """Who wants to join, and how."""
+    """The identity of a starting node and the settings that control how it joins."""
 
     cluster_name: str
     endpoint: str
     host_id: str
     interval_seconds: float
     seeds: tuple[str, ...]
-    """Without this node."""
+    """The seed endpoints, excluding this node."""
     known_peers: Mapping[str, str] = field(default_factory=dict)
-    """Peers of an earlier run, and their host ids."""
-    seed_faults: tuple[str, ...] = ()
-    """Why sources of seeds cannot be read now; they may name members that this node does not know."""
+    """The host ids of the peers from an earlier run, by endpoint."""
+    seed_errors: tuple[str, ...] = ()
+    """The errors of seed providers that cannot be read. Those providers may list members unknown to this node."""
     is_seed: bool = False
-    """This node is in the list of seeds, or the list is empty: it may begin a cluster."""
+    """Whether this node may start a new cluster, because it is in the seed list or the list is empty."""
     replace: str | None = None
-    """Host id or endpoint of the dead node that this one replaces."""
+    """The host id or endpoint of the dead node that this node replaces."""
     replace_needs_majority: bool = False
-    """Do so only while most members are alive."""
+    """Whether a replacement is only allowed while a majority of members is alive."""
     restarted: bool = False
-    """This node has run before."""
+    """Whether this node has run before."""
     rejoin: bool = False
-    """Come back although this node left."""
+    """Whether this node may rejoin after it has left or was removed."""
     timeout_seconds: float = 30.0
     signatures: Signatures | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """The node may join."""
+class ShadowResult:
+    """The outcome of a shadow round that allows the node to join."""
 
-    own_generation_seen: int
-    """The greatest generation that the cluster knows of this endpoint; 0: none."""
-    host_generation_seen: int
-    """The greatest generation that the cluster knows of this host id, at whatever endpoint; 0: none."""
-    values_seen: Mapping[str, str]
-    """The application states of that generation."""
+    endpoint_generation: int
+    """The highest generation that the cluster knows for this endpoint, or 0 if it knows none."""
+    host_id_generation: int
+    """The highest generation that the cluster knows for this host id at any endpoint, or 0 if it knows none."""
+    previous_values: Mapping[str, str]
+    """The application states of the latest generation that the cluster knows for this host id."""
     replaces: str | None
     """The value of REPLACES to publish."""
-    takes_over: bool
-    """This node replaces another one now, not at an earlier start."""
-    alone: bool
-    """Nobody answered: this node begins a cluster."""
+    is_replacement: bool
+    """Whether this node replaces another node in this start, as opposed to an earlier one."""
+    is_alone: bool
+    """Whether no member replied, so that this node starts a new cluster."""
     peers: Mapping[str, str]
-    """Endpoints that were heard of, and their host ids; empty: not known."""
+    """The host ids of the discovered peers, by endpoint. An unknown host id is an empty string."""
     clock_ahead_seconds: float | None = None
-    """How far the clock of this node is ahead of the others (median of the answers); None: nobody answered."""
+    """The median amount by which the local clock is ahead of the peers' clocks, or None if no peer replied."""
     clock_warning: str = ""
-    """For an operator; empty when the clock is right."""
+    """A warning about clock skew for the operator, or an empty string if the clock is correct."""
 
 
 @dataclass(slots=True)
-class _HeardOf:
-    """An endpoint that was heard of, perhaps this one."""
+class _ReportedNode:
+    """An endpoint that was reported during the shadow round, which may be the local endpoint."""
 
     state: EndpointState
     first_seen: float
     heartbeat: int
-    moved_at: float
-    """When its heartbeat was last seen to grow; at first the same as ``first_seen``."""
+    advanced_at: float
+    """The time at which the heartbeat was last seen to advance. It initially equals ``first_seen``."""
 
     @property
     def status(self) -> str:
-        return status_of(self.state.get(ApplicationState.STATUS))
+        return parse_status(self.state.get(ApplicationState.STATUS))
 
     @property
     def is_gone(self) -> bool:
@@ -128,278 +128,301 @@ class _HeardOf:
     def host_id(self) -> str | None:
         return self.state.get(ApplicationState.HOST_ID)
 
-    def beat(self, heartbeat: int, now: Now) -> None:
+    def record_heartbeat(self, heartbeat: int, now: Now) -> None:
         if heartbeat > self.heartbeat:
-            self.heartbeat, self.moved_at = heartbeat, now.monotonic
+            self.heartbeat, self.advanced_at = heartbeat, now.monotonic
 
 
 class ShadowRound:
-    """Call ``poll`` in every interval and ``answered`` for every ACK, until ``verdict`` returns one."""
+    """The state machine of one shadow round.
+
+    Call ``poll`` once per interval and ``handle_ack`` for every ACK, until ``decide`` returns a result.
+    """
 
     def __init__(self, config: ShadowConfig, now: Now) -> None:
         self.config = config
-        self._began = now.monotonic
+        self._started_at = now.monotonic
         self._sent_at: float | None = None
         self._sent_to: frozenset[str] = frozenset()
         self._rounds = 0
-        self._answers = 0
-        self._incomplete = False
-        """The last answer had no room for everything."""
-        self._starting: dict[str, str] = {}
-        """Peers that are in a shadow round, too, and what they advertise."""
-        self._seeds_are_names = False
-        """A seed was answered by a node with another endpoint."""
-        self._peers: dict[str, _HeardOf] = {}
-        self._saved: dict[str, _HeardOf] = {}
-        """Members of an earlier run that nobody has heard of since. They are dead and hold no address."""
+        self._complete_acks = 0
+        self._is_incomplete = False
+        """Whether the last ACK deferred states that did not fit."""
+        self._starting_peers: dict[str, str] = {}
+        """The advertised endpoints of peers that are in their own shadow round, by contacted address."""
+        self._has_seed_alias = False
+        """Whether a node with a different endpoint replied at a seed address, which makes that seed an alias."""
+        self._peers: dict[str, _ReportedNode] = {}
+        self._saved_peers: dict[str, _ReportedNode] = {}
+        """The members of an earlier run that no peer has heard from since. They are dead and own no address."""
         self._failures: dict[str, TransportError] = {}
-        """Why peers did not answer as members."""
-        self._is_reached = False
-        """Members reach this node at its endpoint."""
-        self._clocks: dict[str, float] = {}
-        """By how many seconds the clock of this node is ahead of each peer that answered."""
+        """The last error of each peer that did not reply as a member."""
+        self._is_reachable = False
+        """Whether a member has reached this node at its advertised endpoint."""
+        self._clock_offsets: dict[str, float] = {}
+        """The number of seconds by which the local clock is ahead of each peer that replied."""
 
     @property
-    def asked(self) -> tuple[str, ...]:
-        """Who is asked: at first the seeds, later also the peers of an earlier run."""
+    def targets(self) -> tuple[str, ...]:
+        """The endpoints to contact. At first these are the seeds, and later also the peers from an earlier run."""
         seeds, known_peers = self.config.seeds, self.config.known_peers
-        some_may_answer = self._rounds < 2 and not all(map(self._is_absent, seeds))
-        return seeds if some_may_answer else tuple(dict.fromkeys((*seeds, *known_peers)))
+        seeds_may_reply = self._rounds < 2 and not all(map(self._is_absent, seeds))
+        return seeds if seeds_may_reply else tuple(dict.fromkeys((*seeds, *known_peers)))
 
-    def begin_again(self, now: Now) -> None:
-        """Give seeds that were found late the same time to answer as others had."""
-        self._began, self._sent_at, self._rounds = now.monotonic, None, 0
+    def restart_timers(self, now: Now) -> None:
+        """Restart the timers, so that seeds that were discovered late get the full time to reply."""
+        self._started_at, self._sent_at, self._rounds = now.monotonic, None, 0
 
-    # -- asking ------------------------------------------------------------------------------------------------------
+    # -- contacting peers --------------------------------------------------------------------------------------------
 
     def poll(self, now: Now) -> list[tuple[str, GossipDigestSyn]]:
-        """SYNs to send now, by peer."""
+        """Return the SYNs that are due, as (peer, SYN) pairs."""
         config = self.config
         wait_seconds = config.interval_seconds
-        if not self._is_watching() and not self._incomplete and not self._starting:
-            wait_seconds *= REPEAT_INTERVALS
-        asked_before = self._sent_to.issuperset(self.asked)
-        if self._sent_at is not None and asked_before and now.monotonic - self._sent_at < wait_seconds:
+        if not self._is_watching() and not self._is_incomplete and not self._starting_peers:
+            wait_seconds *= RETRY_INTERVALS
+        has_contacted_all = self._sent_to.issuperset(self.targets)
+        if self._sent_at is not None and has_contacted_all and now.monotonic - self._sent_at < wait_seconds:
             return []
         self._sent_at = now.monotonic
         self._rounds += 1
-        self._sent_to = frozenset(self.asked)
-        # Digests of what was heard already: the answer brings the rest, and newer heartbeats.
-        digests = DigestColumns.from_rows(
+        self._sent_to = frozenset(self.targets)
+        # Send digests of what is already known, so that the ACK carries only the rest and newer heartbeats.
+        digests = DigestColumns.from_tuples(
             [
                 (endpoint, peer.state.generation, peer.state.heartbeat, peer.state.states_version)
-                for endpoint, peer in sorted({**self._saved, **self._peers}.items())
+                for endpoint, peer in sorted({**self._saved_peers, **self._peers}.items())
             ]
         )
-        syn = GossipDigestSyn(_sender(config), round(now.wall * 1000), digests)
+        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests)
         return [
-            # Whoever is at the address of a seed will do.
+            # Any node at a seed address is acceptable, so those SYNs name no receiver.
             (peer, syn if peer in config.seeds else replace(syn, receiver=config.known_peers.get(peer, "")))
-            for peer in self.asked
+            for peer in self.targets
         ]
 
-    def answered(self, peer: str, ack: GossipDigestAck, now: Now) -> None:
-        """Take an answer. ``peer`` is the endpoint that was asked; it may advertise another one."""
+    def handle_ack(self, peer: str, ack: GossipDigestAck, now: Now) -> None:
+        """Process an ACK. ``peer`` is the address that was contacted, which may differ from the advertised one."""
         if ack.sender.cluster_name != self.config.cluster_name:
             return
         if ack.as_of_ms:
-            self._clocks[ack.sender.endpoint] = now.wall - ack.as_of_ms / 1000
+            self._clock_offsets[ack.sender.endpoint] = now.wall - ack.as_of_ms / 1000
         if ack.sender.generation == SHADOW_GENERATION:
-            self._seeds_are_names |= ack.sender.endpoint != peer
-            self._note_starting(peer, ack.sender.endpoint)
+            self._has_seed_alias |= ack.sender.endpoint != peer
+            self._record_starting_peer(peer, ack.sender.endpoint)
             return
-        self._answers += not ack.deferred
-        self._incomplete = ack.deferred > 0
+        self._complete_acks += not ack.deferred
+        self._is_incomplete = ack.deferred > 0
         for state in ack.states:
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
-                self._learn(state, now)
+                self._merge_state(state, now)
         for index, endpoint in enumerate(ack.heartbeats.endpoints):
-            known = self._peers.get(endpoint)
-            if known is not None and known.state.generation == int(ack.heartbeats.generations[index]):
-                known.beat(int(ack.heartbeats.heartbeats[index]), now)
+            existing = self._peers.get(endpoint)
+            if existing is not None and existing.state.generation == int(ack.heartbeats.generations[index]):
+                existing.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
 
-    def failed(self, peer: str, error: TransportError) -> None:
-        """``peer`` did not answer."""
-        self._starting.pop(peer, None)
+    def handle_failure(self, peer: str, error: TransportError) -> None:
+        """Record that a SYN to ``peer`` failed."""
+        self._starting_peers.pop(peer, None)
         self._failures[peer] = error
 
-    def called_by(self, sender: Sender) -> None:
-        """``sender`` called this node. Members call the endpoint that they know: its former owner is gone."""
+    def handle_request(self, sender: Sender) -> None:
+        """Record a request from ``sender``. If a member reaches this node, the address's previous owner is gone."""
         if sender.cluster_name != self.config.cluster_name or sender.endpoint == self.config.endpoint:
             return
-        self._is_reached |= sender.generation != SHADOW_GENERATION
+        self._is_reachable |= sender.generation != SHADOW_GENERATION
         if sender.generation == SHADOW_GENERATION and sender.endpoint in self.config.seeds:
-            self._note_starting(sender.endpoint, sender.endpoint)
+            self._record_starting_peer(sender.endpoint, sender.endpoint)
 
     @property
-    def silent(self) -> list[str]:
-        """Who is asked and has not answered, so that nobody knows what is there."""
-        return [peer for peer in self.asked if peer not in self._starting and not self._is_absent(peer)]
+    def unresponsive_targets(self) -> list[str]:
+        """The contacted endpoints that have neither replied nor refused, so that their state is unknown."""
+        return [peer for peer in self.targets if peer not in self._starting_peers and not self._is_absent(peer)]
 
-    def _note_starting(self, peer: str, endpoint: str) -> None:
-        self._starting[peer] = endpoint
-        why = "is starting too; one node must name itself as a seed, or have none"
-        self._failures[peer] = TransportError(why, reason="starting")
+    def _record_starting_peer(self, peer: str, endpoint: str) -> None:
+        self._starting_peers[peer] = endpoint
+        message = "it is also starting; one node must list itself as a seed or have no seeds"
+        self._failures[peer] = TransportError(message, reason="starting")
 
     def _is_absent(self, peer: str) -> bool:
-        """Whether surely no member is there: nobody listens, or somebody who refuses this node for good."""
+        """Return True if ``peer`` is certainly not a member: it refuses connections or permanently rejects us."""
         error = self._failures.get(peer)
         return error is not None and (error.reason == CONNECTION_REFUSED or not error.retriable)
 
-    def _learn(self, state: EndpointState, now: Now) -> None:
-        is_saved = state.heartbeat == REMEMBERED_HEARTBEAT
-        peers = self._saved if is_saved else self._peers
-        known = peers.get(state.endpoint)
-        if len(peers) >= ENDPOINTS_MAX if known is None else state.generation < known.state.generation:
+    def _merge_state(self, state: EndpointState, now: Now) -> None:
+        is_saved = state.heartbeat == PLACEHOLDER_HEARTBEAT
+        peers = self._saved_peers if is_saved else self._peers
+        existing = peers.get(state.endpoint)
+        if len(peers) >= ENDPOINTS_MAX if existing is None else state.generation < existing.state.generation:
             return
-        if known is not None and state.generation == known.state.generation:
-            known.beat(state.heartbeat, now)
-            whole = whole_after(dict(known.state.values), known.state.states_version, state)
-            state = replace(whole, heartbeat=max(state.heartbeat, known.state.heartbeat))  # answers may come late
-        if self.config.signatures is not None and not is_saved and self.config.signatures.fault(state):
+        if existing is not None and state.generation == existing.state.generation:
+            existing.record_heartbeat(state.heartbeat, now)
+            full_state = merge_delta(dict(existing.state.values), existing.state.states_version, state)
+            state = replace(
+                full_state, heartbeat=max(state.heartbeat, existing.state.heartbeat)
+            )  # ACKs may arrive late.
+        if self.config.signatures is not None and not is_saved and self.config.signatures.find_error(state):
             return
-        if known is None or (state.generation > known.state.generation and not is_saved):
-            peers[state.endpoint] = _HeardOf(state, now.monotonic, state.heartbeat, now.monotonic)
+        if existing is None or (state.generation > existing.state.generation and not is_saved):
+            peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
         else:
-            known.state = state
+            existing.state = state
 
-    # -- the verdict -------------------------------------------------------------------------------------------------
+    # -- the decision ------------------------------------------------------------------------------------------------
 
-    def verdict(self, now: Now) -> Verdict | None:
-        """The end of the round; None: go on asking.
+    def decide(self, now: Now) -> ShadowResult | None:
+        """Return the result of the round, or None if the caller must keep polling.
 
         Raises:
-            JoinError: this node may not join, or reached nobody in time.
+            JoinError: If this node may not join, or reached no member in time.
         """
-        config, own = self.config, self._peers.get(self.config.endpoint)
+        config, local_record = self.config, self._peers.get(self.config.endpoint)
         if self._is_clock_far_ahead():
-            self._refuse_clock(now)
+            self._reject_clock_skew(now)
             return None
-        if not config.seeds and not config.known_peers and not config.seed_faults:
+        if not config.seeds and not config.known_peers and not config.seed_errors:
             if config.replace is not None:
-                raise JoinError(f"cannot replace {config.replace}: there is no seed to ask")
-            return self._join(alone=True)
-        if not self._answers:
-            return self._without_answers(now)
-        if own is not None and own.host_id is None and not own.is_gone:
-            if now.monotonic - self._began < config.timeout_seconds:
+                raise JoinError(f"cannot replace {config.replace}: there is no seed to contact; configure `seeds`")
+            return self._build_result(is_alone=True)
+        if not self._complete_acks:
+            return self._decide_without_replies(now)
+        if local_record is not None and local_record.host_id is None and not local_record.is_gone:
+            if now.monotonic - self._started_at < config.timeout_seconds:
                 return None
-            raise JoinError(f"the cluster knows {config.endpoint} but nobody could say whose host id it has")
-        return self._join_unless_taken(now) if config.replace is None else self._replace(config.replace, now)
+            raise JoinError(f"cannot join: the cluster knows {config.endpoint}, but no peer reported its host id")
+        return self._join_unless_taken(now) if config.replace is None else self._decide_replacement(config.replace, now)
 
-    def _without_answers(self, now: Now) -> Verdict | None:
-        """Who meets no member may begin a cluster: a seed, a former member, or anybody whose seed is a mere name."""
+    def _decide_without_replies(self, now: Now) -> ShadowResult | None:
+        """Decide when no member has replied. A seed, a former member or a node with a seed alias may start alone."""
         config = self.config
-        failures = [self._failures.get(peer) for peer in self.asked]
-        refused = bool(failures) and not config.seed_faults and all(error and not error.retriable for error in failures)
-        # While a source of seeds cannot be read, there may be a cluster that this node does not know.
-        is_seed, was_member = config.is_seed and not config.seed_faults, bool(config.known_peers)
-        waited_seconds = now.monotonic - self._began
-        if not refused:
-            if is_seed and self._goes_first():
-                return self._join(alone=True)
+        failures = [self._failures.get(peer) for peer in self.targets]
+        is_rejected = (
+            bool(failures) and not config.seed_errors and all(error and not error.retriable for error in failures)
+        )
+        # While a seed provider cannot be read, there may be a cluster that this node does not know about.
+        is_seed, was_member = config.is_seed and not config.seed_errors, bool(config.known_peers)
+        waited_seconds = now.monotonic - self._started_at
+        if not is_rejected:
+            if is_seed and self._should_start_first():
+                return self._build_result(is_alone=True)
             is_late = waited_seconds >= ABSENT_INTERVALS * config.interval_seconds
-            is_late &= bool(self._starting) or not self.silent
-            # A seed that is starting goes first.
-            may_begin = is_seed or (was_member and self._starting.keys().isdisjoint(config.seeds))
-            if is_late and (may_begin or self._seeds_are_names):
-                return self._join(alone=True)
+            is_late &= bool(self._starting_peers) or not self.unresponsive_targets
+            # A seed that is also starting takes precedence.
+            may_start = is_seed or (was_member and self._starting_peers.keys().isdisjoint(config.seeds))
+            if is_late and (may_start or self._has_seed_alias):
+                return self._build_result(is_alone=True)
             if waited_seconds < config.timeout_seconds:
                 return None
             if is_seed or was_member:
-                return self._join(alone=True)
-        tried = [f"{peer} ({error or 'no answer yet'})" for peer, error in zip(self.asked, failures, strict=True)]
+                return self._build_result(is_alone=True)
+        attempts = [f"{peer} ({error or 'no reply yet'})" for peer, error in zip(self.targets, failures, strict=True)]
         raise JoinError(
             f"reached no member of cluster {config.cluster_name!r} in {waited_seconds:.1f} s; "
-            f"tried {'; '.join((*tried, *config.seed_faults))}. "
-            "Check that a seed is running, its address and the cluster name"
+            f"tried {'; '.join((*attempts, *config.seed_errors))}. "
+            "Check that a seed is running, and that its address and the cluster name are correct"
         )
 
-    def _goes_first(self) -> bool:
-        """Whether this seed need not wait for anybody.
+    def _should_start_first(self) -> bool:
+        """Return True if this seed can start the cluster without waiting for another node.
 
-        Of the seeds that are starting, the one with the least endpoint begins, and the others join it. Each listens
-        before it asks, so of any two at least one knows of the other. A former peer that is absent may be starting
-        again, and know that this node was removed.
+        Among seeds that start concurrently, the one with the lowest endpoint starts the cluster and the others join it.
+        Each seed listens before it sends, so at least one of any two knows about the other. An absent former peer must
+        be waited for, because it may be restarting and may know that this node was removed.
         """
-        own, former = self.config.endpoint, self.config.known_peers
+        local_endpoint, former_peers = self.config.endpoint, self.config.known_peers
         return all(
-            self._starting[peer] > own or peer not in self.config.seeds
-            if peer in self._starting
-            else self._is_absent(peer) and peer not in former
-            for peer in self.asked
+            self._starting_peers[peer] > local_endpoint or peer not in self.config.seeds
+            if peer in self._starting_peers
+            else self._is_absent(peer) and peer not in former_peers
+            for peer in self.targets
         )
 
-    def _join_unless_taken(self, now: Now, *, replaces: _HeardOf | None = None) -> Verdict | None:
-        """Join, unless a node that is alive has the address or the host id of this one."""
-        config, own = self.config, self._peers.get(self.config.endpoint)
-        if own is not None and own.host_id == config.host_id and own.is_gone and not config.rejoin:
-            removed_by = own.state.get(ApplicationState.REMOVED_BY)
-            how = "has left the cluster" if removed_by is None else f"was removed from the cluster by {removed_by}"
-            raise JoinError(
-                f"this node (host id {config.host_id}) {how}; set rejoin to come back with its data, or start it as a "
-                "new node with an empty data directory"
+    def _join_unless_taken(self, now: Now, *, replaces: _ReportedNode | None = None) -> ShadowResult | None:
+        """Join unless a live node has this node's address or host id. Return None while that is undecided."""
+        config, local_record = self.config, self._peers.get(self.config.endpoint)
+        if (
+            local_record is not None
+            and local_record.host_id == config.host_id
+            and local_record.is_gone
+            and not config.rejoin
+        ):
+            removed_by = local_record.state.get(ApplicationState.REMOVED_BY)
+            departure = (
+                "has left the cluster" if removed_by is None else f"was removed from the cluster by {removed_by}"
             )
-        others = self._others_with_own_identity()
-        for peer in others:
+            raise JoinError(
+                f"this node (host id {config.host_id}) {departure}; set rejoin to come back with its data, "
+                "or start it as a new node with an empty data directory"
+            )
+        conflicts = self._find_identity_conflicts()
+        for peer in conflicts:
             if not self._is_alive(peer, now):
                 continue
             if peer.state.endpoint == config.endpoint:
                 raise JoinError(
-                    f"another node (host id {peer.host_id}) is alive at {config.endpoint}: choose another address for "
-                    "this one, or stop that node"
+                    f"another node (host id {peer.host_id}) is alive at {config.endpoint}; choose a different address "
+                    "for this node, or stop the other node"
                 )
             raise JoinError(
-                f"host id {config.host_id} is used by {peer.state.endpoint}, whose heartbeat moves; two nodes "
-                "cannot have one host id (was a data directory copied? then remove its identity file)"
+                f"host id {config.host_id} is used by {peer.state.endpoint}, which is still sending heartbeats; two "
+                "nodes cannot share a host id. If a data directory was copied, delete the identity file in the copy"
             )
-        return None if any(self._may_be_alive(peer, now) for peer in others) else self._join(replaces=replaces)
+        return (
+            None if any(self._may_be_alive(peer, now) for peer in conflicts) else self._build_result(replaces=replaces)
+        )
 
-    def _replace(self, wanted: str, now: Now) -> Verdict | None:
-        """``wanted`` is a host id or an endpoint."""
+    def _decide_replacement(self, target: str, now: Now) -> ShadowResult | None:
+        """Decide whether this node may replace ``target``, which is a host id or an endpoint."""
         config = self.config
         host_ids = {peer.host_id for peer in self._peers.values()}
-        saved = {endpoint: peer for endpoint, peer in self._saved.items() if peer.host_id not in host_ids}
-        matching = [
-            peer for endpoint, peer in sorted({**saved, **self._peers}.items()) if wanted in {endpoint, peer.host_id}
+        saved_peers = {endpoint: peer for endpoint, peer in self._saved_peers.items() if peer.host_id not in host_ids}
+        matches = [
+            peer
+            for endpoint, peer in sorted({**saved_peers, **self._peers}.items())
+            if target in {endpoint, peer.host_id}
         ]
-        old = max(matching, key=lambda peer: peer.state.generation, default=None)
-        if config.restarted and (old is None or old.is_gone or old.host_id == config.host_id):
-            # It was replaced at an earlier start, and the setting is still there.
+        old_node = max(matches, key=lambda peer: peer.state.generation, default=None)
+        if config.restarted and (old_node is None or old_node.is_gone or old_node.host_id == config.host_id):
+            # The replacement happened in an earlier start, and the setting was left in place.
             return self._join_unless_taken(now)
-        if old is None:
-            raise JoinError(f"cannot replace {wanted}: the cluster does not know it")
-        if old.is_gone:
-            raise JoinError(f"cannot replace {wanted}: it is gone already (status {old.status}); join as a new node")
-        if self._is_alive(old, now):
-            raise JoinError(f"cannot replace {wanted}: {old.state.endpoint} is alive, its heartbeat moves")
-        if old.host_id is None:
-            raise JoinError(f"cannot replace {wanted}: nobody knows the host id of {old.state.endpoint}")
-        if self._may_be_alive(old, now):
+        if old_node is None:
+            raise JoinError(f"cannot replace {target}: the cluster does not know it")
+        if old_node.is_gone:
+            raise JoinError(
+                f"cannot replace {target}: it is already gone (status {old_node.status}); join as a new node"
+            )
+        if self._is_alive(old_node, now):
+            raise JoinError(
+                f"cannot replace {target}: {old_node.state.endpoint} is alive and sending heartbeats; stop it first"
+            )
+        if old_node.host_id is None:
+            raise JoinError(f"cannot replace {target}: no peer knows the host id of {old_node.state.endpoint}")
+        if self._may_be_alive(old_node, now):
             return None
-        if config.replace_needs_majority and not self._see_majority(
-            wanted, [*saved.values(), *self._peers.values()], now
+        if config.replace_needs_majority and not self._has_live_majority(
+            target, [*saved_peers.values(), *self._peers.values()], now
         ):
             return None
-        return self._join_unless_taken(now, replaces=old)
+        return self._join_unless_taken(now, replaces=old_node)
 
-    def _see_majority(self, wanted: str, peers: Iterable[_HeardOf], now: Now) -> bool:
-        """Whether the heartbeats of most members move; False: there was no time for that yet."""
+    def _has_live_majority(self, target: str, peers: Iterable[_ReportedNode], now: Now) -> bool:
+        """Return True if most members are sending heartbeats, or False if it is too early to tell."""
         members = [peer for peer in peers if not peer.is_gone and peer.host_id != self.config.host_id]
-        alive = [peer for peer in members if peer.moved_at > peer.first_seen and self._may_be_alive(peer, now)]
+        alive = [peer for peer in members if peer.advanced_at > peer.first_seen and self._may_be_alive(peer, now)]
         if 2 * len(alive) > len(members):
             return True
-        if now.monotonic - self._began >= self._standstill_seconds:
+        if now.monotonic - self._started_at >= self._stall_seconds:
             raise JoinError(
-                f"cannot replace {wanted}: only {len(alive)} of {len(members)} members are alive as seen from here. "
-                "The others may live on the other side of a broken network; try again when most are alive"
+                f"cannot replace {target}: only {len(alive)} of {len(members)} members are alive as seen from here. "
+                "The others may be running on the other side of a partition; try again when a majority is reachable"
             )
         return False
 
-    def _others_with_own_identity(self) -> list[_HeardOf]:
-        """Nodes that have not stopped, and have the address or the host id of this one: its own past, or somebody else.
+    def _find_identity_conflicts(self) -> list[_ReportedNode]:
+        """Return the nodes that have not stopped and share either this node's address or its host id.
 
-        Example: a container without a volume that is started again is somebody new at a known address.
+        Each is an earlier run of this node or a different node. For example, a container that restarts without a volume
+        is a new node at a known address.
         """
         return [
             peer
@@ -408,125 +431,129 @@ class ShadowRound:
             and peer.status not in STOPPED_STATUSES
         ]
 
-    def _is_alive(self, peer: _HeardOf, now: Now) -> bool:
-        """Whether the heartbeat of a peer still moves when news of a dead one would have ended."""
-        return self._may_be_alive(peer, now) and peer.moved_at - peer.first_seen >= self._standstill_seconds
+    def _is_alive(self, peer: _ReportedNode, now: Now) -> bool:
+        """Return True if the peer's heartbeat kept advancing for longer than a dead node's last ones take to spread."""
+        return self._may_be_alive(peer, now) and peer.advanced_at - peer.first_seen >= self._stall_seconds
 
-    def _may_be_alive(self, peer: _HeardOf, now: Now) -> bool:
-        """Whether it is too early to say that a peer is dead. Only one process can be at the address of this node."""
-        if peer.state.endpoint == self.config.endpoint and self._is_reached:
+    def _may_be_alive(self, peer: _ReportedNode, now: Now) -> bool:
+        """Return True if it is too early to consider the peer dead. Only one process can hold the local address."""
+        if peer.state.endpoint == self.config.endpoint and self._is_reachable:
             return False
-        return now.monotonic - peer.moved_at < self._standstill_seconds
+        return now.monotonic - peer.advanced_at < self._stall_seconds
 
     @property
-    def _standstill_seconds(self) -> float:
-        return STANDSTILL_INTERVALS * self.config.interval_seconds
+    def _stall_seconds(self) -> float:
+        return STALL_INTERVALS * self.config.interval_seconds
 
     def _is_watching(self) -> bool:
-        replaces = self.config.replace is not None and bool(self._peers or self._saved)
-        return replaces or bool(self._others_with_own_identity())
+        replaces = self.config.replace is not None and bool(self._peers or self._saved_peers)
+        return replaces or bool(self._find_identity_conflicts())
 
-    def _join(self, *, alone: bool = False, replaces: _HeardOf | None = None) -> Verdict:
+    def _build_result(self, *, is_alone: bool = False, replaces: _ReportedNode | None = None) -> ShadowResult:
         config = self.config
-        everybody = (*self._peers.values(), *self._saved.values())
-        own_runs = [peer for peer in everybody if peer.host_id == config.host_id]
-        last_run = max(own_runs, key=lambda peer: peer.state.generation, default=None)
-        seen = () if last_run is None else last_run.state.values
-        return Verdict(
-            own_generation_seen=max(
-                (peer.state.generation for peer in everybody if peer.state.endpoint == config.endpoint), default=0
+        all_nodes = (*self._peers.values(), *self._saved_peers.values())
+        local_runs = [peer for peer in all_nodes if peer.host_id == config.host_id]
+        last_run = max(local_runs, key=lambda peer: peer.state.generation, default=None)
+        last_values = () if last_run is None else last_run.state.values
+        return ShadowResult(
+            endpoint_generation=max(
+                (peer.state.generation for peer in all_nodes if peer.state.endpoint == config.endpoint), default=0
             ),
-            host_generation_seen=0 if last_run is None else last_run.state.generation,
-            values_seen={key: value.value for key, value in seen if not value.deleted and key not in PROOF_KEYS},
-            replaces=self._replaces(replaces),
-            takes_over=replaces is not None,
-            alone=alone,
+            host_id_generation=0 if last_run is None else last_run.state.generation,
+            previous_values={
+                key: value.value for key, value in last_values if not value.deleted and key not in PROOF_KEYS
+            },
+            replaces=self._build_replaces(replaces),
+            is_replacement=replaces is not None,
+            is_alone=is_alone,
             peers={
                 endpoint: peer.host_id or ""
                 for endpoint, peer in sorted(self._peers.items())
                 if endpoint != config.endpoint
             },
             clock_ahead_seconds=self._clock_ahead_seconds(),
-            clock_warning=self._clock_warning(),
+            clock_warning=self._format_clock_warning(),
         )
 
-    def _replaces(self, old: _HeardOf | None) -> str | None:
-        """The value of REPLACES: the replaced node, and all that were named by nodes whose word this one's supersedes.
+    def _build_replaces(self, old_node: _ReportedNode | None) -> str | None:
+        """Return the value of REPLACES, which lists the replaced node and the entries inherited from superseded nodes.
 
-        Those are the replaced node, and the one that had this address or host id before.
+        The superseded nodes are the replaced node and any node that previously had this address or host id.
         """
         config = self.config
         superseded = [
             peer
             for endpoint, peer in sorted(self._peers.items())
-            if peer is not old and (endpoint == config.endpoint or peer.host_id == config.host_id)
+            if peer is not old_node and (endpoint == config.endpoint or peer.host_id == config.host_id)
         ]
         superseded.sort(key=lambda peer: peer.state.generation, reverse=True)
-        replaced: list[Replaced] = []
-        if old is not None:
-            replaced.append(Replaced(old.host_id or "", old.state.generation))
-            superseded.insert(0, old)
+        replaced_nodes: list[ReplacedNode] = []
+        if old_node is not None:
+            replaced_nodes.append(ReplacedNode(old_node.host_id or "", old_node.state.generation))
+            superseded.insert(0, old_node)
         for peer in superseded:
             if peer.status in JOINED_STATUSES:
-                replaced += replaced_in(peer.state.get(ApplicationState.REPLACES))
-        return replaces_value(node for node in replaced if node.host_id != config.host_id)
+                replaced_nodes += parse_replaces(peer.state.get(ApplicationState.REPLACES))
+        return format_replaces(node for node in replaced_nodes if node.host_id != config.host_id)
 
-    # -- the clock ---------------------------------------------------------------------------------------------------
+    # -- clock skew --------------------------------------------------------------------------------------------------
 
     def _is_clock_far_ahead(self) -> bool:
-        """Whether most peers that answered would refuse a generation of this node's clock (CASSANDRA-8113)."""
-        ahead = sum(seconds > GENERATION_AHEAD_SECONDS_MAX for seconds in self._clocks.values())
-        return 2 * ahead > len(self._clocks)
+        """Return True if most peers that replied would reject a generation from the local clock (CASSANDRA-8113)."""
+        ahead = sum(seconds > GENERATION_AHEAD_SECONDS_MAX for seconds in self._clock_offsets.values())
+        return 2 * ahead > len(self._clock_offsets)
 
-    def _refuse_clock(self, now: Now) -> None:
-        """The first answer may come from the one wrong clock. So the others get some time."""
-        waiting = [peer for peer in self.asked if peer not in self._clocks and peer not in self._failures]
-        if waiting and now.monotonic - self._began < REPEAT_INTERVALS * self.config.interval_seconds:
+    def _reject_clock_skew(self, now: Now) -> None:
+        """Raise ``JoinError`` once other peers have had time to reply, as the first may be the one with a bad clock."""
+        pending_peers = [
+            peer for peer in self.targets if peer not in self._clock_offsets and peer not in self._failures
+        ]
+        if pending_peers and now.monotonic - self._started_at < RETRY_INTERVALS * self.config.interval_seconds:
             return
-        ahead = [peer for peer, seconds in self._clocks.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
+        ahead = [peer for peer, seconds in self._clock_offsets.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
         raise JoinError(
-            f"the clock of this node is {_duration(self._clock_ahead_seconds() or 0.0)} ahead of {len(ahead)} of the "
-            f"{len(self._clocks)} nodes that answered ({_named(ahead)}); they refuse generations over a day ahead, so "
-            "nobody would see this node. Set its clock, then start it again"
+            f"the clock of this node is {_format_duration(self._clock_ahead_seconds() or 0.0)} ahead of "
+            f"{len(ahead)} of the {len(self._clock_offsets)} nodes that replied ({_format_peers(ahead)}); they reject "
+            "generations more than a day ahead, so no peer would see this node. Correct its clock, then restart it"
         )
 
     def _clock_ahead_seconds(self) -> float | None:
-        return statistics.median(self._clocks.values()) if self._clocks else None
+        return statistics.median(self._clock_offsets.values()) if self._clock_offsets else None
 
-    def _clock_warning(self) -> str:
+    def _format_clock_warning(self) -> str:
         ahead_seconds = self._clock_ahead_seconds()
         if ahead_seconds is None or abs(ahead_seconds) <= CLOCK_OFFSET_SECONDS_WARN:
             return ""
         if ahead_seconds > 0:
-            wrong = f"{_duration(ahead_seconds)} ahead of"
-            so = "if it is ever more than a day ahead, they will refuse this node"
+            offset = f"{_format_duration(ahead_seconds)} ahead of"
+            consequence = "if it ever gets more than a day ahead, they will reject this node"
         elif -ahead_seconds <= GENERATION_AHEAD_SECONDS_MAX:
-            wrong = f"{_duration(-ahead_seconds)} behind"
-            so = "if its data directory is lost, they may ignore this node"
+            offset = f"{_format_duration(-ahead_seconds)} behind"
+            consequence = "if its data directory is lost, they may ignore this node"
         else:
-            wrong = f"{_duration(-ahead_seconds)} behind"
-            so = "this node refuses their generations, which lie over a day ahead for it, and sees nobody"
-        asked = f"{len(self._clocks)} nodes that answered ({_named(self._clocks)})"
-        return f"the clock of this node is {wrong} the clocks of {asked}: {so}; set its clock"
+            offset = f"{_format_duration(-ahead_seconds)} behind"
+            consequence = "this node rejects their generations as more than a day ahead, and sees no peers"
+        peers_text = f"{len(self._clock_offsets)} nodes that replied ({_format_peers(self._clock_offsets)})"
+        return f"the clock of this node is {offset} the clocks of {peers_text}: {consequence}; correct its clock"
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" + (f" ({seconds / 86_400:.1f} days)" if seconds >= 86_400 else "")
 
 
-def _named(peers: Iterable[str]) -> str:
-    ordered = sorted(peers)
-    rest = len(ordered) - _CLOCK_PEERS_NAMED_MAX
-    return ", ".join(ordered[:_CLOCK_PEERS_NAMED_MAX]) + (f" and {rest} more" if rest > 0 else "")
+def _format_peers(peers: Iterable[str]) -> str:
+    sorted_peers = sorted(peers)
+    omitted_count = len(sorted_peers) - _LISTED_PEERS_MAX
+    return ", ".join(sorted_peers[:_LISTED_PEERS_MAX]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
 
 
-def _sender(config: ShadowConfig) -> Sender:
+def _build_sender(config: ShadowConfig) -> Sender:
     return Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, SHADOW_GENERATION)
 
 
-def answer_while_in_shadow(config: ShadowConfig, syn: GossipDigestSyn, now: Now) -> GossipDigestAck | None:
-    """The answer of a node that is starting to another one that is, too: it knows nothing. None: do not answer."""
+def build_shadow_ack(config: ShadowConfig, syn: GossipDigestSyn, now: Now) -> GossipDigestAck | None:
+    """Return an empty ACK if the SYN is from another starting node of this cluster, or None to send no reply."""
     if syn.sender.generation != SHADOW_GENERATION or syn.sender.cluster_name != config.cluster_name:
         return None
     empty = DigestColumns.empty()
-    return GossipDigestAck(_sender(config), round(now.wall * 1000), empty, empty, ())
+    return GossipDigestAck(_build_sender(config), round(now.wall * 1000), empty, empty, ())

@@ -1,1 +1,1 @@
-"""Who is alive: evidence, phi, monitors, suspicions, and how a verdict is explained."""
+"""Failure detection through monitors, probes, suspicions and local health."""

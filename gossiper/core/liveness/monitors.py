@@ -1,17 +1,19 @@
-"""Monitors: a few peers watch each endpoint, and it is down only when they agree.
+"""Monitor-based failure detection: a few peers probe each endpoint, and it is marked down only when they agree.
 
-The monitors of an endpoint are its four neighbours in the circle of names. Each sends it an ECHO in every interval,
-unless it has just called itself, and never two at once. When an endpoint falls silent, at an interval of 1 s:
+The monitors of an endpoint are its four neighbors on the hash ring. Each monitor probes it once per interval, unless it
+has just received a probe from it, and never has two probes to it in flight. With an interval of 1 s, a failure is
+detected as follows:
 
-    at once       if its connection ends, the monitor sends it an ECHO; if that is refused, the other monitors do, too
-    0.75 s later  if it is still refused and none of them reached it, its process has ended: the monitor suspects it
-    after 1.4 s   the monitor asks three random peers to send it an ECHO, too
-    after 4.3 s   phi is above the threshold: the monitor suspects the endpoint, and tells the other monitors and it
-    then          three monitors suspect it: it is down, and everybody is told
+    immediately   If the connection closes, the monitor sends a probe. If that is refused, so do the other monitors.
+    0.75 s later  If it is still refused and no monitor got through, the process has exited. The monitor suspects it.
+    after 1.4 s   The monitor asks three random peers for an indirect probe.
+    after 4.3 s   Phi exceeds the threshold. The monitor suspects the endpoint, and notifies it and its other monitors.
+    then          Once three monitors suspect the endpoint, it is marked down and the conviction is broadcast.
 
-A new sign of life, whoever tells it, ends this at any time. So neither a bad link nor a sick monitor can convict.
+A newer heartbeat from any source ends this sequence at any point. As a result, neither one bad link nor one unhealthy
+monitor can convict an endpoint.
 
-Sources: SWIM (Das et al., 2002) for asking others; Rapid (Suresh et al., 2018) for several monitors per node.
+Sources: SWIM (Das et al., 2002) for indirect probes, and Rapid (Suresh et al., 2018) for several monitors per node.
 """
 
 from __future__ import annotations
@@ -35,81 +37,83 @@ from gossiper.core.messages import (
     Liveness,
     Mask,
     Opinion,
-    Rows,
+    Slots,
     Suspicion,
 )
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LIVENESS, LivenessCode
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 
-#: An ECHO that is not answered is repeated so often per interval.
-REPEATS_PER_INTERVAL: Final = 4
-#: Who has called or answered in the last half of an interval needs no ECHO at the beginning of the next.
-HEARD_INTERVALS: Final = 0.5
-#: After this share of the patience, others are asked to send an ECHO.
-DOUBT_SHARE: Final = 1 / 3
-#: Only endpoints that are silent for longer are looked at closely; no patience is shorter.
+#: The number of times per interval that a probe is retried while it gets no reply.
+RETRIES_PER_INTERVAL: Final = 4
+#: An endpoint that made contact within this fraction of an interval is not probed at the start of the next one.
+RECENT_CONTACT_INTERVALS: Final = 0.5
+#: The fraction of the suspicion timeout after which indirect probes are requested.
+INDIRECT_PROBE_FRACTION: Final = 1 / 3
+#: The silence, in intervals, above which the suspicion timeout is evaluated. No timeout is shorter than this.
 MISSED_INTERVALS: Final = 1.1
-#: An endpoint is suspected after it has refused connections for so long: a firewall may refuse in one direction only,
-#: and a process may be back at once.
+#: The number of intervals for which an endpoint must refuse connections before it is suspected. A firewall may refuse
+#: connections in one direction only, and a process may restart immediately.
 REFUSED_INTERVALS: Final = 0.75
-#: A new monitor counts the silence before its time, up to so many times as long as it has asked itself. When a third of
-#: all nodes dies at once, that saves 2 s.
-TAKEN_OVER_FACTOR: Final = 3.0
-#: Who asks how this node sees the others is told of endpoints that have not answered it for so long.
+#: A newly assigned monitor counts earlier silence too, up to this multiple of the time that it has been probing. This
+#: saves 2 s when a third of all nodes fail together.
+INHERITED_SILENCE_FACTOR: Final = 3.0
+#: The number of intervals without a direct reply after which this node lists an endpoint as suspect in its peer view.
 UNANSWERED_INTERVALS: Final = 2.5
-#: Suspects at once; when there are more, most likely this node hears nothing.
+#: The maximum number of concurrent suspects. With more than this, the local node has most likely lost connectivity.
 SUSPECTS_MAX: Final = 4096
-#: Observers that are remembered for each suspect; more than have to agree.
+#: The maximum number of observers stored per suspect. It exceeds the number that must agree.
 OBSERVERS_MAX: Final = 64
-#: Endpoints that this node asks for others at once, and for how long an answer is passed on.
-RELAYED_MAX: Final = 64
+#: The maximum number of endpoints that this node probes for peers concurrently, and how long it relays the replies.
+RELAY_TARGETS_MAX: Final = 64
 RELAY_SECONDS_MAX: Final = 10.0
-#: So many heartbeats beyond the expected one a suspicion may name: who is doubted makes some more.
+#: The number of heartbeats by which a suspicion may exceed the expected one. A suspect generates extra heartbeats.
 SUSPECTED_AHEAD_MAX: Final = 4
-#: Clocks are not exact: a timer may come so much too early.
+#: The amount by which a timer may fire early, because clocks are not exact.
 TIMER_SECONDS_MIN: Final = 0.001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MonitorPolicy:
-    """How endpoints are monitored."""
+    """The settings for monitor-based failure detection."""
 
     count: int = 4
-    """Monitors of each endpoint; 0: none, only the heartbeats in digests are followed."""
+    """The number of monitors per endpoint. 0 disables monitors, leaving only the heartbeats in digests."""
     confirmations: int = 3
-    """Monitors that have to agree; all of them in clusters that have fewer."""
+    """The number of monitors that must agree on a conviction. If there are fewer monitors, all must agree."""
     majority: bool = False
-    """Everybody monitors everybody, and more than half of all members have to agree. So the smaller side of a partition
-    convicts nobody, as in Redis Cluster. For up to some fifty members."""
+    """Whether every member monitors every other, and a conviction needs more than half of all members.
+
+    The minority side of a partition then convicts no one, as in Redis Cluster. This suits up to about fifty members.
+    """
     relays: int = 3
-    """Peers that are asked to send an ECHO, too."""
+    """The number of peers that are asked for an indirect probe."""
     threshold: float = 8.0
     """The phi above which an endpoint is suspected."""
     model: NormalModel = field(default=NormalModel())
     fresh_seconds: float = 3.0
-    """An older sign of life does not end a suspicion."""
+    """The maximum age of a heartbeat that can refute a suspicion."""
 
 
 @dataclass(slots=True, eq=False)
-class Watched:
-    """An endpoint that this node monitors."""
+class MonitorTarget:
+    """The probing state of one endpoint that this node monitors."""
 
     generation: int
     since: float
-    heard_at: float = -math.inf
-    """When it last answered or called this node."""
-    answered: bool = True
-    """It needs no ECHO in this interval, or has answered it."""
+    contacted_at: float = -math.inf
+    """The time at which the endpoint last replied to a probe or probed this node."""
+    has_replied: bool = True
+    """Whether the endpoint has replied in this interval, or needs no probe in it."""
     refused_at: float = math.inf
-    """Since when its host refuses connections; infinite: it does not, or another monitor reaches it."""
-    suspected: bool = False
+    """The time since which its host has refused connections. Infinite if it has not, or another monitor reaches it."""
+    is_suspected: bool = False
     relays: tuple[str, ...] = ()
-    """The peers that were asked in this interval to send it an ECHO."""
+    """The peers that were asked for an indirect probe in this interval."""
 
 
 class Monitors:
-    """The work of this node as a monitor. ``due``: when ``step`` has to be called next."""
+    """The local node's duties as a monitor. ``step`` must be called next at the monotonic time ``due``."""
 
     def __init__(self, state: ClusterState, policy: MonitorPolicy, interval_seconds: float, rng: Random) -> None:
         self.policy = policy
@@ -121,380 +125,408 @@ class Monitors:
                 size=1000, first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds
             ),
         )
-        """Follows the answers to ECHOs."""
-        self.watched: dict[int, Watched] = {}
-        """By row."""
+        """The failure detector for probe replies."""
+        self.targets: dict[int, MonitorTarget] = {}
+        """The endpoints that this node monitors, by slot."""
         self.due = math.inf if policy.count == 0 else state.now.monotonic + interval_seconds * rng.random()
         self._state = state
         self._rng = rng
         self._interval_seconds = interval_seconds
         self._next_interval = self.due
-        self._assigned_for: tuple[object, ...] = ()
-        """The membership for which ``watched`` is right."""
+        self._assigned_membership: tuple[object, ...] = ()
+        """The membership snapshot from which ``targets`` was computed."""
         self._suspicions: dict[str, dict[str, Suspicion]] = {}
-        """By endpoint and observer, this node included."""
-        self._asked_for: dict[str, dict[str, float]] = {}
-        """Endpoints that this node asks for others: who wants to know, and since when."""
+        """The current suspicions, including this node's own, by endpoint and then by observer."""
+        self._relay_requests: dict[str, dict[str, float]] = {}
+        """The pending indirect probes. Each target maps to the peers that requested it and the time of each request."""
 
-    # -- who monitors whom -------------------------------------------------------------------------------------------
+    # -- monitor assignment ------------------------------------------------------------------------------------------
 
-    def members(self) -> Rows:
-        """Who can be a monitor: live members that nobody suspects, this node included."""
-        rows: Rows = self._member_mask().nonzero()[0]
-        return rows
+    def eligible_slots(self) -> Slots:
+        """Return the slots that can act as monitors: live members that are not suspected, including this node."""
+        slots: Slots = self._member_mask().nonzero()[0]
+        return slots
 
-    def watched_rows(self) -> Rows:
-        """The endpoints in ``watched``, without those that were forgotten or have restarted since the last ``step``."""
+    def target_slots(self) -> Slots:
+        """Return the slots in ``targets``, except those that were forgotten or restarted since the last ``step``."""
         generation = self._state.table.generation
-        rows = [row for row, watched in self.watched.items() if watched.generation == generation[row]]
-        return np.array(rows, dtype=np.intp)
+        slots = [slot for slot, target in self.targets.items() if target.generation == generation[slot]]
+        return np.array(slots, dtype=np.intp)
 
-    def monitors_of(self, row: int) -> list[str]:
-        """The monitors of an endpoint."""
-        table, members = self._state.table, self.members()
-        rows = table.neighbours(row, members, len(members) if self.policy.majority else self.policy.count)
-        return [table.endpoint(monitor) for monitor in rows.tolist()]
+    def find_monitors(self, slot: int) -> list[str]:
+        """Return the endpoints that monitor ``slot``."""
+        table, members = self._state.table, self.eligible_slots()
+        slots = table.find_neighbors(slot, members, len(members) if self.policy.majority else self.policy.count)
+        return [table.get_endpoint(monitor) for monitor in slots.tolist()]
 
-    def needed(self, monitors: int) -> int:
-        """How many of ``monitors`` have to agree."""
+    def required_votes(self, monitor_count: int) -> int:
+        """Return the number of votes that a conviction needs, given the number of monitors."""
         if self.policy.majority:
             table = self._state.table
-            return int(np.count_nonzero(table.confirmed & ~table.dead_status & ~table.guest)) // 2 + 1
-        return max(1, min(self.policy.confirmations, monitors))
+            return int(np.count_nonzero(table.is_confirmed & ~table.has_dead_status & ~table.is_guest)) // 2 + 1
+        return max(1, min(self.policy.confirmations, monitor_count))
 
     def _member_mask(self) -> Mask:
         table = self._state.table
-        mask: Mask = (table.liveness == LivenessCode.ALIVE) & ~table.dead_status & ~table.stopped & ~table.guest
+        mask: Mask = (
+            (table.liveness == LivenessCode.ALIVE) & ~table.has_dead_status & ~table.is_stopped & ~table.is_guest
+        )
         return mask
 
-    def _assign(self) -> None:
-        """Begin to watch endpoints that are assigned to this node, and stop watching others."""
+    def _assign_targets(self) -> None:
+        """Recompute the endpoints that this node monitors, if the membership has changed."""
         table, now = self._state.table, self._state.now.monotonic
-        columns = (table.liveness, table.dead_status, table.stopped, table.guest)
-        membership = (table.incarnations, *(column.tobytes() for column in columns))
-        if membership == self._assigned_for:
+        columns = (table.liveness, table.has_dead_status, table.is_stopped, table.is_guest)
+        membership = (table.membership_version, *(column.tobytes() for column in columns))
+        if membership == self._assigned_membership:
             return
         live = (table.liveness == LivenessCode.ALIVE) | (table.liveness == LivenessCode.SUSPECT)
-        watched = live & ~table.stopped & ~table.dead_status
+        is_target = live & ~table.is_stopped & ~table.has_dead_status
         members = self._member_mask()
-        members[self._state.local_row] = watched[self._state.local_row] = False
+        members[self._state.local_slot] = is_target[self._state.local_slot] = False
         if not self.policy.majority:
-            # Those to which this node is one of the nearest members; see ``EndpointTable.neighbours``.
-            distance = (table.name_high - table.name_high[self._state.local_row]).view(np.uint64)
-            circle, after = np.sort(distance[members]), self.policy.count // 2
-            nearer_before = len(circle) - np.searchsorted(circle, distance, "right")
-            watched &= (np.searchsorted(circle, distance) < self.policy.count - after) | (nearer_before < after)
-        self._assigned_for = membership
-        before, self.watched = self.watched, {}
-        for row in watched.nonzero()[0].tolist():
-            generation = int(table.generation[row])
-            known = before.get(row)
-            if known is None or known.generation != generation:
-                known = Watched(generation, now)
-                self.detector.windows.begin(np.array([row], dtype=np.intp))
-            self.watched[row] = known
-        # Of those that are down the rhythm is kept, to explain the verdict.
-        given_up = [row for row in before if row not in self.watched and live[row]]
-        self.detector.windows.reset(np.array(given_up, dtype=np.intp))
+            # Select the endpoints that have this node as a ring neighbor, as ``EndpointTable.find_neighbors`` defines.
+            distance = (table.hash_high - table.hash_high[self._state.local_slot]).view(np.uint64)
+            ring, successor_count = np.sort(distance[members]), self.policy.count // 2
+            nearer_predecessors = len(ring) - np.searchsorted(ring, distance, "right")
+            is_target &= (np.searchsorted(ring, distance) < self.policy.count - successor_count) | (
+                nearer_predecessors < successor_count
+            )
+        self._assigned_membership = membership
+        old_targets, self.targets = self.targets, {}
+        for slot in is_target.nonzero()[0].tolist():
+            generation = int(table.generation[slot])
+            target = old_targets.get(slot)
+            if target is None or target.generation != generation:
+                target = MonitorTarget(generation, now)
+                self.detector.windows.seed(np.array([slot], dtype=np.intp))
+            self.targets[slot] = target
+        # Keep the arrival history of endpoints that are down, so that the conviction can be explained.
+        released_slots = [slot for slot in old_targets if slot not in self.targets and live[slot]]
+        self.detector.windows.reset(np.array(released_slots, dtype=np.intp))
 
     # -- silence -----------------------------------------------------------------------------------------------------
 
     def silent_since(self) -> NDArray[np.float64]:
-        """Since when each row is silent, as the detector in force counts it, without pauses of this process."""
+        """Return when each slot fell silent according to the active detector, discounting local pauses."""
         table = self._state.table
         if not self.policy.count:
             return table.silent_since()
-        lived = np.maximum(table.answered_at, table.made_at)
-        since: NDArray[np.float64] = lived + self.health.slept_since(lived)
+        last_alive_at = np.maximum(table.replied_at, table.generated_at)
+        since: NDArray[np.float64] = last_alive_at + self.health.paused_seconds_since(last_alive_at)
         return since
 
-    def silence(self, rows: Rows, now: float | NDArray[np.float64]) -> NDArray[np.float64]:
-        """For how many seconds each of these watched endpoints has been silent."""
+    def silence_seconds(self, slots: Slots, now: float | NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the number of seconds for which each of the monitored ``slots`` has been silent."""
         table = self._state.table
-        lived = np.maximum(table.answered_at[rows], table.made_at[rows])
-        since = np.array([self.watched[row].since for row in rows.tolist()])
-        asked = now - since - self.health.slept_since(since)
+        last_alive_at = np.maximum(table.replied_at[slots], table.generated_at[slots])
+        since = np.array([self.targets[slot].since for slot in slots.tolist()])
+        probing_seconds = now - since - self.health.paused_seconds_since(since)
         silence: NDArray[np.float64] = np.minimum(
-            now - lived - self.health.slept_since(lived), TAKEN_OVER_FACTOR * asked
+            now - last_alive_at - self.health.paused_seconds_since(last_alive_at),
+            INHERITED_SILENCE_FACTOR * probing_seconds,
         )
         return silence
 
-    def patience(self, rows: Rows) -> NDArray[np.float64]:
-        """The silence after which each watched endpoint is suspected, in the present local health."""
-        return self.detector.patience_seconds(rows) * self.health.multiplier
+    def timeout_seconds(self, slots: Slots) -> NDArray[np.float64]:
+        """Return the seconds of silence after which each monitored slot is suspected, scaled by local health."""
+        return self.detector.timeout_seconds(slots) * self.health.multiplier
 
-    # -- ECHOs -------------------------------------------------------------------------------------------------------
+    # -- probes ------------------------------------------------------------------------------------------------------
 
     def step(self) -> list[Effect]:
-        """Send the ECHOs that are due, and suspect endpoints that have been silent for too long."""
+        """Send the probes that are due, and suspect endpoints that have been silent for too long."""
         state, now = self._state, self._state.now.monotonic
-        self._assign()
-        begins = now >= self._next_interval - TIMER_SECONDS_MIN
-        if begins:
-            self.health.interval_over(sum(watched.answered for watched in self.watched.values()), len(self.watched))
-            # After a pause one interval begins, not all that were missed.
-            following = self._next_interval + self._interval_seconds
-            self._next_interval = following if following > now else now + self._interval_seconds
-            for watched in self.watched.values():
-                # Of two neighbours only one calls.
-                watched.answered = now - watched.heard_at < HEARD_INTERVALS * self._interval_seconds
-                watched.relays = ()
+        self._assign_targets()
+        is_new_interval = now >= self._next_interval - TIMER_SECONDS_MIN
+        if is_new_interval:
+            self.health.finish_interval(sum(target.has_replied for target in self.targets.values()), len(self.targets))
+            # After a pause, start a single interval instead of catching up on all missed ones.
+            next_start = self._next_interval + self._interval_seconds
+            self._next_interval = next_start if next_start > now else now + self._interval_seconds
+            for target in self.targets.values():
+                # Neighbors monitor each other, so a probe in one direction is enough for both.
+                target.has_replied = now - target.contacted_at < RECENT_CONTACT_INTERVALS * self._interval_seconds
+                target.relays = ()
         self.due = self._next_interval
-        silent = np.array([row for row, watched in self.watched.items() if not watched.answered], dtype=np.intp)
-        if not len(silent):
+        silent_slots = np.array(
+            [slot for slot, target in self.targets.items() if not target.has_replied], dtype=np.intp
+        )
+        if not len(silent_slots):
             return []
-        self.due = min(self.due, now + self._interval_seconds / REPEATS_PER_INTERVAL)
-        for row in silent.tolist():
-            if (last_try := self._last_try(self.watched[row])) > now + TIMER_SECONDS_MIN:
-                self.due = min(self.due, last_try)
-        effects: list[Effect] = [effect for row in silent.tolist() for effect in self.ask(row)]
-        silence = self.silence(silent, now)
-        missed = silence > MISSED_INTERVALS * self._interval_seconds
+        self.due = min(self.due, now + self._interval_seconds / RETRIES_PER_INTERVAL)
+        for slot in silent_slots.tolist():
+            if (deadline := self._refusal_deadline(self.targets[slot])) > now + TIMER_SECONDS_MIN:
+                self.due = min(self.due, deadline)
+        effects: list[Effect] = [effect for slot in silent_slots.tolist() for effect in self.probe(slot)]
+        silence = self.silence_seconds(silent_slots, now)
+        is_overdue = silence > MISSED_INTERVALS * self._interval_seconds
         suspects = []
-        columns = (silent[missed], silence[missed], self.patience(silent[missed]))
-        for row, seconds, patience in zip(*(column.tolist() for column in columns), strict=True):
-            # When most are silent the fault is here, and more messages make it worse.
-            if begins and seconds > DOUBT_SHARE * patience and 2 * len(missed) <= len(self.watched) + 1:
-                live = [peer for peer in state.live_rows().tolist() if peer != row]
+        columns = (silent_slots[is_overdue], silence[is_overdue], self.timeout_seconds(silent_slots[is_overdue]))
+        for slot, seconds, timeout in zip(*(column.tolist() for column in columns), strict=True):
+            # If most targets are silent, the problem is local, and more messages would make it worse.
+            if (
+                is_new_interval
+                and seconds > INDIRECT_PROBE_FRACTION * timeout
+                and 2 * len(is_overdue) <= len(self.targets) + 1
+            ):
+                live = [peer for peer in state.live_slots().tolist() if peer != slot]
                 relays = self._rng.sample(live, min(self.policy.relays, len(live)))
-                effects += self._ask_others(row, [state.table.endpoint(peer) for peer in relays])
-            if seconds < patience:
-                self.due = min(self.due, now + max(TIMER_SECONDS_MIN, patience - seconds))
-            elif begins or not self.watched[row].suspected:
-                suspects.append(row)
+                effects += self._request_indirect_probes(slot, [state.table.get_endpoint(peer) for peer in relays])
+            if seconds < timeout:
+                self.due = min(self.due, now + max(TIMER_SECONDS_MIN, timeout - seconds))
+            elif is_new_interval or not self.targets[slot].is_suspected:
+                suspects.append(slot)
         return self._suspect(suspects) + effects
 
-    def ask(self, row: int) -> list[Effect]:
-        """Send an ECHO, unless one is under way."""
+    def probe(self, slot: int) -> list[Effect]:
+        """Send a probe, unless one is already in flight."""
         state, table = self._state, self._state.table
-        if table.echo_generation[row]:
+        if table.probe_generation[slot]:
             return []
-        state.echo_sent(row)
-        return [Send(table.endpoint(row), EchoRequest(state.sender, int(table.generation[row])))]
+        state.mark_probe_sent(slot)
+        return [Send(table.get_endpoint(slot), EchoRequest(state.sender, int(table.generation[slot])))]
 
-    def _ask_others(self, row: int, relays: Iterable[str]) -> list[Effect]:
-        state, watched = self._state, self.watched[row]
-        watched.relays = tuple(relays)
-        request = IndirectEchoRequest(state.sender, state.table.endpoint(row), watched.generation)
-        return [Send(peer, request) for peer in watched.relays]
+    def _request_indirect_probes(self, slot: int, relays: Iterable[str]) -> list[Effect]:
+        state, target = self._state, self.targets[slot]
+        target.relays = tuple(relays)
+        request = IndirectEchoRequest(state.sender, state.table.get_endpoint(slot), target.generation)
+        return [Send(peer, request) for peer in target.relays]
 
-    def _suspect(self, rows: list[int]) -> list[Effect]:
-        """Suspect endpoints, and tell them and their other monitors; one message to each peer."""
-        state, told = self._state, dict[str, dict[Suspicion, None]]()
-        for row in rows:
-            endpoint = state.table.endpoint(row)
-            # Its calls tell no heartbeat. With the older one from digests, others would take the suspicion for refuted.
-            heartbeat = self._heartbeat_at(row, float(state.table.answered_at[row]))
-            self.watched[row].suspected = True
-            self._add(Suspicion(endpoint, self.watched[row].generation, heartbeat, state.endpoint))
-            state.suspect(row)
-            # With a majority everybody sends ECHOs to the suspect; messages to many dead nodes would be in the way.
-            for peer in (*self.monitors_of(row), *(() if self.policy.majority else (endpoint,))):
-                told.setdefault(peer, {}).update(dict.fromkeys(self.suspicions_of(endpoint)))
-        told.pop(state.endpoint, None)
+    def _suspect(self, slots: list[int]) -> list[Effect]:
+        """Suspect endpoints, and notify them and their other monitors with one message per peer."""
+        state, outbox = self._state, dict[str, dict[Suspicion, None]]()
+        for slot in slots:
+            endpoint = state.table.get_endpoint(slot)
+            # Incoming probes carry no heartbeat, so extrapolate one. With the older heartbeat from the digests, peers
+            # would consider the suspicion refuted.
+            heartbeat = self._extrapolate_heartbeat(slot, float(state.table.replied_at[slot]))
+            self.targets[slot].is_suspected = True
+            self._add_suspicion(Suspicion(endpoint, self.targets[slot].generation, heartbeat, state.endpoint))
+            state.mark_suspect(slot)
+            # In majority mode every member already probes the suspect, and messages to many dead nodes would delay
+            # other traffic.
+            for peer in (*self.find_monitors(slot), *(() if self.policy.majority else (endpoint,))):
+                outbox.setdefault(peer, {}).update(dict.fromkeys(self.get_suspicions(endpoint)))
+        outbox.pop(state.endpoint, None)
         messages: list[Effect] = []
-        for peer, suspicions in told.items():
-            # If there is no room for all, those of other observers are left out: they tell them themselves.
-            own_first = sorted(suspicions, key=lambda suspicion: suspicion.observer != state.endpoint)
-            some = tuple(own_first[:SUSPICIONS_PER_MESSAGE_MAX])
-            messages.append(Send(peer, GossipDigestAck2(state.sender, (), suspicions=some)))
+        for peer, suspicions in outbox.items():
+            # If the message is full, drop other observers' suspicions first, because they send those themselves.
+            local_first = sorted(suspicions, key=lambda suspicion: suspicion.observer != state.endpoint)
+            batch = tuple(local_first[:SUSPICIONS_PER_MESSAGE_MAX])
+            messages.append(Send(peer, GossipDigestAck2(state.sender, (), suspicions=batch)))
         return messages
 
-    def answered(self, row: int) -> list[Effect]:
-        """An endpoint has answered an ECHO. Tell peers that wanted to know."""
+    def handle_probe_reply(self, slot: int) -> list[Effect]:
+        """Record a probe reply, and relay the heartbeat to peers that requested an indirect probe."""
         state, now = self._state, self._state.now.monotonic
-        self._heard(row)
-        waiting = self._asked_for.pop(state.table.endpoint(row), {})
-        return self._tell_heartbeats(
-            [row], [peer for peer, since in waiting.items() if now - since <= RELAY_SECONDS_MAX]
+        self._record_contact(slot)
+        requesters = self._relay_requests.pop(state.table.get_endpoint(slot), {})
+        return self._send_heartbeats(
+            [slot], [peer for peer, since in requesters.items() if now - since <= RELAY_SECONDS_MAX]
         )
 
-    def called_by(self, row: int) -> None:
-        """An endpoint that is alive has called this node, and need not be called in turn."""
-        if self._state.table.liveness[row] == LivenessCode.ALIVE and row in self.watched:
-            self._state.table.answered_at[row] = self._state.now.monotonic
-            self._heard(row)
+    def handle_incoming_probe(self, slot: int) -> None:
+        """Count a probe from a live target as a reply, so that this node does not have to probe it in turn."""
+        if self._state.table.liveness[slot] == LivenessCode.ALIVE and slot in self.targets:
+            self._state.table.replied_at[slot] = self._state.now.monotonic
+            self._record_contact(slot)
 
-    def _heard(self, row: int) -> None:
-        watched, now = self.watched.get(row), self._state.now.monotonic
-        if watched is None:
+    def _record_contact(self, slot: int) -> None:
+        target, now = self.targets.get(slot), self._state.now.monotonic
+        if target is None:
             return
-        if now - watched.heard_at >= HEARD_INTERVALS * self._interval_seconds:
-            self.detector.windows.report(np.array([row], dtype=np.intp), now)
-        watched.answered, watched.refused_at, watched.heard_at = True, math.inf, now
+        if now - target.contacted_at >= RECENT_CONTACT_INTERVALS * self._interval_seconds:
+            self.detector.windows.report(np.array([slot], dtype=np.intp), now)
+        target.has_replied, target.refused_at, target.contacted_at = True, math.inf, now
 
-    def refused(self, row: int) -> list[Effect]:
-        """Nothing listens at the address of an endpoint: have its other monitors ask it, and suspect it at last."""
-        watched, now = self.watched.get(row), self._state.now.monotonic
-        if watched is None or watched.suspected:
+    def handle_connection_refused(self, slot: int) -> list[Effect]:
+        """Handle a refused connection: ask the other monitors to probe the endpoint, and eventually suspect it."""
+        target, now = self.targets.get(slot), self._state.now.monotonic
+        if target is None or target.is_suspected:
             return []
-        if now >= self._last_try(watched) - TIMER_SECONDS_MIN:
-            return self._suspect([row])
-        if watched.relays:  # they were asked in this interval, and may have reached it
+        if now >= self._refusal_deadline(target) - TIMER_SECONDS_MIN:
+            return self._suspect([slot])
+        if target.relays:  # The other monitors were already asked in this interval and may have reached it.
             return []
-        watched.answered, watched.refused_at = False, min(watched.refused_at, now)
-        self.due = min(self.due, self._last_try(watched))
-        return self._ask_others(row, (peer for peer in self.monitors_of(row) if peer != self._state.endpoint))
+        target.has_replied, target.refused_at = False, min(target.refused_at, now)
+        self.due = min(self.due, self._refusal_deadline(target))
+        return self._request_indirect_probes(
+            slot, (peer for peer in self.find_monitors(slot) if peer != self._state.endpoint)
+        )
 
-    def _last_try(self, watched: Watched) -> float:
-        """When one more refusal is enough to suspect an endpoint."""
-        return watched.refused_at + REFUSED_INTERVALS * self._interval_seconds
+    def _refusal_deadline(self, target: MonitorTarget) -> float:
+        """Return the time from which one more refused connection makes the target a suspect."""
+        return target.refused_at + REFUSED_INTERVALS * self._interval_seconds
 
-    def others_reach(self, message: GossipDigestAck2) -> None:
-        """Who was asked for help has reached an endpoint: if it refuses this node, only the way to it is bad."""
+    def handle_indirect_ack(self, message: GossipDigestAck2) -> None:
+        """Reset the connection-refused timer of targets that a relay reached, because only our link is broken."""
         for state in message.states:
-            row = self._state.table.row(state.endpoint)
-            watched = None if row is None else self.watched.get(row)
-            if watched is not None and message.sender.endpoint in watched.relays:
-                watched.refused_at = math.inf
+            slot = self._state.table.find_slot(state.endpoint)
+            target = None if slot is None else self.targets.get(slot)
+            if target is not None and message.sender.endpoint in target.relays:
+                target.refused_at = math.inf
 
-    def ask_for(self, request: IndirectEchoRequest) -> list[Effect]:
-        """Send an ECHO for a peer that gets no answer itself."""
+    def handle_indirect_probe(self, request: IndirectEchoRequest) -> list[Effect]:
+        """Probe an endpoint on behalf of a peer that gets no reply from it."""
         state, now = self._state, self._state.now.monotonic
-        row = state.table.row(request.endpoint)
-        if row is None or int(state.table.generation[row]) != request.generation:
+        slot = state.table.find_slot(request.endpoint)
+        if slot is None or int(state.table.generation[slot]) != request.generation:
             return []
-        if row == state.local_row:
-            return self._tell_heartbeats([row], [request.sender.endpoint])
-        self._asked_for = {
-            endpoint: waiting
-            for endpoint, waiting in self._asked_for.items()
-            if now - max(waiting.values()) <= RELAY_SECONDS_MAX
+        if slot == state.local_slot:
+            return self._send_heartbeats([slot], [request.sender.endpoint])
+        self._relay_requests = {
+            endpoint: requesters
+            for endpoint, requesters in self._relay_requests.items()
+            if now - max(requesters.values()) <= RELAY_SECONDS_MAX
         }
-        if len(self._asked_for) >= RELAYED_MAX and request.endpoint not in self._asked_for:
+        if len(self._relay_requests) >= RELAY_TARGETS_MAX and request.endpoint not in self._relay_requests:
             return []
-        self._asked_for.setdefault(request.endpoint, {})[request.sender.endpoint] = now
-        return self.ask(row)
+        self._relay_requests.setdefault(request.endpoint, {})[request.sender.endpoint] = now
+        return self.probe(slot)
 
-    def _tell_heartbeats(self, rows: list[int], peers: list[str]) -> list[Effect]:
-        if not rows or not peers:
+    def _send_heartbeats(self, slots: list[int], peers: list[str]) -> list[Effect]:
+        if not slots or not peers:
             return []
         table = self._state.table
-        states = tuple(table.endpoint_state(row, int(table.states_version[row])) for row in rows)
+        states = tuple(table.build_state(slot, int(table.states_version[slot])) for slot in slots)
         return [Send(peer, GossipDigestAck2(self._state.sender, states)) for peer in peers]
 
     # -- suspicions --------------------------------------------------------------------------------------------------
 
     def suspects(self) -> list[str]:
-        """Endpoints that somebody suspects."""
+        """Return the endpoints that at least one observer suspects."""
         return list(self._suspicions)
 
-    def suspicions_of(self, endpoint: str) -> tuple[Suspicion, ...]:
-        """Who suspects an endpoint."""
+    def get_suspicions(self, endpoint: str) -> tuple[Suspicion, ...]:
+        """Return the current suspicions of ``endpoint``, one per observer."""
         return tuple(self._suspicions.get(endpoint, {}).values())
 
-    def agreeing(self, endpoint: str) -> int:
-        """How many live members suspect an endpoint."""
-        rows = (self._state.table.row(observer) for observer in self._suspicions.get(endpoint, {}))
+    def count_votes(self, endpoint: str) -> int:
+        """Return the number of live members that suspect ``endpoint``."""
+        slots = (self._state.table.find_slot(observer) for observer in self._suspicions.get(endpoint, {}))
         members = self._member_mask()
-        return sum(row is not None and bool(members[row]) for row in rows)
+        return sum(slot is not None and bool(members[slot]) for slot in slots)
 
-    def take_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
-        """Take the suspicions of a message. Returns those that are new, and an answer to those that are wrong."""
+    def apply_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
+        """Apply the suspicions in a message. Return the new ones, and the messages that refute the wrong ones."""
         state, table = self._state, self._state.table
-        new: list[Suspicion] = []
-        refuted: dict[int, None] = {}
-        for told in message.suspicions:
-            row = table.row(told.endpoint)
-            if row is None or told.generation != int(table.generation[row]):
+        new_suspicions: list[Suspicion] = []
+        refuted_slots: dict[int, None] = {}
+        for report in message.suspicions:
+            slot = table.find_slot(report.endpoint)
+            if slot is None or report.generation != int(table.generation[slot]):
                 continue
-            # Else no sign of life could ever refute it.
-            latest = self._heartbeat_at(row, state.now.monotonic) + SUSPECTED_AHEAD_MAX
-            suspicion = replace(told, heartbeat=min(told.heartbeat, latest))
-            if row == state.local_row or self._has_lived_since(row, suspicion.heartbeat):
-                refuted[row] = None
-            elif table.liveness[row] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
+            # Cap the heartbeat, or else no real heartbeat could ever refute the suspicion.
+            heartbeat_max = self._extrapolate_heartbeat(slot, state.now.monotonic) + SUSPECTED_AHEAD_MAX
+            suspicion = replace(report, heartbeat=min(report.heartbeat, heartbeat_max))
+            if slot == state.local_slot or self._has_lived_since(slot, suspicion.heartbeat):
+                refuted_slots[slot] = None
+            elif table.liveness[slot] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
                 if suspicion.observer == state.endpoint:
                     continue
-                if self._add(suspicion):
-                    new.append(suspicion)
-                state.suspect(row)
+                if self._add_suspicion(suspicion):
+                    new_suspicions.append(suspicion)
+                state.mark_suspect(slot)
         if message.hops:
-            return new, []
-        return new, self._tell_heartbeats(list(refuted), [message.sender.endpoint])
+            return new_suspicions, []
+        return new_suspicions, self._send_heartbeats(list(refuted_slots), [message.sender.endpoint])
 
     def decide(self) -> list[Suspicion]:
-        """Trust suspects that have given a new sign of life, then convict those on whom enough monitors agree.
+        """Clear suspicions that a newer heartbeat refutes, then convict suspects that have enough votes.
 
-        Returns the suspicions that led to a conviction. After a pause of this process nobody is convicted for as long
-        again, up to ``fresh_seconds``: signs of life from that time may still arrive.
+        After a local pause, convictions are suspended for the length of the pause, but at most for ``fresh_seconds``,
+        because heartbeats from that period may still arrive.
+
+        Returns:
+            The suspicions that led to a conviction.
         """
         state, now = self._state, self._state.now.monotonic
         for endpoint in self.suspects():
-            row = state.table.row(endpoint)
-            if row is None or state.table.liveness[row] != LivenessCode.SUSPECT:
+            slot = state.table.find_slot(endpoint)
+            if slot is None or state.table.liveness[slot] != LivenessCode.SUSPECT:
                 del self._suspicions[endpoint]
-            elif self._has_lived_since(row, max(suspicion.heartbeat for suspicion in self.suspicions_of(endpoint))):
+            elif self._has_lived_since(slot, max(suspicion.heartbeat for suspicion in self.get_suspicions(endpoint))):
                 del self._suspicions[endpoint]
-                state.trust(row)
-                if row in self.watched:
-                    self.watched[row].suspected = False
-        if now - self.health.awake_since < min(self.health.paused_seconds or math.inf, self.policy.fresh_seconds):
+                state.clear_suspicion(slot)
+                if slot in self.targets:
+                    self.targets[slot].is_suspected = False
+        if now - self.health.resumed_at < min(self.health.paused_seconds or math.inf, self.policy.fresh_seconds):
             return []
-        convicting: list[Suspicion] = []
+        votes: list[Suspicion] = []
         for endpoint in self.suspects():
-            row = state.table.row(endpoint)
-            if row is not None and self.agreeing(endpoint) >= self.needed(len(self.monitors_of(row))):
-                suspicions = self.suspicions_of(endpoint)
-                convicting += suspicions
+            slot = state.table.find_slot(endpoint)
+            if slot is not None and self.count_votes(endpoint) >= self.required_votes(len(self.find_monitors(slot))):
+                suspicions = self.get_suspicions(endpoint)
+                votes += suspicions
                 del self._suspicions[endpoint]
-                state.mark_dead(row, "convicted", tuple(suspicion.observer for suspicion in suspicions))
-        return convicting
+                state.mark_dead(slot, "convicted", tuple(suspicion.observer for suspicion in suspicions))
+        return votes
 
-    def _add(self, suspicion: Suspicion) -> bool:
-        """Take a suspicion; whether it is new, and there is room for it."""
-        known = self._suspicions.get(suspicion.endpoint, {})
-        before = known.get(suspicion.observer)
-        if (not known and len(self._suspicions) >= SUSPECTS_MAX) or (before is None and len(known) >= OBSERVERS_MAX):
+    def _add_suspicion(self, suspicion: Suspicion) -> bool:
+        """Store a suspicion if the limits allow it, and return True if it was stored and is new."""
+        by_observer = self._suspicions.get(suspicion.endpoint, {})
+        previous = by_observer.get(suspicion.observer)
+        if (not by_observer and len(self._suspicions) >= SUSPECTS_MAX) or (
+            previous is None and len(by_observer) >= OBSERVERS_MAX
+        ):
             return False
-        self._suspicions[suspicion.endpoint] = {**known, suspicion.observer: suspicion}
-        return before is None or before.generation != suspicion.generation
+        self._suspicions[suspicion.endpoint] = {**by_observer, suspicion.observer: suspicion}
+        return previous is None or previous.generation != suspicion.generation
 
-    def _heartbeat_at(self, row: int, monotonic: float) -> int:
-        """The heartbeat that an endpoint had at some time, if it lived until then; at least the known one."""
+    def _extrapolate_heartbeat(self, slot: int, monotonic: float) -> int:
+        """Extrapolate the heartbeat that a running endpoint had at time ``monotonic``, never below the known one."""
         table = self._state.table
-        seconds = min(max(0.0, monotonic - float(table.made_at[row])), GENERATION_AHEAD_SECONDS_MAX)
-        return int(table.heartbeat[row]) + int(seconds * 1000 / max(1, int(table.interval_ms[row])))
+        seconds = min(max(0.0, monotonic - float(table.generated_at[slot])), GENERATION_AHEAD_SECONDS_MAX)
+        return int(table.heartbeat[slot]) + int(seconds * 1000 / max(1, int(table.interval_ms[slot])))
 
-    def _has_lived_since(self, row: int, heartbeat: int) -> bool:
-        """Whether an endpoint has given a new sign of life since an observer that knew ``heartbeat`` suspected it."""
-        table, freshest = self._state.table, self._state.now.monotonic - self.policy.fresh_seconds
-        # The last heartbeat of a dead endpoint may still be on its way to the observer.
-        on_their_way = int(2 * self._interval_seconds <= self.policy.fresh_seconds)
-        return bool(table.made_at[row] > freshest and table.heartbeat[row] > heartbeat + on_their_way)
+    def _has_lived_since(self, slot: int, heartbeat: int) -> bool:
+        """Return True if the endpoint has a fresh heartbeat that refutes a suspicion raised at ``heartbeat``."""
+        table, fresh_after = self._state.table, self._state.now.monotonic - self.policy.fresh_seconds
+        # The last heartbeat of a dead endpoint may still be in flight to the observer.
+        heartbeats_in_flight = int(2 * self._interval_seconds <= self.policy.fresh_seconds)
+        return bool(table.generated_at[slot] > fresh_after and table.heartbeat[slot] > heartbeat + heartbeats_in_flight)
 
     # -- opinions ----------------------------------------------------------------------------------------------------
 
-    def opinion(self, endpoint: str) -> Opinion:
-        """How this node sees an endpoint."""
-        state, table, row = self._state, self._state.table, self._state.table.row(endpoint)
-        if row is None:
-            refused = state.quarantine.last_refused(endpoint, state.now.monotonic)
-            return Opinion(state.endpoint, Liveness.UNKNOWN, generation=refused or 0)
-        view = state.view(row)
-        lived, answered = max(float(table.answered_at[row]), float(table.made_at[row])), float(table.answered_at[row])
+    def build_opinion(self, endpoint: str) -> Opinion:
+        """Return this node's opinion of ``endpoint``."""
+        state, table, slot = self._state, self._state.table, self._state.table.find_slot(endpoint)
+        if slot is None:
+            rejected_generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic)
+            return Opinion(state.endpoint, Liveness.UNKNOWN, generation=rejected_generation or 0)
+        view = state.get_view(slot)
+        last_alive_at, replied_at = (
+            max(float(table.replied_at[slot]), float(table.generated_at[slot])),
+            float(table.replied_at[slot]),
+        )
         return Opinion(
             state.endpoint,
             view.liveness,
             generation=view.generation,
             heartbeat=view.heartbeat,
-            silence_seconds=0.0 if row == state.local_row else self._seconds_since(lived),
-            direct_silence_seconds=0.0 if row == state.local_row else self._seconds_since(answered),
-            monitoring=row in self.watched,
+            silence_seconds=0.0 if slot == state.local_slot else self._seconds_since(last_alive_at),
+            direct_silence_seconds=0.0 if slot == state.local_slot else self._seconds_since(replied_at),
+            monitoring=slot in self.targets,
             suspecting=state.endpoint in self._suspicions.get(endpoint, {}),
         )
 
-    def not_alive(self) -> dict[str, Liveness]:
-        """The members that this node does not see as alive, by endpoint; see ``PeerView``."""
+    def find_not_alive(self) -> dict[str, Liveness]:
+        """Return the liveness of each member that this node does not consider alive, as ``PeerView`` reports it."""
         table, now = self._state.table, self._state.now.monotonic
-        watched = np.array([*self.watched], dtype=np.intp)
-        heard = np.maximum(table.answered_at[watched], [self.watched[row].since for row in watched.tolist()])
-        silent = now - heard - self.health.slept_since(heard) > UNANSWERED_INTERVALS * self._interval_seconds
-        rows = table.rows()
-        rows = rows[np.isin(table.liveness[rows], (LivenessCode.DOWN, LivenessCode.UNKNOWN))]
-        rows = rows[rows != self._state.local_row]
-        seen = {table.endpoint(row): LIVENESS[table.liveness[row]] for row in rows.tolist()}
-        return dict.fromkeys(map(table.endpoint, watched[silent].tolist()), Liveness.SUSPECT) | seen
+        target_slots = np.array([*self.targets], dtype=np.intp)
+        last_contact = np.maximum(
+            table.replied_at[target_slots], [self.targets[slot].since for slot in target_slots.tolist()]
+        )
+        is_silent = (
+            now - last_contact - self.health.paused_seconds_since(last_contact)
+            > UNANSWERED_INTERVALS * self._interval_seconds
+        )
+        slots = table.used_slots()
+        slots = slots[np.isin(table.liveness[slots], (LivenessCode.DOWN, LivenessCode.UNKNOWN))]
+        slots = slots[slots != self._state.local_slot]
+        not_alive = {table.get_endpoint(slot): LIVENESS[table.liveness[slot]] for slot in slots.tolist()}
+        return dict.fromkeys(map(table.get_endpoint, target_slots[is_silent].tolist()), Liveness.SUSPECT) | not_alive
 
     def _seconds_since(self, time: float) -> float | None:
         return max(0.0, self._state.now.monotonic - time) if math.isfinite(time) else None

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossiper.core.exchange.digests import PlainDifferences, examine, requested_states
+from gossiper.core.exchange.digests import PlainDifferences, compare_digests, resolve_requests
 from gossiper.core.failure_detector import PHI_FACTOR, ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.messages import VersionedValue
 from gossiper.core.state import ClusterState
@@ -48,10 +48,10 @@ def test_the_factor_to_decimal_logarithms_is_cassandras() -> None:
 @pytest.mark.parametrize("case", PHI["cases"], ids=lambda case: case["name"])
 def test_the_same_heartbeats_give_the_same_phi(case: dict[str, Any]) -> None:
     ours = detector(case["window_size"])
-    rows = np.array([3], dtype=np.intp)
+    slots = np.array([3], dtype=np.intp)
     for arrival in case["arrivals_ns"]:
-        ours.windows.report(rows, arrival / 1e9)
-    scaled = [float(ours.phi(rows, at / 1e9 - ours.windows.last_seconds(rows))[0]) for at in case["ask_ns"]]
+        ours.windows.report(slots, arrival / 1e9)
+    scaled = [float(ours.phi(slots, at / 1e9 - ours.windows.last_arrivals(slots))[0]) for at in case["ask_ns"]]
     assert scaled == pytest.approx([phi * PHI["phi_factor"] for phi in case["phi_unscaled"]], rel=1e-5)
 
 
@@ -75,15 +75,15 @@ def cluster_state(endpoint: str, view: list[dict[str, Any]]) -> ClusterState:
     state = ClusterState(detector(1000), endpoint=endpoint, cluster_name="c", now=NOW)
     table = state.table
     for known in view:
-        row = table.row(known["endpoint"])
-        if row is None:
-            row = table.add(known["endpoint"])
+        slot = table.find_slot(known["endpoint"])
+        if slot is None:
+            slot = table.add(known["endpoint"])
         values = {value["key"]: VersionedValue(value["version"], value["value"]) for value in known["values"]}
-        table.generation[row] = known["generation"]
-        table.interval_ms[row] = 1000
-        table.heartbeat[row] = tick_of(known["heartbeat"])
-        table.states_version[row] = max((value.version for value in values.values()), default=0)
-        table.states[row] = values
+        table.generation[slot] = known["generation"]
+        table.interval_ms[slot] = 1000
+        table.heartbeat[slot] = tick_of(known["heartbeat"])
+        table.states_version[slot] = max((value.version for value in values.values()), default=0)
+        table.states[slot] = values
     return state
 
 
@@ -96,7 +96,7 @@ class Case:
         self.named = {known["endpoint"] for known in case["a"]}
         limit = NOW.wall + GENERATION_AHEAD_SECONDS_MAX
         self.too_far_ahead = {known["endpoint"] for known in case["a"] if known["generation"] > limit}
-        self.ours: PlainDifferences = examine(self.b, self.a.table.digests())
+        self.ours: PlainDifferences = compare_digests(self.b, self.a.table.build_digests())
         self.requests: dict[str, list[int]] = case["cassandra"]["requests"]
         self.sends: dict[str, dict[str, Any]] = case["cassandra"]["sends"]
         self.answers: dict[str, dict[str, Any]] = case["cassandra"]["answers"]
@@ -112,8 +112,8 @@ class Case:
             )
         }
         self.taken = {
-            table.endpoint(int(row)): int(heartbeat)
-            for row, heartbeat in zip(self.ours.take_rows, self.ours.take_heartbeats, strict=True)
+            table.get_endpoint(int(slot)): int(heartbeat)
+            for slot, heartbeat in zip(self.ours.newer_slots, self.ours.newer_heartbeats, strict=True)
         }
 
 
@@ -127,7 +127,7 @@ def test_requests_what_cassandra_requests(case: Case) -> None:
     assert case.requested.keys() | case.taken.keys() == case.requests.keys() - case.too_far_ahead
     for endpoint, request in case.requested.items():
         assert list(request) == case.requests[endpoint], endpoint
-    assert case.ours.refused_generations == len(case.too_far_ahead)
+    assert case.ours.rejected_generations == len(case.too_far_ahead)
 
 
 def test_takes_from_the_digest_what_cassandra_gets_with_the_ack2(case: Case) -> None:
@@ -139,9 +139,9 @@ def test_takes_from_the_digest_what_cassandra_gets_with_the_ack2(case: Case) -> 
 
 def test_answers_requests_as_cassandra_does(case: Case) -> None:
     table = case.a.table
-    for row, from_version in requested_states(case.a, case.ours.requests):
-        state = table.endpoint_state(row, from_version)
-        theirs = case.answers[table.endpoint(row)]
+    for slot, from_version in resolve_requests(case.a, case.ours.requests):
+        state = table.build_state(slot, from_version)
+        theirs = case.answers[table.get_endpoint(slot)]
         assert {key: value.version for key, value in state.values} == theirs["values"]
         assert (state.generation, version_of(state.heartbeat, 0)) == (theirs["generation"], theirs["heartbeat"])
 
@@ -149,17 +149,17 @@ def test_answers_requests_as_cassandra_does(case: Case) -> None:
 def test_sends_what_cassandra_sends(case: Case) -> None:
     """Besides endpoints that the digests do not name, which only we send."""
     table = case.b.table
-    sent = {table.endpoint(row): (row, from_version) for row, from_version in case.ours.send_states}
+    sent = {table.get_endpoint(slot): (slot, from_version) for slot, from_version in case.ours.states_to_send}
     volunteered = sent.keys() - case.named
-    assert volunteered == {table.endpoint(int(row)) for row in table.rows()} - case.named
-    heartbeats = {table.endpoint(int(row)): int(row) for row in case.ours.send_heartbeats}
+    assert volunteered == {table.get_endpoint(int(slot)) for slot in table.used_slots()} - case.named
+    heartbeats = {table.get_endpoint(int(slot)): int(slot) for slot in case.ours.heartbeats_to_send}
     assert not heartbeats.keys() & sent.keys()
     assert heartbeats.keys() | (sent.keys() - volunteered) == case.sends.keys()
-    for endpoint, row in heartbeats.items():
+    for endpoint, slot in heartbeats.items():
         assert case.sends[endpoint]["values"] == {}
-        assert case.sends[endpoint]["heartbeat"] == version_of(int(table.heartbeat[row]), 0)
+        assert case.sends[endpoint]["heartbeat"] == version_of(int(table.heartbeat[slot]), 0)
     for endpoint in sent.keys() - volunteered:
-        state = table.endpoint_state(*sent[endpoint])
+        state = table.build_state(*sent[endpoint])
         assert {key: value.version for key, value in state.values} == case.sends[endpoint]["values"]
         assert state.generation == case.sends[endpoint]["generation"]
         assert version_of(state.heartbeat, 0) == case.sends[endpoint]["heartbeat"]
@@ -171,8 +171,8 @@ def test_the_cases_hold_every_line_of_the_table() -> None:
     assert sum(len(case.taken.keys() - case.requested.keys()) for case in cases) > 5
     assert sum(version == 0 for case in cases for _, version in case.requested.values()) > 5
     assert sum(version > 0 for case in cases for _, version in case.requested.values()) > 20
-    assert sum(len(case.ours.send_heartbeats) for case in cases) > 5
-    whole = [from_version for case in cases for _, from_version in case.ours.send_states]
+    assert sum(len(case.ours.heartbeats_to_send) for case in cases) > 5
+    whole = [from_version for case in cases for _, from_version in case.ours.states_to_send]
     assert sum(one == 0 for one in whole) > 5
     assert sum(one > 0 for one in whole) > 20
     assert sum(len(case.too_far_ahead) for case in cases) == 1

@@ -6,7 +6,7 @@ import copy
 from dataclasses import dataclass, replace
 from random import Random
 
-from compact_pairs import NOW, WALL, A, B, engine, exchange, first_syn, name, tell, told
+from compact_pairs import NOW, WALL, A, B, make_engine, run_exchange, build_first_syn, make_endpoint, push_states, get_known_states
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -78,26 +78,26 @@ def know(rng: Random, node: GossipEngine, world: dict[str, list[Life]]) -> None:
             lag = rng.choice((0, 0, 1, 2, 3, 5, 9, 15, 40, 150, 3000))
             if one is chosen or rng.random() < 0.7:
                 seen += [state for late in (lag + 6, lag) if (state := one.view(one.ticks - late)) is not None]
-        tell(node, [replace(state, endpoint=endpoint) for state in seen])
-        row = node.state.table.row(endpoint)
-        if row is not None:
-            node.state.table.set_liveness(row, rng.choice((LivenessCode.ALIVE, LivenessCode.ALIVE, LivenessCode.DOWN)))
+        push_states(node, [replace(state, endpoint=endpoint) for state in seen])
+        slot = node.state.table.find_slot(endpoint)
+        if slot is not None:
+            node.state.table.set_liveness(slot, rng.choice((LivenessCode.ALIVE, LivenessCode.ALIVE, LivenessCode.DOWN)))
 
 
 def pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine]:
     """Two nodes that know each other, and different parts of a world."""
-    world = {name(number): lives(rng, number) for number in range(size)}
-    nodes = engine(A, age_seconds=rng.choice((5, 1000))), engine(B, age_seconds=rng.choice((5, 1000)))
+    world = {make_endpoint(number): lives(rng, number) for number in range(size)}
+    nodes = make_engine(A, age_seconds=rng.choice((5, 1000))), make_engine(B, age_seconds=rng.choice((5, 1000)))
     for node in nodes:
         node.handle(RoundDue(), NOW)
         know(rng, node, world)
     states = [node.state.table for node in nodes]
-    for node, table, row in ((nodes[0], states[1], nodes[1].state.local_row), (nodes[1], states[0], 0)):
+    for node, table, slot in ((nodes[0], states[1], nodes[1].state.local_slot), (nodes[1], states[0], 0)):
         if rng.random() < 0.9 or node is nodes[0]:
-            values = tuple(table.states[row].items())
-            version, generation = int(table.states_version[row]), int(table.generation[row])
-            heartbeat = max(1, int(table.heartbeat[row]) - rng.randrange(5))
-            tell(node, [EndpointState(table.endpoint(row), generation, 1000, heartbeat, 0, version, values)])
+            values = tuple(table.states[slot].items())
+            version, generation = int(table.states_version[slot]), int(table.generation[slot])
+            heartbeat = max(1, int(table.heartbeat[slot]) - rng.randrange(5))
+            push_states(node, [EndpointState(table.get_endpoint(slot), generation, 1000, heartbeat, 0, version, values)])
     return nodes
 
 
@@ -106,7 +106,7 @@ def pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine]:
 def test_any_two_views_give_the_same_result_as_plain_digests(rng: Random, size: int) -> None:
     one, other = pair(rng, size)
     plain_one, plain_other = copy.deepcopy((one, other))
-    exchange(plain_one, plain_other, syn=first_syn(plain_one, plain=True))
-    exchange(one, other)
-    assert told(one) == told(plain_one)
-    assert told(other) == told(plain_other)
+    run_exchange(plain_one, plain_other, syn=build_first_syn(plain_one, plain=True))
+    run_exchange(one, other)
+    assert get_known_states(one) == get_known_states(plain_one)
+    assert get_known_states(other) == get_known_states(plain_other)

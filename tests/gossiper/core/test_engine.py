@@ -11,17 +11,17 @@ import pytest
 from engine_cluster import WALL, Cluster
 
 from gossiper.core.effects import (
-    Answer,
     Count,
     Publish,
     Published,
     RequestReceived,
     RoundDue,
     Send,
+    SendReply,
     ShutdownRequested,
     Warn,
 )
-from gossiper.core.exchange.digests import requested_states
+from gossiper.core.exchange.digests import resolve_requests
 from gossiper.core.messages import (
     DigestColumns,
     EchoRequest,
@@ -66,12 +66,12 @@ def test_all_keys_of_one_call_share_a_version_and_surplus_calls_are_merged() -> 
     ("values", "words"),
     [
         ({}, "nothing"),
-        ({"STATUS": "NORMAL"}, "gossiper itself"),
-        ({"no key": "x"}, "is no key"),
-        ({"k" * 300: "x"}, "is no key"),
+        ({"STATUS": "NORMAL"}, "reserved"),
+        ({"no key": "x"}, "invalid key"),
+        ({"k" * 300: "x"}, "invalid key"),
         ({"big": "x" * (VALUE_BYTES_MAX + 1)}, "at most"),
         ({f"k{n}": "" for n in range(STATES_PER_ENDPOINT_MAX)}, "application states"),
-        ({f"k{n}": "x" * VALUE_BYTES_MAX for n in range(17)}, "together"),
+        ({f"k{n}": "x" * VALUE_BYTES_MAX for n in range(17)}, "in total"),
     ],
 )
 def test_what_may_not_be_published_changes_nothing(values: dict[str, str], words: str) -> None:
@@ -118,9 +118,9 @@ def test_late_news_of_a_dead_peer_makes_one_echo_not_one_in_every_round() -> Non
     del cluster.engines[C]
     cluster.run(40)
     state = cluster.engines[A].state
-    rows = state.table.index_of((C,))
+    slots = state.table.find_slots((C,))
     assert cluster.view(A)[C][1] == "down"
-    state.take_heartbeats(rows, state.table.heartbeat[rows] + 1, B)
+    state.apply_heartbeats(slots, state.table.heartbeat[slots] + 1, B)
     cluster.sent.clear()
     for _ in range(5):
         cluster.do(A, RoundDue())
@@ -138,12 +138,12 @@ def test_senders_that_cannot_be_spoken_with(sender: Sender, reason: str) -> None
 
 def test_when_everybody_seems_to_be_from_the_future_the_own_clock_is_suspected() -> None:
     cluster = Cluster(1)
-    digests = DigestColumns.from_rows([(f"10.0.1.{n}:7000", int(WALL) + 10**8, 1, 16) for n in range(3)])
+    digests = DigestColumns.from_tuples([(f"10.0.1.{n}:7000", int(WALL) + 10**8, 1, 16) for n in range(3)])
     sender = Sender("test", 1, "10.0.1.0:7000", int(WALL) + 10**8)
     effects = cluster.do(A, RequestReceived(GossipDigestSyn(sender, 0, digests)))
     assert [effect.key for effect in effects if isinstance(effect, Warn)] == ["own_clock"]
     assert Count("gossiper_refused_entries_total", "invalid_generation", 3) in effects
-    ack = next(effect.reply for effect in effects if isinstance(effect, Answer))
+    ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
     assert isinstance(ack, GossipDigestAck)
     assert len(ack.requests) == 0, "what will be refused is not requested"
 
@@ -153,24 +153,24 @@ def test_a_request_that_belongs_to_an_older_incarnation_gets_the_whole_new_one()
     cluster = Cluster(2)
     cluster.run(4)
     a = cluster.engines[A]
-    row = a.state.table.row(B)
-    assert row is not None
-    current = int(a.state.table.generation[row])
-    asked = DigestColumns.from_rows([(B, current - 1, 5, 10**6), (B.replace("1:", "9:"), 1, 1, 1)])
-    assert requested_states(a.state, asked) == [(row, 0)]
-    newer = DigestColumns.from_rows([(B, current + 1, 5, 0)])
-    assert requested_states(a.state, newer) == []
+    slot = a.state.table.find_slot(B)
+    assert slot is not None
+    current = int(a.state.table.generation[slot])
+    asked = DigestColumns.from_tuples([(B, current - 1, 5, 10**6), (B.replace("1:", "9:"), 1, 1, 1)])
+    assert resolve_requests(a.state, asked) == [(slot, 0)]
+    newer = DigestColumns.from_tuples([(B, current + 1, 5, 0)])
+    assert resolve_requests(a.state, newer) == []
 
 
 def test_states_over_the_budget_come_with_later_exchanges() -> None:
     cluster = Cluster(30)
     cluster.run(15)
     engine = cluster.engines[A]
-    wanted = [(int(row), 0) for row in engine.state.table.rows()]
-    states, left_out = engine.state.table.endpoint_states(wanted, bytes_max=500)
+    wanted = [(int(slot), 0) for slot in engine.state.table.used_slots()]
+    states, left_out = engine.state.table.build_states(wanted, bytes_max=500)
     assert 0 < len(states) < 30
     assert left_out == 30 - len(states)
-    assert len(engine.state.table.endpoint_states(wanted, bytes_max=1)[0]) == 1, "always some progress"
+    assert len(engine.state.table.build_states(wanted, bytes_max=1)[0]) == 1, "always some progress"
 
 
 def test_ticks_versions_generations() -> None:
@@ -181,7 +181,7 @@ def test_ticks_versions_generations() -> None:
     assert next_generation(None, 1000.9) == 1000
     assert next_generation(1000, 1000.9) == 1002
     assert next_generation(5000, 1000.9) == 5002
-    assert next_generation(5000, 1000.9, own_seen=7000) == 7002
+    assert next_generation(5000, 1000.9, seen_generation=7000) == 7002
 
 
 def test_an_ack2_answers_whether_it_was_news() -> None:
@@ -189,27 +189,27 @@ def test_an_ack2_answers_whether_it_was_news() -> None:
     cluster.run(4)
     b = cluster.engines[B]
     cluster.do(B, Publish({"a": "1"}, 1))
-    states, _ = b.state.table.endpoint_states([(b.state.local_row, 0)])
+    states, _ = b.state.table.build_states([(b.state.local_slot, 0)])
     push = GossipDigestAck2(Sender("test", 1, B, b.generation), states)
     for expected in (1, 0):
-        answers = [effect.reply for effect in cluster.do(A, RequestReceived(push)) if isinstance(effect, Answer)]
+        answers = [effect.reply for effect in cluster.do(A, RequestReceived(push)) if isinstance(effect, SendReply)]
         assert answers == [GossipDigestAck2Reply(expected)]
 
 
 def test_the_table_reuses_rows_and_forgets_what_they_held() -> None:
     table = Cluster(3).engines[A].state.table
-    row = table.add("10.1.1.1:1")
-    table.heartbeat[row] = 9
-    table.heard_from[0] = row
+    slot = table.add("10.1.1.1:1")
+    table.heartbeat[slot] = 9
+    table.received_from[0] = slot
     table.remove("10.1.1.1:1")
-    assert table.heard_from[0] == -1
-    assert table.add("10.1.1.2:1") == row
-    assert table.heartbeat[row] == 0
+    assert table.received_from[0] == -1
+    assert table.add("10.1.1.2:1") == slot
+    assert table.heartbeat[slot] == 0
     for number in range(100):
         table.add(f"10.2.0.{number}:1")
     assert len(table) == 102
     table.generation[:50] = 1
-    assert len(table.digests()) == 50, "those never told of are not told on"
-    assert np.array_equal(table.index_of(("10.1.1.2:1", "nobody:1")), [row, -1])
-    with pytest.raises(ValueError, match="known already"):
+    assert len(table.build_digests()) == 50, "those never told of are not told on"
+    assert np.array_equal(table.find_slots(("10.1.1.2:1", "nobody:1")), [slot, -1])
+    with pytest.raises(ValueError, match="already"):
         table.add("10.1.1.2:1")

@@ -22,10 +22,10 @@ from gossiper.core.failure_detector import (
     NormalModel,
     PhiAccrualFailureDetector,
     correct_clock,
-    heartbeat_made,
+    estimate_heartbeat_times,
 )
 
-ROW = np.array([0], dtype=np.intp)
+SLOT = np.array([0], dtype=np.intp)
 
 # -- windows -----------------------------------------------------------------------------------------------------------
 
@@ -45,13 +45,13 @@ def test_columns_equal_one_window_at_a_time(size: int, steps: list[tuple[int, se
     for step_us, reporting in steps:
         now += step_us / 1_000_000
         windows.report(np.array(sorted(reporting), dtype=np.intp), now)
-        for row in reporting:
-            interval = 2.0 if row not in last else now - last[row]
-            if row not in last or interval <= 2.0:
-                samples[row] = [*samples.get(row, []), interval][-size:]
-            last[row] = now
-    for row, expected in samples.items():
-        at = np.array([row], dtype=np.intp)
+        for slot in reporting:
+            interval = 2.0 if slot not in last else now - last[slot]
+            if slot not in last or interval <= 2.0:
+                samples[slot] = [*samples.get(slot, []), interval][-size:]
+            last[slot] = now
+    for slot, expected in samples.items():
+        at = np.array([slot], dtype=np.intp)
         assert windows.sample_counts(at)[0] == len(expected)
         assert windows.means_seconds(at)[0] == pytest.approx(statistics.mean(expected), abs=2e-6)
         assert windows.deviations_seconds(at)[0] == pytest.approx(statistics.pstdev(expected), abs=5e-6)
@@ -61,27 +61,27 @@ def test_intervals_of_an_hour_fit_into_the_sums() -> None:
     windows = ArrivalWindows(size=100_000, first_interval_seconds=1.0, interval_seconds_max=7200.0)
     intervals = np.random.default_rng(1).uniform(0.99, 1.0, 2500) * 7200.0
     for at in np.cumsum(intervals):
-        windows.report(ROW, at)
+        windows.report(SLOT, at)
     held = [1.0, *intervals[1:]]
-    assert windows.means_seconds(ROW)[0] == pytest.approx(np.mean(held), rel=1e-6)
-    assert windows.deviations_seconds(ROW)[0] == pytest.approx(np.std(held), rel=1e-4)
+    assert windows.means_seconds(SLOT)[0] == pytest.approx(np.mean(held), rel=1e-6)
+    assert windows.deviations_seconds(SLOT)[0] == pytest.approx(np.std(held), rel=1e-4)
 
 
 def test_an_assumed_rhythm_holds_until_something_arrives() -> None:
     windows = ArrivalWindows(size=4, first_interval_seconds=2.0, interval_seconds_max=10.0)
-    assert np.isnan([windows.means_seconds(ROW)[0], windows.deviations_seconds(ROW)[0]]).all()
-    windows.begin(ROW)
-    assert windows.means_seconds(ROW)[0] == pytest.approx(2.0, abs=1e-5)
-    windows.report(ROW, 7.0)
-    windows.report(ROW, 12.0)
-    assert windows.means_seconds(ROW)[0] == pytest.approx(3.0, abs=1e-5)
-    windows.begin(ROW)
-    assert windows.means_seconds(ROW)[0] == pytest.approx(2.0, abs=1e-5)
+    assert np.isnan([windows.means_seconds(SLOT)[0], windows.deviations_seconds(SLOT)[0]]).all()
+    windows.seed(SLOT)
+    assert windows.means_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
+    windows.report(SLOT, 7.0)
+    windows.report(SLOT, 12.0)
+    assert windows.means_seconds(SLOT)[0] == pytest.approx(3.0, abs=1e-5)
+    windows.seed(SLOT)
+    assert windows.means_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
 
 
 # -- phi ---------------------------------------------------------------------------------------------------------------
 
-ROWS = np.arange(3, dtype=np.intp)
+SLOTS = np.arange(3, dtype=np.intp)
 MEANS = np.array([1.0, 1.02])
 DEVIATIONS = np.array([0.2, 0.01])
 every_model = pytest.mark.parametrize("model", [ExponentialModel(), NormalModel()])
@@ -92,8 +92,8 @@ def two_rhythms() -> ArrivalWindows:
     made = ArrivalWindows(size=100, first_interval_seconds=2.0, interval_seconds_max=2.0)
     times = np.zeros(2)
     for step in range(101):
-        for row in (0, 1):
-            made.report(ROWS[row : row + 1], times[row])
+        for slot in (0, 1):
+            made.report(SLOTS[slot : slot + 1], times[slot])
         times += MEANS + DEVIATIONS * (-1) ** step
     return made
 
@@ -109,45 +109,45 @@ def test_models_are_scipys_distributions(silence_seconds: float) -> None:
         (ExponentialModel(), stats.expon(scale=MEANS)),
         (NormalModel(acceptable_pause_seconds=0.7), normal),
     ):
-        phi = model.phi(silence, WINDOWS, ROWS[:2])
+        phi = model.phi(silence, WINDOWS, SLOTS[:2])
         assert phi == pytest.approx(-expected.logsf(silence_seconds) * PHI_FACTOR, rel=1e-3, abs=1e-12)
 
 
 @every_model
 @given(level=st.floats(0.01, 1000))
 def test_silence_is_the_inverse_of_phi(model: ArrivalModel, level: float) -> None:
-    silence = model.silence_at(level, WINDOWS, ROWS[:2])
-    reached = model.phi(silence, WINDOWS, ROWS[:2])
+    silence = model.silence_at(level, WINDOWS, SLOTS[:2])
+    reached = model.phi(silence, WINDOWS, SLOTS[:2])
     assert reached[silence > 0] == pytest.approx(level, rel=1e-3)
     assert (reached[silence == 0] >= level).all()
 
 
 @every_model
 def test_nothing_arrived_is_no_number(model: ArrivalModel) -> None:
-    assert np.isnan(model.phi(np.full(3, 1e9), WINDOWS, ROWS)).tolist() == [False, False, True]
-    assert np.isnan(model.silence_at(8.0, WINDOWS, ROWS)).tolist() == [False, False, True]
+    assert np.isnan(model.phi(np.full(3, 1e9), WINDOWS, SLOTS)).tolist() == [False, False, True]
+    assert np.isnan(model.silence_at(8.0, WINDOWS, SLOTS)).tolist() == [False, False, True]
 
 
 def detector(model: ArrivalModel, *arrivals: float, size: int = 1000) -> PhiAccrualFailureDetector:
     windows = ArrivalWindows(size=size, first_interval_seconds=2.0, interval_seconds_max=2.0)
     for at in arrivals:
-        windows.report(ROW, at)
+        windows.report(SLOT, at)
     return PhiAccrualFailureDetector(threshold=8.0, model=model, windows=windows)
 
 
 def test_cassandras_anchor() -> None:
     """ArrivalWindowTest of Cassandra: a window of 4, a heartbeat each 111 ms."""
     fd = detector(ExponentialModel(), 0.111, 0.222, 0.333, 0.444, 0.555, size=4)
-    assert fd.phi(ROW, np.array([0.111]))[0] / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
-    assert fd.phi(ROW, np.array([2.445]))[0] / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
+    assert fd.phi(SLOT, np.array([0.111]))[0] / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
+    assert fd.phi(SLOT, np.array([2.445]))[0] / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
 
 
 def test_how_long_each_model_waits() -> None:
     """After one heartbeat Cassandra waits for 36.8 s; with a history of 1 s for 18.4 s. The normal model: 4.3 s."""
-    assert detector(ExponentialModel(), 100.0).patience_seconds(ROW)[0] == pytest.approx(36.84, abs=0.01)
+    assert detector(ExponentialModel(), 100.0).timeout_seconds(SLOT)[0] == pytest.approx(36.84, abs=0.01)
     every_second = [float(second) for second in range(1001)]
-    assert detector(ExponentialModel(), *every_second).patience_seconds(ROW)[0] == pytest.approx(18.42, abs=0.01)
-    assert detector(NormalModel(), *every_second).patience_seconds(ROW)[0] == pytest.approx(4.28, abs=0.01)
+    assert detector(ExponentialModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(18.42, abs=0.01)
+    assert detector(NormalModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(4.28, abs=0.01)
 
 
 # -- the age of heartbeats ---------------------------------------------------------------------------------------------
@@ -163,12 +163,12 @@ class Clocks:
 
     heartbeat: NDArray[np.int64] = field(default_factory=lambda: np.zeros(1, np.int64))
     interval_ms: NDArray[np.int64] = field(default_factory=lambda: np.full(1, round(INTERVAL * 1000)))
-    origin: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
-    origin_before: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
+    clock_origin: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
+    previous_clock_origin: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
 
     def hear(self, heartbeat: int, arrival: float) -> float:
         """When it was made, as far as can be known."""
-        time = float(heartbeat_made(self, ROW, np.array([heartbeat]), arrival)[0])
+        time = float(estimate_heartbeat_times(self, SLOT, np.array([heartbeat]), arrival)[0])
         self.heartbeat[:] = heartbeat
         return time
 

@@ -20,7 +20,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.identity.local import PERSIST_RETRY_INTERVALS
-from gossiper.core.identity.removal import assassination, removal
+from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
     DigestColumns,
@@ -59,7 +59,7 @@ def whole(endpoint: str, generation: int, host_id: str) -> EndpointState:
 def told_of_its_past(node: GossipEngine, generation: int, now: Now = NOW) -> list[int]:
     """Tell a node of a greater generation of itself; the generations that it wants on disk."""
     sender = Sender("c", 1, PEER, GENERATION)
-    syn = GossipDigestSyn(Sender("c", 1, OWN, node.generation), 0, node.state.table.digests())
+    syn = GossipDigestSyn(Sender("c", 1, OWN, node.generation), 0, node.state.table.build_digests())
     empty = DigestColumns.empty()
     ack = GossipDigestAck(sender, 0, empty, empty, (whole(OWN, generation, HOST_ID),))
     effects = node.handle(ReplyReceived(PEER, syn, ack), now)
@@ -123,12 +123,12 @@ def test_a_new_generation_keeps_the_expiry_of_values(way: str) -> None:
         node.handle(ShutdownRequested(), NOW)
         node.handle(EnableRequested(GENERATION + 12), later(20))
     assert node.generation == GENERATION + 12
-    states = node.state.table.states[node.state.local_row]
+    states = node.state.table.states[node.state.local_slot]
     assert states["lease"].expires_at_ms == 1_700_000_160_000
     assert states["stays"].expires_at_ms == 0
     assert "gone" not in states  # it expired meanwhile
     node.handle(RoundDue(), later(70))
-    assert node.state.table.states[node.state.local_row]["lease"].deleted
+    assert node.state.table.states[node.state.local_slot]["lease"].deleted
 
 
 def after(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], int]:
@@ -136,10 +136,10 @@ def after(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], 
     node = engine()
     for state in states:
         node.handle(RequestReceived(GossipDigestAck2(Sender("c", 1, PEER, GENERATION), (state,))), NOW)
-    row = node.state.table.row(VICTIM)
-    assert row is not None
+    slot = node.state.table.find_slot(VICTIM)
+    assert slot is not None
     table = node.state.table
-    return int(table.generation[row]), int(table.states_version[row]), table.states[row], int(table.expire_ms[row])
+    return int(table.generation[slot]), int(table.states_version[slot]), table.states[slot], int(table.expire_ms[slot])
 
 
 def operator_of_dead(generation: int = GENERATION) -> GossipEngine:
@@ -148,14 +148,14 @@ def operator_of_dead(generation: int = GENERATION) -> GossipEngine:
     operator.state.now = NOW
     sender = Sender("c", 1, PEER, GENERATION)
     operator.handle(RequestReceived(GossipDigestAck2(sender, (whole(VICTIM, generation, VICTIM_HOST_ID),))), NOW)
-    row = operator.state.table.row(VICTIM)
-    assert row is not None
-    operator.state.mark_dead(row, "convicted")
+    slot = operator.state.table.find_slot(VICTIM)
+    assert slot is not None
+    operator.state.mark_dead(slot, "convicted")
     return operator
 
 
 def test_a_removal_and_a_restart_of_the_victim_meet_in_one_view() -> None:
-    removed = removal(operator_of_dead().state, VICTIM_HOST_ID)
+    removed = build_removal(operator_of_dead().state, VICTIM_HOST_ID)
     # Cut off, its clock behind, the victim takes the next generation after the one on its disk.
     restarted = whole(VICTIM, next_generation(GENERATION, GENERATION - 3600.0), VICTIM_HOST_ID)
     assert after(removed, restarted) == after(restarted, removed)
@@ -163,9 +163,9 @@ def test_a_removal_and_a_restart_of_the_victim_meet_in_one_view() -> None:
 
 def test_two_operators_who_remove_one_node_at_once_meet_in_one_view() -> None:
     state = operator_of_dead().state
-    one = removal(state, VICTIM_HOST_ID)
+    one = build_removal(state, VICTIM_HOST_ID)
     state.now = later(3)
-    other = removal(state, VICTIM_HOST_ID)
+    other = build_removal(state, VICTIM_HOST_ID)
     # Whoever assassinates may not even know its host id.
     nameless = whole(VICTIM, GENERATION, VICTIM_HOST_ID)
     nameless = EndpointState(
@@ -174,14 +174,14 @@ def test_two_operators_who_remove_one_node_at_once_meet_in_one_view() -> None:
     stranger = engine()
     stranger.state.now = NOW
     stranger.state.apply([nameless], PEER)
-    third = assassination(stranger.state, VICTIM, health=LocalHealth(1.0), force=True)
+    third = build_assassination(stranger.state, VICTIM, health=LocalHealth(1.0), force=True)
     assert {one.generation, other.generation, third.generation} == {GENERATION + 1}
     assert after(one, other) == after(other, one)
     assert after(one, other, third) == after(third, one, other) == after(other, third, one) == after(third, other, one)
 
 
 def test_a_removal_of_an_older_incarnation_does_not_touch_the_present_one() -> None:
-    removed = removal(operator_of_dead().state, VICTIM_HOST_ID)
+    removed = build_removal(operator_of_dead().state, VICTIM_HOST_ID)
     present = whole(VICTIM, next_generation(GENERATION, NOW.wall), VICTIM_HOST_ID)
     assert after(present, removed) == after(removed, present)
     assert after(removed, present)[0] == present.generation

@@ -10,8 +10,8 @@ import pytest
 from certificates import Authority, Signatures
 from engine_cluster import Cluster, settled
 
-from gossiper.core.application_states import left_value, removed_value
-from gossiper.core.effects import Answer, RequestReceived, Stop, Warn
+from gossiper.core.application_states import format_left_status, format_removed_status
+from gossiper.core.effects import RequestReceived, SendReply, Stop, Warn
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     DigestColumns,
@@ -26,8 +26,8 @@ from gossiper.core.messages import (
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
 from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX
-from gossiper.member.persistence import peers_to_keep
-from gossiper.member.reports import failure_detector_report
+from gossiper.member.persistence import collect_peer_states
+from gossiper.member.reports import build_failure_detector_report
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(4))
 NOBODY = "10.6.6.6:7000"
@@ -54,13 +54,13 @@ def tell(cluster: Cluster, target: str, *states: EndpointState, suspicions: Iter
 def present(cluster: Cluster, victim: str, values: dict[str, str], *, ahead: int = 0, gap: int = 0) -> EndpointState:
     """Values that the victim never published, in its present generation."""
     engine = cluster.engines[victim]
-    known = int(engine.state.table.states_version[engine.state.local_row])
+    known = int(engine.state.table.states_version[engine.state.local_slot])
     heartbeat = engine.heartbeat + ahead
     return state(victim, engine.generation, heartbeat, values, after=known + gap)
 
 
 def removed(cluster: Cluster, victim: str) -> EndpointState:
-    text = removed_value(f"host-{victim}", cluster.now.wall)
+    text = format_removed_status(f"host-{victim}", cluster.now.wall)
     values = {"STATUS": text, "REMOVED_BY": f"host-{A}", "HOST_ID": f"host-{victim}"}
     return state(victim, cluster.engines[victim].generation + 1, 50, values)
 
@@ -80,7 +80,7 @@ LIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
     "refused for ever": lambda _, victim: without_values(victim, 2**61),
     "shutdown": lambda cluster, victim: present(cluster, victim, {"STATUS": "shutdown,true"}),
     "shutdown after a gap": lambda cluster, victim: present(cluster, victim, {"STATUS": "shutdown,true"}, gap=1),
-    "left": lambda cluster, victim: present(cluster, victim, {"STATUS": left_value(cluster.now.wall)}),
+    "left": lambda cluster, victim: present(cluster, victim, {"STATUS": format_left_status(cluster.now.wall)}),
     "not serving": lambda cluster, victim: present(cluster, victim, {"HEALTH": "not_serving,ill"}, gap=1),
     "no status": lambda cluster, victim: state(
         victim, cluster.engines[victim].generation, 2, {"STATUS": "hibernate,true"}, version=20
@@ -161,7 +161,7 @@ def signed_by_liar(cluster: Cluster, told: EndpointState) -> EndpointState:
 
 def with_old_signature(cluster: Cluster, told: EndpointState) -> EndpointState:
     """That of the victim, under what it really published."""
-    states = cluster.engines[C].state.table.states[cluster.engines[C].state.local_row]
+    states = cluster.engines[C].state.table.states[cluster.engines[C].state.local_slot]
     proof = {key: replace(states[key], version=told.states_version) for key in ("CERTIFICATE", "SIGNATURE")}
     return replace(told, values=(*told.values, *proof.items()))
 
@@ -221,10 +221,10 @@ def test_invented_members_are_not_handed_on_to_nodes_that_start_later() -> None:
     tell(cluster, A, state(NOBODY, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
     asks = GossipDigestSyn(Sender("test", 1, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
     for _ in range(2):  # before it is held to be down, and after
-        answer = next(effect for effect in cluster.do(A, RequestReceived(asks)) if isinstance(effect, Answer))
+        answer = next(effect for effect in cluster.do(A, RequestReceived(asks)) if isinstance(effect, SendReply))
         assert isinstance(answer.reply, GossipDigestAck)
         assert {told.endpoint for told in answer.reply.states} == {A, B, C}
-        assert {told.endpoint for told in peers_to_keep(cluster.engines[A], cluster.now.wall)} == {B, C}
+        assert {told.endpoint for told in collect_peer_states(cluster.engines[A], cluster.now.wall)} == {B, C}
         cluster.run(40)
 
 
@@ -235,7 +235,7 @@ def test_invented_members_are_marked_and_forgotten() -> None:
     tell(cluster, A, *invented)
     cluster.run(30)
     for engine in cluster.engines.values():
-        views = [engine.state.view(row) for row in engine.state.table.rows()]
+        views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots()]
         assert {view.endpoint for view in views if view.confirmed} == {A, B, C}
         assert len(views) == 53
     cluster.run(JOINING_SILENCE_INTERVALS + 10)
@@ -261,6 +261,6 @@ def test_a_node_takes_no_generation_that_others_would_refuse() -> None:
 def test_a_report_leaves_out_who_was_just_forgotten() -> None:
     cluster = settled(3, monitor_policy=MonitorPolicy())
     engine, recorder = cluster.engines[A], cluster.recorders[A]
-    assert C in {told.endpoint for told in failure_detector_report(engine, recorder, cluster.now).endpoints}
+    assert C in {told.endpoint for told in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
     engine.state.table.remove(C)
-    assert C not in {told.endpoint for told in failure_detector_report(engine, recorder, cluster.now).endpoints}
+    assert C not in {told.endpoint for told in build_failure_detector_report(engine, recorder, cluster.now).endpoints}

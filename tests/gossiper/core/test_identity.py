@@ -12,13 +12,13 @@ from gossiper.core.application_states import (
     REPLACES_BYTES_MAX,
     STOPPED_STATUSES,
     TRANSITIONS,
-    Replaced,
+    ReplacedNode,
     Status,
-    expire_ms_of,
-    left_value,
-    may_follow,
-    replaced_in,
-    replaces_value,
+    can_transition,
+    format_left_status,
+    format_replaces,
+    parse_expiry_ms,
+    parse_replaces,
 )
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -33,9 +33,9 @@ from gossiper.core.effects import (
     ShutdownRequested,
     Stop,
 )
-from gossiper.core.identity.removal import removal
+from gossiper.core.identity.removal import build_removal
 from gossiper.core.messages import LIVENESS_TRANSITIONS, EndpointState, GossipDigestAck2, Sender, VersionedValue
-from gossiper.core.quarantine import FOR_EVER, QUARANTINE_MAX, Quarantine
+from gossiper.core.quarantine import FOREVER, QUARANTINE_MAX, Quarantine
 from gossiper.errors import LifecycleError, NotRunningError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
@@ -62,7 +62,7 @@ def test_the_table_of_transitions_is_whole() -> None:
     assert set(Status) >= INITIAL_STATUSES
     for status in STOPPED_STATUSES - {Status.REMOVING}:
         assert not TRANSITIONS[status], f"{status} is the last word of a generation"
-    assert not may_follow("nonsense", "NORMAL")
+    assert not can_transition("nonsense", "NORMAL")
     assert set(LIVENESS_TRANSITIONS) == {"unknown", "alive", "suspect", "down"}
     assert Status.HIBERNATE in DEAD_STATUSES - STOPPED_STATUSES
 
@@ -70,7 +70,7 @@ def test_the_table_of_transitions_is_whole() -> None:
 @pytest.mark.parametrize("wanted", [status.value for status in Status])
 def test_a_member_changes_its_status_only_as_the_table_says(wanted: str) -> None:
     cluster = settled(2)
-    if may_follow("NORMAL", wanted) and wanted not in {Status.LEFT, Status.SHUTDOWN}:
+    if can_transition("NORMAL", wanted) and wanted not in {Status.LEFT, Status.SHUTDOWN}:
         cluster.do(B, ChangeStatus(wanted))
         assert cluster.engines[B].local.status == wanted
     else:
@@ -80,15 +80,15 @@ def test_a_member_changes_its_status_only_as_the_table_says(wanted: str) -> None
 
 
 def test_a_member_cannot_start_as_left() -> None:
-    with pytest.raises(LifecycleError, match="cannot begin as LEFT"):
-        Cluster(1).add(B, values={"STATUS": left_value(WALL)})
+    with pytest.raises(LifecycleError, match="status LEFT"):
+        Cluster(1).add(B, values={"STATUS": format_left_status(WALL)})
 
 
 def test_expiry_is_absolute_and_recorded_when_it_is_missing_or_absurd() -> None:
-    assert expire_ms_of("LEFT,1700000000123", WALL) == 1_700_000_000_123
-    assert expire_ms_of("LEFT", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
-    assert expire_ms_of("removed,some-host", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
-    assert expire_ms_of("LEFT,999999999999999999", WALL) < (WALL + 40 * 86_400) * 1000
+    assert parse_expiry_ms("LEFT,1700000000123", WALL) == 1_700_000_000_123
+    assert parse_expiry_ms("LEFT", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
+    assert parse_expiry_ms("removed,some-host", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
+    assert parse_expiry_ms("LEFT,999999999999999999", WALL) < (WALL + 40 * 86_400) * 1000
 
 
 # -- members that are gone --------------------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ def test_a_late_message_does_not_bring_back_an_expired_member() -> None:
 
 def own_values(cluster: Cluster, endpoint: str) -> tuple[int, dict[str, VersionedValue]]:
     state = cluster.engines[endpoint].state
-    return int(state.table.states_version[state.local_row]), dict(state.table.states[state.local_row])
+    return int(state.table.states_version[state.local_slot]), dict(state.table.states[state.local_slot])
 
 
 def test_left_is_the_last_version_of_a_generation() -> None:
@@ -143,7 +143,7 @@ def test_left_is_the_last_version_of_a_generation() -> None:
     assert before[1]["STATUS"].version == before[0]
     assert before[1]["key"].value == "19"
     for refused in (Publish({"key": "late"}, 21), ChangeHealth(False, "leaving")):
-        with pytest.raises(LifecycleError, match="is LEFT and publishes nothing more"):
+        with pytest.raises(LifecycleError, match="final status LEFT"):
             cluster.do(C, refused)
     cluster.run(5)
     assert own_values(cluster, C) == before
@@ -211,11 +211,11 @@ def test_removals_that_name_different_replacements_have_different_versions() -> 
     cluster = settled(3)
     crash(cluster, C)
     state = cluster.engines[A].state
-    plain = removal(state, host(C))
-    row = state.table.row(C)
-    assert row is not None
-    state.table.states[row] = {**state.table.states[row], "REPLACES": VersionedValue(16, "another,5")}
-    stating = removal(state, host(C))
+    plain = build_removal(state, host(C))
+    slot = state.table.find_slot(C)
+    assert slot is not None
+    state.table.states[slot] = {**state.table.states[slot], "REPLACES": VersionedValue(16, "another,5")}
+    stating = build_removal(state, host(C))
     assert dict(stating.values)["REPLACES"].value == "another,5"
     assert stating.states_version != plain.states_version
 
@@ -232,21 +232,21 @@ def test_removals_that_name_different_replacements_have_different_versions() -> 
     ],
 )
 def test_the_value_of_replaces_is_parsed(value: str | None, replaced: tuple[tuple[str, int], ...]) -> None:
-    assert tuple(map(tuple, replaced_in(value))) == replaced
+    assert tuple(map(tuple, parse_replaces(value))) == replaced
 
 
 def test_the_list_of_the_replaced_is_bounded_and_the_newest_are_kept() -> None:
-    ids = [Replaced(f"6f9619ff-8b86-4d01-b42d-{n:012}", 1_700_000_000 + n) for n in range(60)]
-    value = replaces_value(ids)
+    ids = [ReplacedNode(f"6f9619ff-8b86-4d01-b42d-{n:012}", 1_700_000_000 + n) for n in range(60)]
+    value = format_replaces(ids)
     assert value is not None
-    kept = replaced_in(value)
+    kept = parse_replaces(value)
     assert kept == tuple(ids[: len(kept)])
     assert len(kept) >= 20
     assert len(value) <= REPLACES_BYTES_MAX
-    assert replaces_value([]) is None
-    assert replaces_value([Replaced("one", 5), Replaced("two", 6), Replaced("one", 9)]) == "one,9;two,6"
+    assert format_replaces([]) is None
+    assert format_replaces([ReplacedNode("one", 5), ReplacedNode("two", 6), ReplacedNode("one", 9)]) == "one,9;two,6"
     long = "x" * 2000
-    assert replaces_value([Replaced(long, 1), Replaced("two", 6)]) == f"{long},1", "the first is always named"
+    assert format_replaces([ReplacedNode(long, 1), ReplacedNode("two", 6)]) == f"{long},1", "the first is always named"
 
 
 def test_a_live_node_is_not_replaced() -> None:
@@ -320,15 +320,15 @@ def test_who_hears_of_both_at_once_forgets_the_old_address_of_a_member() -> None
 
 def test_quarantine_refuses_up_to_a_generation_and_forgets_the_oldest() -> None:
     quarantine = Quarantine()
-    quarantine.add(A, 10, FOR_EVER)
+    quarantine.add(A, 10, FOREVER)
     quarantine.add(A, 5, 0.0)
-    assert quarantine.refuses(A, 10, 1e12)
-    assert not quarantine.refuses(A, 11, 0.0)
+    assert quarantine.is_rejected(A, 10, 1e12)
+    assert not quarantine.is_rejected(A, 11, 0.0)
     quarantine.add(B, 3, 100.0)
-    assert quarantine.refuses(B, 3, 99.0)
-    quarantine.drop_past(100.0)
-    assert not quarantine.refuses(B, 3, 100.0)
+    assert quarantine.is_rejected(B, 3, 99.0)
+    quarantine.drop_expired(100.0)
+    assert not quarantine.is_rejected(B, 3, 100.0)
     for n in range(QUARANTINE_MAX):
-        quarantine.add(f"x{n}", 1, FOR_EVER)
+        quarantine.add(f"x{n}", 1, FOREVER)
     assert len(quarantine) == QUARANTINE_MAX
-    assert not quarantine.refuses(A, 1, 0.0), "the oldest is dropped"
+    assert not quarantine.is_rejected(A, 1, 0.0), "the oldest is dropped"

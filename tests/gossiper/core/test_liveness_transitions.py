@@ -38,11 +38,11 @@ def receive_status(state: ClusterState, status: str, generation: int, heartbeat:
 
 
 def start_local_node(state: ClusterState) -> None:
-    state.begin_generation(GENERATION, 1000)
+    state.start_generation(GENERATION, 1000)
 
 
 def load_from_disk(state: ClusterState) -> None:
-    state.remember({PEER: "peer"})
+    state.restore_peers({PEER: "peer"})
 
 
 def join(state: ClusterState) -> None:
@@ -62,15 +62,15 @@ def restart_and_shut_down(state: ClusterState) -> None:
 
 
 def reply_to_probe(state: ClusterState) -> None:
-    state.echo_answered(PEER_SLOT, GENERATION, 1)
+    state.handle_probe_reply(PEER_SLOT, GENERATION, 1)
 
 
 def suspect(state: ClusterState) -> None:
-    state.suspect(PEER_SLOT)
+    state.mark_suspect(PEER_SLOT)
 
 
 def refute(state: ClusterState) -> None:
-    state.trust(PEER_SLOT)
+    state.clear_suspicion(PEER_SLOT)
 
 
 def time_out(state: ClusterState) -> None:
@@ -115,7 +115,7 @@ def test_removing_an_edge_breaks_the_scenario_that_uses_it(
     old: Liveness, new: Liveness, path: tuple[Step, ...], step: Step, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = create_state(*path, step)
-    assert LIVENESS[state.table.liveness[state.local_row if step is start_local_node else PEER_SLOT]] is new
+    assert LIVENESS[state.table.liveness[state.local_slot if step is start_local_node else PEER_SLOT]] is new
 
     state = create_state(*path)
     transitions = {**LIVENESS_TRANSITIONS, old: LIVENESS_TRANSITIONS[old] - {new}}

@@ -38,18 +38,18 @@ def test_everybody_is_looked_after_by_as_many_as_wanted_and_all_agree_who_they_a
     cluster = monitored(size, MonitorPolicy(count=count))
     for name, engine in cluster.engines.items():
         state = engine.state
-        row = state.table.row(name)
-        assert row is not None
+        slot = state.table.find_slot(name)
+        assert slot is not None
         looking = [
             other
             for other, observer in cluster.engines.items()
-            if observer.state.table.row(name) in observer.monitors.watched
+            if observer.state.table.find_slot(name) in observer.monitors.targets
         ]
         assert len(looking) == min(count, size - 1)
         for observer in cluster.engines.values():
-            known = observer.state.table.row(name)
+            known = observer.state.table.find_slot(name)
             assert known is not None
-            assert sorted(observer.monitors.monitors_of(known)) == sorted(looking)
+            assert sorted(observer.monitors.find_monitors(known)) == sorted(looking)
 
 
 def test_of_two_neighbours_only_one_calls() -> None:
@@ -66,7 +66,7 @@ def test_a_monitor_is_no_more_patient_in_its_first_seconds() -> None:
     """When it was given the endpoint says nothing about the rhythm of its answers."""
     cluster = monitored(6)
     monitors = [engine.monitors for engine in cluster.engines.values()]
-    patience = [seconds for one in monitors for seconds in one.patience(np.array([*one.watched]))]
+    patience = [seconds for one in monitors for seconds in one.timeout_seconds(np.array([*one.targets]))]
     assert len(patience) == 24
     assert max(patience) < 4.8
 
@@ -102,7 +102,7 @@ def test_a_process_whose_connections_end_is_known_to_all_within_a_second(size: i
     cluster = monitored(size)
     cluster.sent.clear()
     kill_and_reset(cluster, B)
-    cluster.pass_time(0.9)
+    cluster.advance_time(0.9)
     assert sorted(observer for observer, _ in deaths(cluster)) == sorted(cluster.engines)
     assert cluster.sent["GossipDigestAck2"] <= 7 * size, "the suspicions travel together"
 
@@ -115,7 +115,7 @@ def test_a_monitor_that_is_always_called_knows_the_last_heartbeat_without_digest
     cluster.effects.clear()
     last_heartbeat = cluster.engines[B].heartbeat
     kill_and_reset(cluster, B)
-    cluster.pass_time(0.9)
+    cluster.advance_time(0.9)
     told = [effect.request for effect in cluster.effects if isinstance(effect, Send)]
     words = [word for message in told if isinstance(message, GossipDigestAck2) for word in message.suspicions]
     assert min(word.heartbeat for word in words) >= last_heartbeat - 1
@@ -134,7 +134,7 @@ def test_a_connection_that_ends_while_the_process_lives_costs_one_echo() -> None
 def test_a_process_that_is_back_at_once_was_never_dead(seconds: float) -> None:
     cluster = monitored(12)
     kill_and_reset(cluster, C)
-    cluster.pass_time(seconds)
+    cluster.advance_time(seconds)
     cluster.refused.clear()
     cluster.add(C)
     cluster.run(5)
@@ -234,15 +234,15 @@ def suspicion(cluster: Cluster, endpoint: str, observer: str, generation: int | 
 def test_who_has_heard_from_the_suspect_says_so_and_the_suspect_itself_does() -> None:
     cluster = monitored(6)
     for receiver in (A, C):
-        heard = cluster.engines[B].state.table.heard_at.copy()
+        heard = cluster.engines[B].state.table.received_at.copy()
         cluster.run(0)
         cluster.time += 0.5
         cluster.do(receiver, RequestReceived(suspicion(cluster, C, B)))
-        row = cluster.engines[B].state.table.row(C)
+        slot = cluster.engines[B].state.table.find_slot(C)
         assert cluster.view(receiver)[C][1] == "alive"
-        assert row is not None
-        assert cluster.engines[B].state.table.heard_at[row] >= heard[row]
-    assert cluster.engines[B].state.table.heartbeat[row] == cluster.engines[C].heartbeat, "it said a new heartbeat"
+        assert slot is not None
+        assert cluster.engines[B].state.table.received_at[slot] >= heard[slot]
+    assert cluster.engines[B].state.table.heartbeat[slot] == cluster.engines[C].heartbeat, "it said a new heartbeat"
 
 
 def test_words_of_another_generation_or_of_strangers_change_nothing() -> None:
@@ -263,14 +263,14 @@ def test_a_heartbeat_that_was_on_its_way_at_the_end_refutes_nobody(ahead: int, v
     cluster = monitored(6)
     observer, dead = cluster.engines[A], cluster.engines[C]
     table = observer.state.table
-    row = table.row(C)
-    assert row is not None
+    slot = table.find_slot(C)
+    assert slot is not None
     del cluster.engines[C]
     cluster.run(3)
-    table.answered_at[row] = cluster.now.monotonic - 3.5
+    table.replied_at[slot] = cluster.now.monotonic - 3.5
     # It came late, and how late is not known.
-    table.heartbeat[row] = dead.heartbeat + ahead
-    table.made_at[row] = cluster.now.monotonic - 1.0
+    table.heartbeat[slot] = dead.heartbeat + ahead
+    table.generated_at[slot] = cluster.now.monotonic - 1.0
     said = tuple(Suspicion(C, dead.generation, dead.heartbeat, one) for one in cluster.engines if one != A)
     message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, said)
     observer.handle(RequestReceived(message), cluster.now)
@@ -284,7 +284,7 @@ def test_suspicions_are_bounded() -> None:
     said = tuple(Suspicion(C, generation, 1, f"{n}:7000") for n in range(OBSERVERS_MAX + 3))
     message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, said)
     cluster.engines[A].handle(RequestReceived(message), cluster.now)
-    assert len(monitors.suspicions_of(C)) == OBSERVERS_MAX
+    assert len(monitors.get_suspicions(C)) == OBSERVERS_MAX
 
 
 # -- local health ------------------------------------------------------------------------------------------------------
@@ -292,17 +292,17 @@ def test_suspicions_are_bounded() -> None:
 
 def test_a_sick_observer_gives_others_more_time_until_it_is_well_again() -> None:
     health = LocalHealth(1.0)
-    assert not health.woke(0.9, 1.0)
+    assert not health.record_delay(0.9, 1.0)
     assert health.multiplier == 1.0
-    assert [health.woke(1.7, now) for now in (2.0, 2.05, 2.1)] == [False] * 3
+    assert [health.record_delay(1.7, now) for now in (2.0, 2.05, 2.1)] == [False] * 3
     assert health.score == 1, "one timer that is late counts once"
-    assert health.woke(4.0, 9.0)
-    assert (health.awake_since, health.score) == (9.0, 2)
-    assert health.slept_since(np.array([3.0, 9.5])).tolist() == [5.0, 0.0]
+    assert health.record_delay(4.0, 9.0)
+    assert (health.resumed_at, health.score) == (9.0, 2)
+    assert health.paused_seconds_since(np.array([3.0, 9.5])).tolist() == [5.0, 0.0]
     for _ in range(20):
-        health.interval_over(answered=1, asked=5)
+        health.finish_interval(reply_count=1, target_count=5)
     assert health.score == SCORE_MAX
     assert "4 of 5" in health.reason
     for _ in range(SCORE_MAX):
-        health.interval_over(answered=5, asked=5)
+        health.finish_interval(reply_count=5, target_count=5)
     assert health.multiplier == 1.0

@@ -29,14 +29,14 @@ def test_only_the_keys_of_a_lost_member_move_and_each_to_the_next(members: list[
     # Nodes may know the members in another order.
     before, after = Candidates(data.draw(st.permutations(members))), Candidates(left)
     for key in KEYS:
-        expected = tuple(member for member in before.owners(key, len(members)) if member != lost)
-        assert after.owners(key, len(members)) == expected
-        assert after.owners(key, 1) == expected[:1]
+        expected = tuple(member for member in before.find_owners(key, len(members)) if member != lost)
+        assert after.find_owners(key, len(members)) == expected
+        assert after.find_owners(key, 1) == expected[:1]
 
 
 def test_the_shares_are_alike() -> None:
     candidates = Candidates(f"10.0.0.{number}:7000" for number in range(10))
-    shares = Counter(candidates.owners(f"user:{number}", 1) for number in range(20_000))
+    shares = Counter(candidates.find_owners(f"user:{number}", 1) for number in range(20_000))
     assert len(shares) == 10
     assert min(shares.values()) > 1700
     assert max(shares.values()) < 2300

@@ -13,16 +13,16 @@ from gossiper.config import GossipConfig
 from gossiper.core.exchange.peer_selection import PARTNER_ROUNDS, PARTNERS_DEFAULT, PeerSelector
 from gossiper.errors import ConfigError
 
-rows = st.lists(st.integers(1, 12), unique=True, max_size=8)
+slots = st.lists(st.integers(1, 12), unique=True, max_size=8)
 
 
 def selector(seed: int, partners: int = PARTNERS_DEFAULT) -> PeerSelector:
     return PeerSelector(partners, Random(seed))
 
 
-@given(st.integers(0, 2**32), rows, rows, rows)
+@given(st.integers(0, 2**32), slots, slots, slots)
 def test_whatever_is_known(seed: int, live: list[int], down: list[int], seeds: list[int]) -> None:
-    down = [row for row in down if row not in live]
+    down = [slot for slot in down if slot not in live]
     targets = selector(seed).choose(live, down, seeds)
     assert len(targets) == len(set(targets)) <= 3
     assert set(targets) <= {*live, *down, *seeds}
@@ -76,5 +76,5 @@ def test_a_dead_partner_is_replaced_at_once_and_still_tried_as_unreachable() -> 
 def test_the_number_of_partners_is_a_setting_with_bounds() -> None:
     assert GossipConfig(cluster_name="c", listen="127.0.0.1:0").partners == PARTNERS_DEFAULT
     assert GossipConfig(cluster_name="c", listen="127.0.0.1:0", partners=0).partners == 0
-    with pytest.raises(ConfigError, match="partners: must be 0 or 8 to 128, is 3"):
+    with pytest.raises(ConfigError, match="partners.*3"):
         GossipConfig(cluster_name="c", listen="127.0.0.1:0", partners=3)

@@ -34,7 +34,7 @@ def test_news_reaches_everybody_without_a_round() -> None:
         cluster.do(C, change)
         [(key, value)] = change.values.items() if isinstance(change, Publish) else [("STATUS", change.status)]
         assert knowing(cluster, key, str(value)) >= 34, "random pushes reach nearly all at once"
-        cluster.pass_time(0.2)
+        cluster.advance_time(0.2)
         assert knowing(cluster, key, str(value)) == 40, "neighbours the rest"
         assert cluster.sent["GossipDigestAck2"] <= 8 * 40
 
@@ -44,7 +44,7 @@ def test_quick_changes_travel_in_few_messages() -> None:
     cluster.sent.clear()
     for n in range(15):
         cluster.do(C, Publish({"a": str(n)}, n))
-    cluster.pass_time(0.3)
+    cluster.advance_time(0.3)
     assert knowing(cluster, "a", "14") == 12
     assert cluster.sent["GossipDigestAck2"] <= 2 * 12 * 8
 
@@ -53,7 +53,7 @@ def test_quiet_keys_and_old_news_are_not_pushed() -> None:
     cluster = settled(30, quiet_keys=("noise",))
     cluster.sent.clear()
     cluster.do(C, Publish({"noise": "1", "LOAD": "5"}, 1))
-    cluster.pass_time(0.5)
+    cluster.advance_time(0.5)
     assert not cluster.sent
     cluster.add("10.0.1.1:7000")
     cluster.run(1)
@@ -103,9 +103,9 @@ def test_an_owner_deletes_what_expired_and_drops_old_tombstones() -> None:
     assert "lease" not in cluster.engines[B].state.table.states[0]
     cluster.do(B, Publish({"other": "x"}, 2))
     cluster.run(4)
-    row = cluster.engines[A].state.table.row(B)
-    assert row is not None
-    assert "lease" not in cluster.engines[A].state.table.states[row]
+    slot = cluster.engines[A].state.table.find_slot(B)
+    assert slot is not None
+    assert "lease" not in cluster.engines[A].state.table.states[slot]
     cluster.add(D)
     cluster.run(5)
     assert cluster.view(D)[B][2]["other"] == "x"
@@ -120,7 +120,7 @@ def test_an_expiry_is_told_once_with_the_value_that_there_was(observer: str) -> 
     cluster.do(B, Publish({"other": "x"}, 2, expires_at_ms))
     cluster.run(1)
     cluster.events[observer].clear()
-    cluster.pass_time(6)
+    cluster.advance_time(6)
     cluster.do(B, RoundDue())
     cluster.run(5)
     (changed,) = [event for event in cluster.events[observer] if isinstance(event, StateChanged)]
@@ -133,7 +133,7 @@ def test_a_change_tells_also_what_has_expired_since_the_last_round() -> None:
     cluster.do(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
     cluster.run(4)
     cluster.events[A].clear()
-    cluster.pass_time(1.5)
+    cluster.advance_time(1.5)
     cluster.do(B, Publish({"other": "x"}, 2))
     cluster.run(3)
     told = [event.keys for event in cluster.events[A] if isinstance(event, StateChanged)]
@@ -146,7 +146,7 @@ def test_an_expiry_just_after_a_round_is_told_once() -> None:
     cluster.run(1)
     del cluster.engines[B]
     cluster.events[A].clear()
-    cluster.pass_time(3.9996)
+    cluster.advance_time(3.9996)
     cluster.do(A, RoundDue())
     cluster.run(3)
     assert len([event for event in cluster.events[A] if isinstance(event, StateChanged)]) == 1

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from engine_cluster import WALL, Cluster
 
-from gossiper.core.effects import Answer, LeaveRequested, RequestReceived
-from gossiper.core.identity.shadow import ShadowConfig, ShadowRound, Verdict, answer_while_in_shadow
+from gossiper.core.effects import LeaveRequested, RequestReceived, SendReply
+from gossiper.core.identity.shadow import ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
 from gossiper.core.messages import DigestColumns, GossipDigestAck, GossipDigestSyn, Sender
 from gossiper.core.versions import Now
 from gossiper.errors import JoinError, TransportError
@@ -28,22 +28,22 @@ def shadow(endpoint: str = D, **changes: Any) -> ShadowConfig:
     return ShadowConfig(**settings)
 
 
-def run(cluster: Cluster, config: ShadowConfig, *, seconds: int = 60, called_by: Sender | None = None) -> Verdict:
+def run(cluster: Cluster, config: ShadowConfig, *, seconds: int = 60, called_by: Sender | None = None) -> ShadowResult:
     """Poll each second, deliver at once, until there is a verdict."""
     the_round = ShadowRound(config, cluster.now)
     if called_by is not None:
-        the_round.called_by(called_by)
+        the_round.handle_request(called_by)
     for _ in range(seconds):
         for peer, syn in the_round.poll(cluster.now):
             engine = cluster.engines.get(peer)
             if engine is None:
-                the_round.failed(peer, TransportError(f"{peer} is unavailable", reason="unavailable"))
+                the_round.handle_failure(peer, TransportError(f"{peer} is unavailable", reason="unavailable"))
                 continue
             effects = engine.handle(RequestReceived(syn), cluster.now)
-            ack = next(effect.reply for effect in effects if isinstance(effect, Answer))
+            ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
             assert isinstance(ack, GossipDigestAck)
-            the_round.answered(peer, ack, cluster.now)
-        verdict = the_round.verdict(cluster.now)
+            the_round.handle_ack(peer, ack, cluster.now)
+        verdict = the_round.decide(cluster.now)
         if verdict is not None:
             return verdict
         cluster.run(1)
@@ -60,7 +60,7 @@ def test_a_new_node_may_join_and_learns_whom_to_remember() -> None:
     cluster = running()
     before = {name: cluster.view(name) for name in cluster.engines}
     verdict = run(cluster, shadow())
-    assert (verdict.own_generation_seen, verdict.alone, verdict.replaces) == (0, False, None)
+    assert (verdict.endpoint_generation, verdict.is_alone, verdict.replaces) == (0, False, None)
     assert tuple(verdict.peers) == (A, B, C)
     assert {name: cluster.view(name) for name in cluster.engines} == before, "a shadow leaves no trace"
 
@@ -68,19 +68,19 @@ def test_a_new_node_may_join_and_learns_whom_to_remember() -> None:
 def test_a_restarted_node_learns_its_own_last_generation() -> None:
     cluster = running()
     generation = cluster.engines.pop(C).generation
-    assert run(cluster, shadow(C)).own_generation_seen == generation
+    assert run(cluster, shadow(C)).endpoint_generation == generation
 
 
 def test_a_first_seed_begins_alone_at_once() -> None:
     config = shadow(A, seeds=(), is_seed=True)
-    verdict = ShadowRound(config, Now(0.0, WALL)).verdict(Now(0.0, WALL))
+    verdict = ShadowRound(config, Now(0.0, WALL)).decide(Now(0.0, WALL))
     assert verdict is not None
-    assert verdict.alone
+    assert verdict.is_alone
 
 
 def test_a_seed_whose_fellow_seeds_do_not_answer_begins_alone_in_the_end() -> None:
     cluster = Cluster(0)
-    assert run(cluster, shadow(A, seeds=(B,), is_seed=True, timeout_seconds=10.0)).alone
+    assert run(cluster, shadow(A, seeds=(B,), is_seed=True, timeout_seconds=10.0)).is_alone
     assert 10.0 <= cluster.time < 12.0
 
 
@@ -89,12 +89,12 @@ def test_seeds_that_start_together_do_not_wait_for_each_other() -> None:
     one, other = shadow(A, seeds=(B,), is_seed=True), shadow(B, seeds=(A,), is_seed=True)
     the_round = ShadowRound(one, now)
     [(_, syn)] = the_round.poll(now)
-    answer = answer_while_in_shadow(other, syn, now)
+    answer = build_shadow_ack(other, syn, now)
     assert answer is not None
-    the_round.answered(B, answer, now)
-    verdict = the_round.verdict(now)
+    the_round.handle_ack(B, answer, now)
+    verdict = the_round.decide(now)
     assert verdict is not None
-    assert verdict.alone
+    assert verdict.is_alone
 
 
 def test_who_reaches_nobody_fails_and_names_whom_it_tried_and_for_how_long() -> None:
@@ -106,9 +106,9 @@ def test_who_reaches_nobody_fails_and_names_whom_it_tried_and_for_how_long() -> 
 def test_who_is_refused_by_all_need_not_wait() -> None:
     the_round = ShadowRound(shadow(), Now(0.0, WALL))
     the_round.poll(Now(0.0, WALL))
-    the_round.failed(A, TransportError("this is cluster 'x'", reason="refused", retriable=False))
+    the_round.handle_failure(A, TransportError("this is cluster 'x'", reason="refused", retriable=False))
     with pytest.raises(JoinError, match="this is cluster 'x'"):
-        the_round.verdict(Now(1.0, WALL))
+        the_round.decide(Now(1.0, WALL))
 
 
 def test_the_syn_is_repeated_and_then_goes_to_peers_from_disk_too() -> None:
@@ -122,7 +122,7 @@ def test_the_address_of_a_dead_node_is_free_when_its_heartbeat_stands_still(call
     cluster = running()
     generation = cluster.engines.pop(C).generation
     began = cluster.time
-    assert run(cluster, shadow(C, host_id="new"), called_by=caller).own_generation_seen == generation
+    assert run(cluster, shadow(C, host_id="new"), called_by=caller).endpoint_generation == generation
     assert 10 <= cluster.time - began <= 13, "its last heartbeat may come late"
 
 
@@ -131,7 +131,7 @@ def test_the_address_of_a_dead_node_is_free_when_members_find_the_new_one_there(
     generation = cluster.engines.pop(C).generation
     began = cluster.time
     verdict = run(cluster, shadow(C, host_id="new"), called_by=Sender("test", 1, A, 5))
-    assert (verdict.own_generation_seen, cluster.time) == (generation, began)
+    assert (verdict.endpoint_generation, cluster.time) == (generation, began)
 
 
 def test_a_restart_goes_on_saying_whom_this_node_replaces() -> None:
@@ -149,7 +149,7 @@ def test_a_restart_goes_on_saying_whom_this_node_replaces() -> None:
     cluster.cut.clear()
     verdict = run(cluster, shadow(D, restarted=True))
     assert verdict.replaces == claim
-    cluster.add(D, generation=verdict.own_generation_seen + 2, values={"REPLACES": verdict.replaces})
+    cluster.add(D, generation=verdict.endpoint_generation + 2, values={"REPLACES": verdict.replaces})
     cluster.run(10)
     assert all(C not in cluster.view(observer) for observer in (A, B, D))
     del cluster.engines[D]
@@ -201,10 +201,10 @@ def test_a_replacement_that_is_done_does_not_stop_a_restart() -> None:
     assert run(cluster, shadow(D, replace="host-of-long-ago", restarted=True)).replaces is None
     generation = cluster.engines.pop(C).generation
     cluster.run(40)
-    assert run(cluster, shadow(C, replace=C, restarted=True)).own_generation_seen == generation
+    assert run(cluster, shadow(C, replace=C, restarted=True)).endpoint_generation == generation
 
 
-@pytest.mark.parametrize(("wanted", "why"), [("nobody", "does not know it"), (C, "is alive"), (B, "is gone already")])
+@pytest.mark.parametrize(("wanted", "why"), [("nobody", "does not know it"), (C, "is alive"), (B, "already gone")])
 def test_what_cannot_be_replaced(wanted: str, why: str) -> None:
     cluster = running()
     cluster.do(B, LeaveRequested())
@@ -217,7 +217,7 @@ def test_an_answer_that_knows_this_node_without_its_host_id_is_not_enough() -> N
     cluster.add(A, values={"HOST_ID": None})
     cluster.add(B, values={"HOST_ID": None})
     cluster.run(5)
-    with pytest.raises(JoinError, match="nobody could say whose host id"):
+    with pytest.raises(JoinError, match="no peer reported"):
         run(cluster, shadow(B))
 
 
@@ -225,8 +225,8 @@ def test_others_than_shadows_get_no_answer_from_a_shadow() -> None:
     now = Now(0.0, WALL)
     member = GossipDigestSyn(Sender("test", 1, B, 5), 0, DigestColumns.empty())
     stranger = GossipDigestSyn(Sender("other", 1, B, 0), 0, DigestColumns.empty())
-    assert answer_while_in_shadow(shadow(), member, now) is None
-    assert answer_while_in_shadow(shadow(), stranger, now) is None
+    assert build_shadow_ack(shadow(), member, now) is None
+    assert build_shadow_ack(shadow(), stranger, now) is None
 
 
 # -- clocks ------------------------------------------------------------------------------------------------------------
@@ -243,46 +243,46 @@ def clock_round(*own_ahead_seconds: float, silent: tuple[str, ...] = (), **chang
     for name, ahead in zip(answering, own_ahead_seconds, strict=True):
         as_of_ms = round((WALL - ahead) * 1000)
         answer = GossipDigestAck(Sender("test", 1, name, 5), as_of_ms, empty, empty, ())
-        the_round.answered(name, answer, Now(0.0, WALL))
+        the_round.handle_ack(name, answer, Now(0.0, WALL))
     return the_round
 
 
 def test_a_clock_over_a_day_ahead_of_most_does_not_start() -> None:
     the_round = clock_round(2 * DAY, 2 * DAY + 1, 3.0)
     with pytest.raises(JoinError) as refused:
-        the_round.verdict(Now(1.0, WALL + 1))
+        the_round.decide(Now(1.0, WALL + 1))
     line = str(refused.value)
-    assert "172800 s (2.0 days) ahead of 2 of the 3 nodes that answered (10.0.0.0:7000, 10.0.0.1:7000)" in line
-    assert "Set its clock" in line
+    assert "172800 s (2.0 days) ahead of 2 of the 3 nodes that replied (10.0.0.0:7000, 10.0.0.1:7000)" in line
+    assert "Correct its clock" in line
     assert "\n" not in line
 
 
 @pytest.mark.parametrize("ahead", [(2 * DAY, 0.0), (2 * DAY, 0.0, 1.0), (DAY - 1,), ()])
 def test_a_clock_that_no_majority_finds_a_day_ahead_starts(ahead: tuple[float, ...]) -> None:
     the_round = clock_round(*ahead, is_seed=True)
-    verdict = the_round.verdict(Now(60.0, WALL + 60))
+    verdict = the_round.decide(Now(60.0, WALL + 60))
     assert verdict is not None
-    assert verdict.alone is not bool(ahead)
+    assert verdict.is_alone is not bool(ahead)
 
 
 def test_one_wrong_clock_that_answers_first_is_no_majority_yet() -> None:
     the_round = clock_round(2 * DAY, silent=(B, C))
-    assert the_round.verdict(Now(1.0, WALL + 1)) is None
+    assert the_round.decide(Now(1.0, WALL + 1)) is None
     empty = DigestColumns.empty()
     for name in (B, C):
         as_of_ms = round(WALL * 1000)
         answer = GossipDigestAck(Sender("test", 1, name, 5), as_of_ms, empty, empty, ())
-        the_round.answered(name, answer, Now(1.0, WALL))
-    assert the_round.verdict(Now(2.0, WALL + 2)) is not None
+        the_round.handle_ack(name, answer, Now(1.0, WALL))
+    assert the_round.decide(Now(2.0, WALL + 2)) is not None
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_when_no_other_answer_comes_it_is_the_majority(fails: bool) -> None:
     the_round = clock_round(2 * DAY, silent=(B, C))
     for name in (B, C) if fails else ():
-        the_round.failed(name, TransportError("unavailable", reason="unavailable"))
+        the_round.handle_failure(name, TransportError("unavailable", reason="unavailable"))
     with pytest.raises(JoinError, match="ahead of 1 of the 1 nodes"):
-        the_round.verdict(Now(1.0 if fails else 5.0, WALL))
+        the_round.decide(Now(1.0 if fails else 5.0, WALL))
 
 
 @pytest.mark.parametrize(
@@ -293,18 +293,18 @@ def test_when_no_other_answer_comes_it_is_the_majority(fails: bool) -> None:
         ((-60.0,), ""),
         (
             (61.0,),
-            "61 s ahead of the clocks of 1 nodes that answered (10.0.0.0:7000): if it is ever more than a day ahead",
+            "61 s ahead of the clocks of 1 nodes that replied (10.0.0.0:7000): if it ever gets",
         ),
         ((3600.0, 0.0, 3600.0), "3600 s ahead of the clocks of 3"),
         ((3600.0, 0.0, 0.0), ""),
-        ((-61.0,), "61 s behind the clocks of 1 nodes that answered (10.0.0.0:7000): if its data directory is lost"),
+        ((-61.0,), "61 s behind the clocks of 1 nodes that replied (10.0.0.0:7000): if its data directory is lost"),
         ((-2 * DAY, -2 * DAY), "172800 s (2.0 days) behind the clocks of 2 nodes"),
-        ((-2 * DAY,), "this node refuses their generations, which lie over a day ahead for it, and sees nobody"),
+        ((-2 * DAY,), "rejects their generations"),
         ((-61.0,) * 7, "10.0.0.4:7000 and 2 more)"),
     ],
 )
 def test_a_clock_that_differs_is_warned_of(ahead: tuple[float, ...], said: str) -> None:
-    verdict = clock_round(*ahead).verdict(Now(1.0, WALL + 1))
+    verdict = clock_round(*ahead).decide(Now(1.0, WALL + 1))
     assert verdict is not None
     assert said in verdict.clock_warning
     assert bool(said) == bool(verdict.clock_warning)

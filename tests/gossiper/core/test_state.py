@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossiper.core.application_states import left_value, removed_value
+from gossiper.core.application_states import format_left_status, format_removed_status
 from gossiper.core.events import (
     EndpointAlive,
     EndpointDead,
@@ -41,8 +41,8 @@ def cluster_state(endpoint: str) -> ClusterState:
 
 def observer() -> ClusterState:
     state = cluster_state(OBSERVER)
-    state.begin_generation(GENERATION, 1000)
-    state.take_events()
+    state.start_generation(GENERATION, 1000)
+    state.drain_events()
     return state
 
 
@@ -59,7 +59,7 @@ class Owner:
         return int(self.state.table.generation[0])
 
     def restart(self) -> None:
-        self.state.begin_generation((self.generation or GENERATION) + 1, 1000)
+        self.state.start_generation((self.generation or GENERATION) + 1, 1000)
         self.at[self.generation, 0] = {}
         self.publish({"STATUS": "NORMAL"})
 
@@ -72,31 +72,31 @@ class Owner:
         self.state.tick(0.0)
         return int(self.state.table.heartbeat[0])
 
-    def drop_deletions(self) -> None:
-        self.state.drop_deletions(int(self.state.table.states_version[0]))
+    def purge_tombstones(self) -> None:
+        self.state.purge_tombstones(int(self.state.table.states_version[0]))
 
     def versions(self) -> list[int]:
         return sorted(version for generation, version in self.at if generation == self.generation)
 
     def delta(self, from_version: int) -> EndpointState:
-        return self.state.table.endpoint_state(0, from_version)
+        return self.state.table.build_state(0, from_version)
 
 
 def contents(state: ClusterState) -> tuple[int, int, dict[str, VersionedValue]] | None:
-    row = state.table.row(OWNER)
-    if row is None:
+    slot = state.table.find_slot(OWNER)
+    if slot is None:
         return None
-    return int(state.table.generation[row]), int(state.table.heartbeat[row]), dict(state.table.states[row])
+    return int(state.table.generation[slot]), int(state.table.heartbeat[slot]), dict(state.table.states[slot])
 
 
 def check_no_gap(state: ClusterState, owner: Owner) -> None:
     """Invariants 3 and 4: everything up to states_version is held, and nothing that was deleted below it."""
-    row = state.table.row(OWNER)
-    if row is None:
+    slot = state.table.find_slot(OWNER)
+    if slot is None:
         return
-    generation, known = int(state.table.generation[row]), int(state.table.states_version[row])
+    generation, known = int(state.table.generation[slot]), int(state.table.states_version[slot])
     truth = owner.at[generation, known]
-    held = state.table.states[row]
+    held = state.table.states[slot]
     for key, value in truth.items():
         if not value.deleted:
             assert key in held, f"{key} was published at {value.version} and is missing below {known}"
@@ -121,7 +121,7 @@ def histories(draw: st.DrawFn) -> tuple[Owner, list[EndpointState]]:
         if action == "restart":
             owner.restart()
         elif action == "gc":
-            owner.drop_deletions()
+            owner.purge_tombstones()
         else:
             assert isinstance(action, dict)
             owner.publish(action)
@@ -158,17 +158,17 @@ def test_a_subset_then_a_relay_through_another_observer_leaves_no_gap(
     relay, last = observer(), observer()
     for message in data.draw(st.lists(st.sampled_from(messages), max_size=8)):
         relay.apply([message], OWNER)
-        row = relay.table.row(OWNER)
-        assert row is not None
-        from_version = data.draw(st.sampled_from([0, int(relay.table.states_version[row])]))
-        last.apply([relay.table.endpoint_state(row, from_version)], OBSERVER)
+        slot = relay.table.find_slot(OWNER)
+        assert slot is not None
+        from_version = data.draw(st.sampled_from([0, int(relay.table.states_version[slot])]))
+        last.apply([relay.table.build_state(slot, from_version)], OBSERVER)
         check_no_gap(last, owner)
     relay.apply([owner.delta(0)], OWNER)
-    row = relay.table.row(OWNER)
-    assert row is not None
-    last.apply([relay.table.endpoint_state(row, 0)], OBSERVER)
+    slot = relay.table.find_slot(OWNER)
+    assert slot is not None
+    last.apply([relay.table.build_state(slot, 0)], OBSERVER)
     check_no_gap(last, owner)
-    held = {key: value for key, value in last.table.states[row].items() if not value.deleted}
+    held = {key: value for key, value in last.table.states[slot].items() if not value.deleted}
     assert held == {k: v for k, v in owner.state.table.states[0].items() if not v.deleted}
 
 
@@ -180,13 +180,13 @@ def test_a_pushed_value_does_not_hide_a_missing_one() -> None:
     owner.publish({"a": "1"})
     owner.publish({"b": "2"})
     state.apply([owner.delta(owner.versions()[-2])], OWNER)
-    row = state.table.row(OWNER)
-    assert row is not None
-    assert set(state.table.states[row]) == {"STATUS", "b"}
-    assert int(state.table.states_version[row]) == known, "b must not move the watermark over a"
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
+    assert set(state.table.states[slot]) == {"STATUS", "b"}
+    assert int(state.table.states_version[slot]) == known, "b must not move the watermark over a"
     state.apply([owner.delta(known)], OWNER)
-    assert set(state.table.states[row]) == {"STATUS", "a", "b"}
-    assert int(state.table.states_version[row]) == owner.versions()[-1]
+    assert set(state.table.states[slot]) == {"STATUS", "a", "b"}
+    assert int(state.table.states_version[slot]) == owner.versions()[-1]
 
 
 def test_a_late_message_does_not_resurrect_what_was_deleted_and_collected() -> None:
@@ -194,13 +194,13 @@ def test_a_late_message_does_not_resurrect_what_was_deleted_and_collected() -> N
     owner.publish({"a": "1"})
     late = owner.delta(0)
     owner.publish({"a": None})
-    owner.drop_deletions()
+    owner.purge_tombstones()
     state = observer()
     state.apply([owner.delta(0)], OWNER)
     assert state.apply([late], OWNER) == 0
-    row = state.table.row(OWNER)
-    assert row is not None
-    assert "a" not in state.table.states[row]
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
+    assert "a" not in state.table.states[slot]
 
 
 def test_a_delta_cannot_convey_collected_tombstones_so_the_whole_state_is_sent() -> None:
@@ -210,116 +210,116 @@ def test_a_delta_cannot_convey_collected_tombstones_so_the_whole_state_is_sent()
     state.apply([owner.delta(0)], OWNER)
     known = owner.versions()[-1]
     owner.publish({"a": None, "b": "2"})
-    owner.drop_deletions()
+    owner.purge_tombstones()
     whole = owner.delta(known)
     assert whole.reset
     assert whole.from_version == 0
     state.apply([whole], OWNER)
-    row = state.table.row(OWNER)
-    assert row is not None
-    assert set(state.table.states[row]) == {"STATUS", "b"}
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
+    assert set(state.table.states[slot]) == {"STATUS", "b"}
 
 
 def alive_observer(owner: Owner) -> tuple[ClusterState, int]:
     state = observer()
     state.apply([owner.delta(0)], OWNER)
-    row = state.table.row(OWNER)
-    assert row is not None
-    state.echo_sent(row)
-    state.echo_answered(row, owner.generation, 2)
-    state.take_events()
-    assert state.view(row).alive
-    return state, row
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
+    state.mark_probe_sent(slot)
+    state.handle_probe_reply(slot, owner.generation, 2)
+    state.drain_events()
+    assert state.get_view(slot).alive
+    return state, slot
 
 
 def test_up_only_after_an_echo() -> None:
     owner = Owner()
     state = observer()
     state.apply([owner.delta(0)], OWNER)
-    row = state.table.row(OWNER)
-    assert row is not None
-    assert [type(event) for event in state.take_events()] == [EndpointJoined]
-    assert state.view(row).liveness is Liveness.UNKNOWN
-    assert state.echo_candidates().tolist() == [row]
-    state.echo_sent(row)
-    assert state.echo_candidates().tolist() == [], "one ECHO at a time"
-    state.echo_failed(row, owner.generation)
-    assert state.echo_candidates().tolist() == [], "once in each round"
-    state.table.echo_tried[:] = False
-    assert state.echo_candidates().tolist() == [row], "a failed ECHO is tried again"
-    state.echo_sent(row)
-    state.echo_answered(row, owner.generation, 2)
-    assert [type(event) for event in state.take_events()] == [EndpointAlive]
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
+    assert [type(event) for event in state.drain_events()] == [EndpointJoined]
+    assert state.get_view(slot).liveness is Liveness.UNKNOWN
+    assert state.probe_candidates().tolist() == [slot]
+    state.mark_probe_sent(slot)
+    assert state.probe_candidates().tolist() == [], "one ECHO at a time"
+    state.handle_probe_failure(slot, owner.generation)
+    assert state.probe_candidates().tolist() == [], "once in each round"
+    state.table.probed_this_round[:] = False
+    assert state.probe_candidates().tolist() == [slot], "a failed ECHO is tried again"
+    state.mark_probe_sent(slot)
+    state.handle_probe_reply(slot, owner.generation, 2)
+    assert [type(event) for event in state.drain_events()] == [EndpointAlive]
 
 
 def test_an_echo_of_an_older_generation_proves_nothing() -> None:
     owner = Owner()
     state = observer()
     state.apply([owner.delta(0)], OWNER)
-    row = state.table.row(OWNER)
-    assert row is not None
+    slot = state.table.find_slot(OWNER)
+    assert slot is not None
     asked = owner.generation
-    state.echo_sent(row)
+    state.mark_probe_sent(slot)
     owner.restart()
     state.apply([owner.delta(0)], OWNER)
-    state.echo_answered(row, asked, 99)
-    assert state.view(row).liveness is Liveness.UNKNOWN
-    state.echo_sent(row)
-    state.echo_answered(row, asked, 99)
-    assert state.view(row).liveness is Liveness.UNKNOWN
-    assert int(state.table.heartbeat[row]) < 99
+    state.handle_probe_reply(slot, asked, 99)
+    assert state.get_view(slot).liveness is Liveness.UNKNOWN
+    state.mark_probe_sent(slot)
+    state.handle_probe_reply(slot, asked, 99)
+    assert state.get_view(slot).liveness is Liveness.UNKNOWN
+    assert int(state.table.heartbeat[slot]) < 99
 
 
 def test_restart_of_a_live_endpoint_goes_through_unknown_with_a_new_window() -> None:
     owner = Owner()
-    state, row = alive_observer(owner)
+    state, slot = alive_observer(owner)
     for second in range(5):
         beat = np.array([owner.tick()])
         state.now = Now(1001.0 + second, WALL)
-        state.take_heartbeats(np.array([row]), beat, OWNER)
+        state.apply_heartbeats(np.array([slot]), beat, OWNER)
     owner.restart()
     state.now = Now(1010.0, WALL)
     state.apply([owner.delta(0)], OWNER)
-    events = state.take_events()
+    events = state.drain_events()
     assert [type(event) for event in events] == [EndpointRestarted]
     restarted = events[0]
     assert isinstance(restarted, EndpointRestarted)
     assert restarted.old.alive
     assert restarted.new.liveness is Liveness.UNKNOWN
-    assert state.detector.windows.sample_counts(np.array([row]))[0] == 1
+    assert state.detector.windows.sample_counts(np.array([slot]))[0] == 1
 
 
 def test_shutdown_is_dead_at_once_and_fenced_by_the_generation() -> None:
     owner = Owner()
-    state, row = alive_observer(owner)
+    state, slot = alive_observer(owner)
     owner.publish({"STATUS": "shutdown,true"})
     last_words = owner.delta(owner.versions()[-2])
     state.apply([last_words], OWNER)
-    events = state.take_events()
+    events = state.drain_events()
     assert [type(event) for event in events] == [StateChanged, EndpointDead]
     dead = events[1]
     assert isinstance(dead, EndpointDead)
     assert dead.reason == "shutdown"
     state.apply([replace(last_words, heartbeat=last_words.heartbeat + 5)], OBSERVER)
-    assert state.echo_candidates().tolist() == [], "a stopped generation is not asked for a sign of life"
+    assert state.probe_candidates().tolist() == [], "a stopped generation is not asked for a sign of life"
     owner.restart()
     state.apply([owner.delta(0)], OWNER)
-    state.echo_sent(row)
-    state.echo_answered(row, owner.generation, 1)
-    state.take_events()
+    state.mark_probe_sent(slot)
+    state.handle_probe_reply(slot, owner.generation, 1)
+    state.drain_events()
     assert state.apply([last_words], OBSERVER) == 0, "a late announcement of the older incarnation"
-    assert state.view(row).alive
+    assert state.get_view(slot).alive
 
 
 def check_within_tick(state: ClusterState) -> None:
     """Peers refuse whoever says that a version is later than the heartbeat."""
-    row = state.table.row(OWNER)
-    if row is not None:
-        newest = max((value.version for value in state.table.states[row].values()), default=0)
-        assert tick_of(max(newest, int(state.table.states_version[row]))) <= int(state.table.heartbeat[row])
+    slot = state.table.find_slot(OWNER)
+    if slot is not None:
+        newest = max((value.version for value in state.table.states[slot].values()), default=0)
+        assert tick_of(max(newest, int(state.table.states_version[slot]))) <= int(state.table.heartbeat[slot])
 
 
-@pytest.mark.parametrize("last_word", [left_value(WALL), "shutdown,true", removed_value("host", WALL)])
+@pytest.mark.parametrize("last_word", [format_left_status(WALL), "shutdown,true", format_removed_status("host", WALL)])
 def test_what_is_said_after_the_last_word_is_refused_whole(last_word: str) -> None:
     owner = Owner()
     state, _ = alive_observer(owner)
@@ -337,21 +337,21 @@ def test_what_is_said_after_the_last_word_is_refused_whole(last_word: str) -> No
 
 def test_evidence_tells_path_and_directness() -> None:
     owner = Owner()
-    state, row = alive_observer(owner)
+    state, slot = alive_observer(owner)
     third = "10.0.0.3:7000"
     state.apply([replace(owner.delta(0), endpoint=third)], third)
-    third_row = state.table.row(third)
+    third_slot = state.table.find_slot(third)
     state.now = Now(1001.0, WALL)
-    state.take_heartbeats(np.array([row]), np.array([7]), third)
+    state.apply_heartbeats(np.array([slot]), np.array([7]), third)
     table = state.table
-    assert (table.heard_at[row], table.heartbeat[row]) == (1001.0, 7)
-    assert table.heard_from[row] == third_row
+    assert (table.received_at[slot], table.heartbeat[slot]) == (1001.0, 7)
+    assert table.received_from[slot] == third_slot
     state.now = Now(1002.0, WALL)
-    state.take_heartbeats(np.array([row]), np.array([8]), OWNER)
-    assert (table.heard_from[row], table.answered_at[row]) == (-1, 1000.0), "only an answer is direct evidence"
+    state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
+    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), "only an answer is direct evidence"
     state.now = Now(1003.0, WALL)
-    state.take_heartbeats(np.array([row]), np.array([8]), OWNER)
-    assert table.heard_at[row] == 1002.0, "a repeated heartbeat is no evidence"
+    state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
+    assert table.received_at[slot] == 1002.0, "a repeated heartbeat is no evidence"
 
 
 @pytest.mark.parametrize(
@@ -385,22 +385,22 @@ def test_nobody_else_writes_the_local_row() -> None:
     state = observer()
     forged = EndpointState(OBSERVER, GENERATION + 5, 1000, 99, 0, 16, (("STATUS", VersionedValue(16, "LEFT")),))
     assert state.apply([forged], OWNER) == 0
-    assert int(state.table.generation[state.local_row]) == GENERATION
-    with pytest.raises(ValueError, match="does not follow"):
-        state.begin_generation(GENERATION, 1000)
+    assert int(state.table.generation[state.local_slot]) == GENERATION
+    with pytest.raises(ValueError, match="must be higher"):
+        state.start_generation(GENERATION, 1000)
     state.publish({"a": "1"}, 32, {})
-    with pytest.raises(ValueError, match="does not follow"):
+    with pytest.raises(ValueError, match="must be higher"):
         state.publish({"a": "2"}, 32, {})
 
 
 def test_views_do_not_change_afterwards() -> None:
     owner = Owner()
-    state, row = alive_observer(owner)
-    before = state.view(row)
+    state, slot = alive_observer(owner)
+    before = state.get_view(slot)
     owner.publish({"a": "1", "STATUS": None})
     state.apply([owner.delta(0)], OWNER)
     assert before.status == "NORMAL"
     assert before.get("a") is None
-    assert state.view(row).status == "", "a tombstone is not shown"
+    assert state.get_view(slot).status == "", "a tombstone is not shown"
     with pytest.raises(TypeError):
-        state.view(row).states["a"] = VersionedValue(1, "x")  # type: ignore[index]
+        state.get_view(slot).states["a"] = VersionedValue(1, "x")  # type: ignore[index]

@@ -14,19 +14,19 @@ from hypothesis import strategies as st
 from pages import example
 
 from gossiper import AsyncGossiper, Liveness, NotRunningError, PublishError, Query, QueryAnswer, UserEvent
-from gossiper.core.dissemination.rumours import USER_EVENTS_WAITING_MAX
-from gossiper.core.dissemination.user_events import REPEAT_SECONDS, WINDOW
+from gossiper.core.dissemination.rumours import QUEUED_USER_EVENTS_MAX
+from gossiper.core.dissemination.user_events import REPLAY_WINDOW, RETRY_SECONDS
 from gossiper.core.effects import (
-    Answered,
     AnswerQuery,
-    AskAll,
     Broadcast,
     ChangeHealth,
     Count,
     EnableRequested,
-    QueryOver,
+    QueryFinished,
     RequestReceived,
+    ResponseReceived,
     Send,
+    SendQuery,
     ShutdownRequested,
 )
 from gossiper.core.messages import GossipDigestAck2, Sender
@@ -59,7 +59,7 @@ def broadcast(cluster: Cluster, endpoint: str, name: str) -> UserEvent:
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.lists(st.tuples(st.sampled_from([A, B]), st.integers(1, 3), st.integers(1, 3 * WINDOW)), max_size=60))
+@given(st.lists(st.tuples(st.sampled_from([A, B]), st.integers(1, 3), st.integers(1, 3 * REPLAY_WINDOW)), max_size=60))
 def test_nothing_is_taken_twice_and_nothing_recent_is_left_out(arrivals: list[tuple[str, int, int]]) -> None:
     memory, taken = Cluster(1).engines[A].user_events, set[tuple[str, int, int]]()
     for arrival in arrivals:
@@ -67,7 +67,7 @@ def test_nothing_is_taken_twice_and_nothing_recent_is_left_out(arrivals: list[tu
         newest = max(((g, t) for e, g, t in taken if e == endpoint), default=(0, 0))
         new = memory._is_new(UserEvent(endpoint, "x", b"", generation, time))
         assert not (new and arrival in taken)
-        recent = generation > newest[0] or (generation == newest[0] and time > newest[1] - WINDOW)
+        recent = generation > newest[0] or (generation == newest[0] and time > newest[1] - REPLAY_WINDOW)
         assert new == (recent and arrival not in taken)
         if new:
             taken.add(arrival)
@@ -103,11 +103,11 @@ def test_once_per_node_and_in_lamport_order_whatever_the_network_does(seed: int)
         event = broadcast(cluster, origin, str(n))
         assert event.lamport_time > max(known, default=0)
         sent.append(event)
-        cluster.pass_time(0.03)
+        cluster.advance_time(0.03)
         cluster.let_some_through()
     while cluster.waiting:
         cluster.let_some_through()
-        cluster.pass_time(0.1)
+        cluster.advance_time(0.1)
     for endpoint in cluster.engines:
         assert sorted(map(repr, heard(cluster, endpoint))) == sorted(map(repr, sent)), "each of them, once"
 
@@ -120,7 +120,7 @@ def test_everybody_gets_it_without_a_round(fanout: int) -> None:
     cluster = settled(40, push_fanout=fanout)
     cluster.sent.clear()
     event = broadcast(cluster, C, "deploy")
-    cluster.pass_time(0.2)
+    cluster.advance_time(0.2)
     assert [heard(cluster, endpoint) for endpoint in cluster.engines] == [[event]] * 40
     assert cluster.sent["GossipDigestAck2"] <= 8 * 40
 
@@ -141,22 +141,22 @@ def test_lost_messages_leave_nobody_out() -> None:
     missing = Counter[int]()
     for n in range(15):
         event = broadcast(cluster, C, str(n))
-        cluster.pass_time(0.5)
+        cluster.advance_time(0.5)
         missing[sum(event not in heard(cluster, endpoint) for endpoint in cluster.engines)] += 1
     assert missing == {0: 15}
 
 
 def test_news_of_the_cluster_overtake_a_flood_and_what_is_over_is_counted() -> None:
     cluster = settled(5)
-    for n in range(USER_EVENTS_WAITING_MAX + 100):
+    for n in range(QUEUED_USER_EVENTS_MAX + 100):
         broadcast(cluster, C, str(n))
     cluster.do(C, ChangeHealth(serving=False, reason="flooded"))
-    cluster.pass_time(0.03)
+    cluster.advance_time(0.03)
     assert cluster.view(D)[C][2]["HEALTH"] == "not_serving,flooded"
-    assert len(heard(cluster, D)) < USER_EVENTS_WAITING_MAX
-    cluster.pass_time(1.0)
+    assert len(heard(cluster, D)) < QUEUED_USER_EVENTS_MAX
+    cluster.advance_time(1.0)
     dropped = sum(one.amount for one in cluster.effects if isinstance(one, Count) and "dropped" in one.name)
-    assert len(heard(cluster, D)) == USER_EVENTS_WAITING_MAX + 100 - dropped
+    assert len(heard(cluster, D)) == QUEUED_USER_EVENTS_MAX + 100 - dropped
     assert 0 < dropped <= 100
 
 
@@ -171,7 +171,7 @@ def test_what_is_far_ahead_uses_up_no_clock_and_silences_nobody() -> None:
     assert not heard(cluster, A)
     assert broadcast(cluster, A, "x").lamport_time == 1
     event = broadcast(cluster, B, "x")
-    cluster.pass_time(0.1)
+    cluster.advance_time(0.1)
     assert event in heard(cluster, A)
 
 
@@ -190,25 +190,29 @@ class Polite(Cluster):
         return effects
 
     def answers(self, ticket: int) -> list[str]:
-        told = [effect for effect in self.effects if isinstance(effect, Answered) and effect.ticket == ticket]
+        told = [effect for effect in self.effects if isinstance(effect, ResponseReceived) and effect.ticket == ticket]
         assert all(one.answer.payload == one.answer.peer.encode() for one in told)
         return sorted(one.answer.peer for one in told)
 
     def silent(self, ticket: int) -> list[tuple[str, ...]]:
         """Empty while it goes on."""
-        return [effect.silent for effect in self.effects if isinstance(effect, QueryOver) and effect.ticket == ticket]
+        return [
+            effect.unresponsive
+            for effect in self.effects
+            if isinstance(effect, QueryFinished) and effect.ticket == ticket
+        ]
 
 
 def test_all_answer_once_and_then_it_is_over() -> None:
     cluster = settled(12, kind=Polite)
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=5000), 7))
-    cluster.pass_time(0.3)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000), 7))
+    cluster.advance_time(0.3)
     assert cluster.answers(7) == sorted(cluster.engines)
     assert cluster.silent(7) == [()]
     query = heard(cluster, D)[-1]
     assert isinstance(query, Query)
     cluster.do(D, AnswerQuery(query, b"again"))
-    cluster.pass_time(1.0)
+    cluster.advance_time(1.0)
     assert cluster.answers(7) == sorted(cluster.engines)
 
 
@@ -225,8 +229,8 @@ def test_only_who_is_meant_is_asked(terms: dict[str, Any], meant: list[str]) -> 
     cluster = Polite(6)
     cluster.add("10.0.1.1:7000", values={"role": "worker"})
     cluster.run(12)
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=5000, **terms), 1))
-    cluster.pass_time(0.3)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000, **terms), 1))
+    cluster.advance_time(0.3)
     assert cluster.answers(1) == meant
     assert cluster.silent(1) == [()]
     assert [endpoint for endpoint in cluster.engines if heard(cluster, endpoint)] == meant
@@ -235,17 +239,17 @@ def test_only_who_is_meant_is_asked(terms: dict[str, Any], meant: list[str]) -> 
 def test_an_answer_that_gets_lost_is_repeated_until_the_time_is_over() -> None:
     cluster = settled(6, kind=Polite)
     cluster.cut = {(D, C)}
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=2000), 1))
-    cluster.pass_time(1.0)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=2000), 1))
+    cluster.advance_time(1.0)
     assert D not in cluster.answers(1)
     cluster.cut.clear()
-    cluster.pass_time(2 * REPEAT_SECONDS)
+    cluster.advance_time(2 * RETRY_SECONDS)
     assert cluster.answers(1) == sorted(cluster.engines)
     cluster.cut = {(D, C)}
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=2000), 2))
-    cluster.pass_time(3.0)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=2000), 2))
+    cluster.advance_time(3.0)
     cluster.sent.clear()
-    cluster.pass_time(1.0)
+    cluster.advance_time(1.0)
     assert cluster.silent(2) == [(D,)]
     assert not cluster.sent["GossipDigestAck2"], "nobody repeats an answer that came too late"
 
@@ -256,10 +260,10 @@ def test_strangers_are_not_answered_and_their_answers_do_not_count() -> None:
     query = Query(stranger, "who", timeout_ms=5000, generation=1, lamport_time=5)
     cluster.sent.clear()
     cluster.do(A, RequestReceived(GossipDigestAck2(Sender("test", 1, B, 1), (), 64, user_events=(query,))))
-    cluster.pass_time(6.0)
+    cluster.advance_time(6.0)
     assert heard(cluster, A) == [query]
     assert not cluster.sent["GossipDigestAck2"]
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
     generation = cluster.engines[C].generation
     time = cluster.engines[C].user_events.lamport_time
     forged = QueryAnswer(stranger, stranger.encode(), generation, time)
@@ -270,14 +274,14 @@ def test_strangers_are_not_answered_and_their_answers_do_not_count() -> None:
 def test_queries_end_when_gossip_does_and_work_again_after_it() -> None:
     cluster = settled(4, kind=Polite)
     del cluster.engines[B]
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=60_000), 1))
-    cluster.pass_time(0.3)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=60_000), 1))
+    cluster.advance_time(0.3)
     cluster.do(C, ShutdownRequested())
     assert cluster.silent(1) == [(B,)]
     cluster.do(C, EnableRequested(cluster.engines[C].generation + 2))
     cluster.run(3)
-    cluster.do(C, AskAll(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
-    cluster.pass_time(0.3)
+    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
+    cluster.advance_time(0.3)
     assert cluster.answers(2) == [D]
 
 
@@ -326,12 +330,12 @@ def test_an_application_broadcasts_and_asks() -> None:
             assert {answer.payload async for answer in answers} == {
                 b"I am " + g.endpoint.encode() for g in cluster.nodes
             }
-            assert answers.silent == ()
+            assert answers.unresponsive_peers == ()
             assert loop.time() - begun < 0.5, "nobody waits for more than there is"
             await cluster.kill(second)
             answers = first.query("who", timeout_seconds=2.0)
             assert len([answer async for answer in answers]) == 4
-            assert answers.silent == (second.endpoint,)
+            assert answers.unresponsive_peers == (second.endpoint,)
             assert loop.time() - begun < 3.0
 
     run(scenario())
@@ -370,9 +374,9 @@ def test_what_is_too_large_or_too_late_is_refused() -> None:
             events = g.events()
             text: Any = "text"
             number: Any = 80
-            with pytest.raises(PublishError, match="the payload must be bytes, not str"):
+            with pytest.raises(PublishError, match="bytes.*str"):
                 await g.broadcast("deploy", text)
-            with pytest.raises(PublishError, match="the value of port must be text, not int"):
+            with pytest.raises(PublishError, match="port.*string.*int"):
                 await g.publish({"port": number})
             with pytest.raises(PublishError, match="the payload has 1025 bytes"):
                 await g.broadcast("x", bytes(1025))
@@ -382,9 +386,9 @@ def test_what_is_too_large_or_too_late_is_refused() -> None:
                 g.query("x", timeout_seconds=61)
             with pytest.raises(PublishError, match="65 endpoints"):
                 g.query("x", endpoints=[f"10.0.0.{n}:1" for n in range(65)])
-            with pytest.raises(PublishError, match="'a b' is no key"):
+            with pytest.raises(PublishError, match="invalid key 'a b'"):
                 g.query("x", where=("a b", ""))
-            with pytest.raises(PublishError, match="a value to ask for"):
+            with pytest.raises(PublishError, match="value in `where`"):
                 g.query("x", where=("a", "x" * 1025))
             with pytest.raises(ValueError, match="not host:port"):
                 g.query("x", endpoints=["10.0.0.1"])
@@ -396,7 +400,7 @@ def test_what_is_too_large_or_too_late_is_refused() -> None:
             await asyncio.sleep(2.0)
             assert not await g.answer(query)
             assert [answer async for answer in answers] == []
-            assert answers.silent == (g.endpoint,)
+            assert answers.unresponsive_peers == (g.endpoint,)
             unfinished = g.query("x", timeout_seconds=60.0)
             await cluster.stop(g)
             assert [answer async for answer in unfinished] == []

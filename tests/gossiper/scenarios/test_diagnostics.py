@@ -31,8 +31,8 @@ async def test_an_advertised_address_that_nobody_reaches(
     if advertised == b.endpoint:
         await cluster.start_node("10.0.0.4:7000")
     await asyncio.sleep(90)
-    assert warnings(caplog, f"nobody has reached this node at {advertised}") == 1
-    assert warnings(caplog, f"{advertised} calls this node, but cannot be reached") == 2
+    assert warnings(caplog, f"advertised address {advertised}") == 1
+    assert warnings(caplog, f"{advertised} contacts this node") == 2
 
 
 @cluster_of(3)
@@ -53,8 +53,8 @@ async def test_large_packets_that_are_lost(cluster: Members, caplog: pytest.LogC
     await asyncio.sleep(40)
     assert warnings(caplog, "every exchange") == 0, "the time for which it was dead does not count"
     await asyncio.sleep(110)
-    assert warnings(caplog, f"{b.endpoint} answers, but every exchange with it has failed") == 1
-    assert warnings(caplog, f"{a.endpoint} answers, but every exchange with it has failed") == 1
+    assert warnings(caplog, f"{b.endpoint} replies to probes") == 1
+    assert warnings(caplog, f"{a.endpoint} replies to probes") == 1
 
 
 @pytest.mark.parametrize(("days", "lines"), [(10, 1), (0.5, 0)])

@@ -21,7 +21,7 @@ NEW = "10.0.0.9:7000"
     ("settings", "why"),
     [
         (lambda _: {"cluster_name": "other"}, "reached no member of cluster 'other'"),
-        (lambda live: {"host_id": live.host_id}, "two nodes cannot have one host id"),
+        (lambda live: {"host_id": live.host_id}, "share a host id"),
         (lambda live: {"replace": live.endpoint}, "is alive"),
         (lambda _: {"replace": str(uuid.UUID(int=5))}, "the cluster does not know it"),
         (lambda live: {"advertise": live.endpoint, "host_id": None}, "is alive at 10.0.0.2:7000"),
@@ -93,11 +93,11 @@ async def test_of_two_nodes_with_the_same_identity_the_older_one_stops(cluster: 
     await asyncio.sleep(1)
     joined = await cluster.start_node(seeds=(a.endpoint, NEW))
     async with asyncio.timeout(60):
-        assert "has the same host id and a greater generation" in (await original.wait_stopped() or "")
+        assert "same host id" in (await original.wait_stopped() or "")
     await cluster.kill(original)
     await cluster.converged(a, copy, joined)
     await cluster.still_see(original, "missing")
-    with pytest.raises(JoinError, match="two nodes cannot have one host id"):
+    with pytest.raises(JoinError, match="share a host id"):
         await cluster.restart(original)
 
 

@@ -29,7 +29,7 @@ async def test_a_member_that_leaves_says_who_knows_it(cluster: Members) -> None:
     a, b, c = cluster.nodes
     report = await c.leave(timeout_seconds=5)
     assert (sorted(report.informed_peers), report.uninformed_peers) == ([a.endpoint, b.endpoint], ())
-    with pytest.raises(LifecycleError, match="does not come back"):
+    with pytest.raises(LifecycleError, match="got LEFT"):
         await c.enable_gossip()
     with pytest.raises(NotRunningError):
         await c.leave()
@@ -85,7 +85,7 @@ async def test_publishing_while_leaving_harms_nobody(cluster: Members) -> None:
 async def test_what_an_operator_may_not_do_is_refused(cluster: Members) -> None:
     a, b, c = cluster.nodes
     for host_id, why in (
-        (a.host_id, "this is the node itself"),
+        (a.host_id, "remove itself"),
         (b.host_id, "run 'nodetool decommission' on it, or stop it"),
     ):
         with pytest.raises(LifecycleError, match=why):
@@ -94,12 +94,12 @@ async def test_what_an_operator_may_not_do_is_refused(cluster: Members) -> None:
         a.remove(NEW_HOST_ID)
     with pytest.raises(LifecycleError, match="is alive"):
         a.assassinate(b.endpoint)
-    with pytest.raises(LifecycleError, match="this is the node itself"):
+    with pytest.raises(LifecycleError, match="remove itself"):
         a.assassinate(a.endpoint, force=True)
     with pytest.raises(ValueError, match="not host:port"):
         a.assassinate("nonsense")
     cluster.clocks[a.endpoint].stall(60)
-    with pytest.raises(LifecycleError, match="this node itself stood still"):
+    with pytest.raises(LifecycleError, match="was paused"):
         a.assassinate(b.endpoint)
     await cluster.still_agree(10)
     await cluster.crash(c)

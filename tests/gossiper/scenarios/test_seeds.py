@@ -291,7 +291,7 @@ async def test_members_that_began_apart_meet_behind_a_load_balancer_that_takes_t
     ("nodes", "why"),
     [
         (((A, "node-1:7000", A, B), (B, "node-1:7000", A, B)), "advertises node-1:7000"),
-        (((A, A, B), (B, B, A)), f"tried {B} .is starting too; one node must name itself as a seed, or have none"),
+        (((A, A, B), (B, B, A)), f"tried {B} .it is also starting"),
     ],
     ids=["one name twice", "each names only the other"],
 )
@@ -336,7 +336,7 @@ async def test_an_address_goes_to_the_other_cluster_of_the_same_name(
         assert {member.endpoint for member in ours[0].members()} == {A, B, C}
     await cluster.converged(*ours)
     await cluster.converged(*theirs)
-    assert said(caplog, f"at {B}, the address of a dead member, there is now a node that does not belong") == 2
+    assert said(caplog, f"at {B}, the address of a dead member") == 2
 
 
 @cluster_of(0)
@@ -349,7 +349,7 @@ async def test_the_address_of_the_only_seed_goes_to_another_cluster(
     await cluster.kill(ours.pop(0))
     theirs.append(await cluster.start_node(A, seeds=(D,), data_dir=None, host_id=None))
     await cluster.converged()
-    assert said(caplog, "two clusters named 'test' have met, and are one") == 5
+    assert said(caplog, "two clusters named 'test' have merged") == 5
 
 
 @pytest.mark.parametrize("seeds", [(A,), (A, B)])
@@ -372,4 +372,4 @@ async def test_who_joins_a_slow_cluster_is_not_taken_for_another_cluster(
 ) -> None:
     await cluster.start_node()
     await asyncio.sleep(600)
-    assert not said(caplog, "have met")
+    assert not said(caplog, "have merged")
