@@ -1,4 +1,4 @@
-"""What a node remembers of its repairs over a restart, and what all nodes know together."""
+"""Tests for the repair history: persistence across restarts and merging the histories of peers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from repair_cluster import FULL, cluster, repaired, rows_named
+from repair_cluster import FULL, make_rows, memory_cluster, run_repair
 
 from antientropy import (
     FixedMembership,
@@ -30,121 +30,131 @@ HALF = TOKEN_MAX // 2
 LOW, HIGH = TokenRange(0, HALF), TokenRange(HALF + 1, TOKEN_MAX)
 
 
-def entry(
-    token_range: TokenRange, at: float, differences: int = 0, replicas: tuple[str, ...] = ("a", "b")
+def make_entry(
+    token_range: TokenRange, repaired_at: float, differences: int = 0, replicas: tuple[str, ...] = ("a", "b")
 ) -> RepairedRange:
     return RepairedRange(
         token_range=token_range,
         replicas=replicas,
         session=7,
         acknowledged_version=9,
-        repaired_at=at,
+        repaired_at=repaired_at,
         differences=differences,
     )
 
 
-async def test_a_restart_forgets_nothing(tmp_path: Path) -> None:
+async def test_history_survives_restart(tmp_path: Path) -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
-    stores[1].apply(rows_named(10))
-    async with cluster(*stores, config=lambda number: RepairConfig(data_dir=tmp_path / str(number))) as made:
-        await repaired(made[0])
-        before = await made[0].service.history(), await made[0].service.summarize("kv")
-        restarted = await made.restart(0)
+    stores[1].apply(make_rows(10))
+    async with memory_cluster(*stores, config=lambda number: RepairConfig(data_dir=tmp_path / str(number))) as cluster:
+        await run_repair(cluster[0])
+        before = await cluster[0].service.history(), await cluster[0].service.summarize("kv")
+        restarted = await cluster.restart(0)
         assert (await restarted.service.history(), await restarted.service.summarize("kv")) == before
         assert before[0][0].state is RepairState.COMPLETED
         assert before[1][0].differences_last == 10
 
 
-def test_later_repairs_take_the_place_of_earlier_ones(tmp_path: Path) -> None:
-    record = RepairHistory(tmp_path)
-    record.load()
-    record.add_range("kv", entry(FULL, 1.0))
-    record.add_range("kv", entry(TokenRange(10, 19), 2.0))
-    record.add_range("other", entry(FULL, 3.0))
-    expected = [entry(TokenRange(0, 9), 1.0), entry(TokenRange(10, 19), 2.0), entry(TokenRange(20, TOKEN_MAX), 1.0)]
-    assert record.ranges("kv") == expected
-    again = RepairHistory(tmp_path)
-    again.load()
-    assert again.ranges("kv") == expected
-    assert again.ranges("unknown") == []
+def test_later_repairs_replace_earlier_ones(tmp_path: Path) -> None:
+    history = RepairHistory(tmp_path)
+    history.load()
+    history.add_range("kv", make_entry(FULL, 1.0))
+    history.add_range("kv", make_entry(TokenRange(10, 19), 2.0))
+    history.add_range("other", make_entry(FULL, 3.0))
+    expected = [
+        make_entry(TokenRange(0, 9), 1.0),
+        make_entry(TokenRange(10, 19), 2.0),
+        make_entry(TokenRange(20, TOKEN_MAX), 1.0),
+    ]
+    assert history.ranges("kv") == expected
+    reloaded = RepairHistory(tmp_path)
+    reloaded.load()
+    assert reloaded.ranges("kv") == expected
+    assert reloaded.ranges("unknown") == []
 
 
-def test_the_file_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_file_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("antientropy.history.HISTORY_LINES_MAX", 20)
-    record = RepairHistory(tmp_path)
-    record.load()
-    for at in range(100):
-        record.add_range("kv", entry(FULL, at))
+    history = RepairHistory(tmp_path)
+    history.load()
+    for repaired_at in range(100):
+        history.add_range("kv", make_entry(FULL, repaired_at))
     assert len((tmp_path / FILE_NAME).read_text().splitlines()) <= 20
-    again = RepairHistory(tmp_path)
-    again.load()
-    assert again.ranges("kv") == [entry(FULL, 99)]
+    reloaded = RepairHistory(tmp_path)
+    reloaded.load()
+    assert reloaded.ranges("kv") == [make_entry(FULL, 99)]
 
 
-def test_damaged_lines_are_left_out_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    record = RepairHistory(tmp_path)
-    record.load()
-    record.add_range("kv", entry(LOW, 1.0))
+def test_corrupt_lines_are_skipped_and_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    history = RepairHistory(tmp_path)
+    history.load()
+    history.add_range("kv", make_entry(LOW, 1.0))
     path = tmp_path / FILE_NAME
     with path.open("ab") as file:
         file.write(b'{"repaired": 7}\n\xff\xfe\n[]\n' + path.read_bytes()[:40])
-    again = RepairHistory(tmp_path)
-    again.load()
-    assert again.ranges("kv") == [entry(LOW, 1.0)]
+    reloaded = RepairHistory(tmp_path)
+    reloaded.load()
+    assert reloaded.ranges("kv") == [make_entry(LOW, 1.0)]
     assert "4 corrupt lines" in caplog.text
     assert all(json.loads(line) for line in path.read_text().splitlines())
 
 
-async def test_a_record_that_cannot_be_written_keeps_no_repair_from_running(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    (tmp_path / "file").write_text("in the way")
+async def test_unwritable_history_does_not_block_repair(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "file").write_text("not a directory")
     stores = [MemoryRowStore(), MemoryRowStore()]
-    stores[1].apply(rows_named(10))
-    async with cluster(*stores, config=RepairConfig(data_dir=tmp_path / "file")) as made:
-        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
-        assert len(await made[0].service.history()) == 1
-        assert made.equal()
+    stores[1].apply(make_rows(10))
+    async with memory_cluster(*stores, config=RepairConfig(data_dir=tmp_path / "file")) as cluster:
+        assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
+        assert len(await cluster[0].service.history()) == 1
+        assert cluster.is_converged()
     assert "not saved" in caplog.text
 
 
-# --- all nodes together ---
+# --- histories of peers ---
 
 
-async def test_a_node_tells_of_repairs_that_others_coordinated() -> None:
+async def test_summary_includes_repairs_coordinated_by_peers() -> None:
     stores = [MemoryRowStore() for _ in range(3)]
-    stores[0].apply(rows_named(20))
-    async with cluster(*stores) as made:
-        everybody = tuple(sorted(made.ring.endpoints))
-        made.ring.parts = [ReplicatedRange(part, everybody, everybody[n]) for n, part in enumerate((LOW, HIGH))]
+    stores[0].apply(make_rows(20))
+    async with memory_cluster(*stores) as cluster:
+        replicas = tuple(sorted(cluster.ring.endpoints))
+        cluster.ring.parts = [ReplicatedRange(part, replicas, replicas[n]) for n, part in enumerate((LOW, HIGH))]
         for number in (0, 1):
-            await repaired(made[number], RepairOptions(primary_only=True))
-        alone = [[one.repaired_at is not None for one in await made[n].service.summarize("kv")] for n in range(3)]
-        assert alone == [[True, False], [False, True], [False, False]]
-        told = [await made[n].service.summarize("kv", ask_peers=True) for n in range(3)]
-        assert told[0] == told[1] == told[2]
-        assert all(one.repaired_at is not None for one in told[0])
-        assert sum(one.differences_last for one in told[0]) == 20
-        made.ring.dead.add(everybody[1])
-        known = [one.repaired_at is not None for one in await made[2].service.summarize("kv", ask_peers=True)]
-        assert known == [True, False]
-        assert {one.not_asked for one in await made[2].service.summarize("kv", ask_peers=True)} == {(everybody[1],)}
-        made.ring.parts = [ReplicatedRange(FULL, everybody[::2], everybody[0])]
-        [summary] = await made[2].service.summarize("kv", ask_peers=True)
-        assert summary.repaired_at is None, "repaired with other replicas"
+            await run_repair(cluster[number], RepairOptions(primary_only=True))
+        local_views = [
+            [range_summary.repaired_at is not None for range_summary in await cluster[n].service.summarize("kv")]
+            for n in range(3)
+        ]
+        assert local_views == [[True, False], [False, True], [False, False]]
+        summaries = [await cluster[n].service.summarize("kv", ask_peers=True) for n in range(3)]
+        assert summaries[0] == summaries[1] == summaries[2]
+        assert all(range_summary.repaired_at is not None for range_summary in summaries[0])
+        assert sum(range_summary.differences_last for range_summary in summaries[0]) == 20
+        cluster.ring.dead.add(replicas[1])
+        is_repaired = [
+            range_summary.repaired_at is not None
+            for range_summary in await cluster[2].service.summarize("kv", ask_peers=True)
+        ]
+        assert is_repaired == [True, False]
+        assert {
+            range_summary.not_asked for range_summary in await cluster[2].service.summarize("kv", ask_peers=True)
+        } == {(replicas[1],)}
+        cluster.ring.parts = [ReplicatedRange(FULL, replicas[::2], replicas[0])]
+        [summary] = await cluster[2].service.summarize("kv", ask_peers=True)
+        assert summary.repaired_at is None, "a repair with a different replica set must not count"
 
 
-class OnePeer:
-    """A transport whose every peer says the same."""
+class CannedTransport:
+    """A transport on which every peer returns the same response."""
 
-    def __init__(self, answer: pb.RecallResponse) -> None:
-        self.answer = answer
+    def __init__(self, response: pb.RecallResponse) -> None:
+        self.response = response
 
-    def connect(self, _endpoint: str) -> OnePeer:
+    def connect(self, _endpoint: str) -> CannedTransport:
         return self
 
     async def unary(self, *_request: object) -> pb.RecallResponse:
-        return self.answer
+        return self.response
 
 
 @pytest.mark.parametrize(
@@ -156,28 +166,41 @@ class OnePeer:
         [pb.RepairedRange()] * (REPAIRED_RANGES_MAX + 1),
     ],
 )
-async def test_nonsense_of_a_peer_is_left_out(ranges: list[pb.RepairedRange]) -> None:
+async def test_invalid_peer_history_is_ignored(ranges: list[pb.RepairedRange]) -> None:
     members = FixedMembership("a:1", ["b:1"])
-    sound = pb.RepairedRange(repaired_at=5.0, replicas_hash=hash_replicas(["a:1", "b:1"]))
-    for told in ranges:
-        told.replicas_hash = sound.replicas_hash
-    for answer, times in (([sound], [5.0]), ([sound, *ranges], [])):
-        transport: Any = OnePeer(pb.RecallResponse(ranges=answer))
-        parts, silent = await fetch_peer_histories(transport, members, "kv")
+    valid_range = pb.RepairedRange(repaired_at=5.0, replicas_hash=hash_replicas(["a:1", "b:1"]))
+    for repaired_range in ranges:
+        repaired_range.replicas_hash = valid_range.replicas_hash
+    for reported_ranges, times in (([valid_range], [5.0]), ([valid_range, *ranges], [])):
+        transport: Any = CannedTransport(pb.RecallResponse(ranges=reported_ranges))
+        parts, failed_peers = await fetch_peer_histories(transport, members, "kv")
         assert [part.repaired_at for part in parts] == times
-        assert silent == (frozenset() if times else {"b:1"})
+        assert failed_peers == (frozenset() if times else {"b:1"})
 
 
-def test_of_overlapping_repairs_the_latest_count() -> None:
-    held = [ReplicatedRange(part, ("a", "b"), "a") for part in (LOW, HIGH)]
-    parts = [entry(FULL, 10.0, 7), entry(LOW, 20.0, 1), entry(TokenRange(0, 9), 5.0), entry(HIGH, 30.0, 2, ("a",))]
-    floors = np.zeros(BUCKETS, np.uint64)
-    found = summarize_ranges("kv", held, parts, floors)
-    assert [(one.repaired_at, one.differences_last) for one in found] == [(20.0, 1), (10.0, 7)]
-    found = summarize_ranges("kv", held, parts[1:], floors)
-    assert [(one.repaired_at, one.differences_last) for one in found] == [(20.0, 1), (None, 0)]
-    parts = [entry(TokenRange(0, HALF - 1), 30.0), entry(TokenRange(HALF, HALF), 20.0)]
-    assert summarize_ranges("kv", held, parts, floors)[0].repaired_at == 20.0, "as old as its oldest part"
+def test_summary_uses_latest_of_overlapping_repairs() -> None:
+    local_ranges = [ReplicatedRange(part, ("a", "b"), "a") for part in (LOW, HIGH)]
+    parts = [
+        make_entry(FULL, 10.0, 7),
+        make_entry(LOW, 20.0, 1),
+        make_entry(TokenRange(0, 9), 5.0),
+        make_entry(HIGH, 30.0, 2, ("a",)),
+    ]
+    purge_watermarks = np.zeros(BUCKETS, np.uint64)
+    summaries = summarize_ranges("kv", local_ranges, parts, purge_watermarks)
+    assert [(range_summary.repaired_at, range_summary.differences_last) for range_summary in summaries] == [
+        (20.0, 1),
+        (10.0, 7),
+    ]
+    summaries = summarize_ranges("kv", local_ranges, parts[1:], purge_watermarks)
+    assert [(range_summary.repaired_at, range_summary.differences_last) for range_summary in summaries] == [
+        (20.0, 1),
+        (None, 0),
+    ]
+    parts = [make_entry(TokenRange(0, HALF - 1), 30.0), make_entry(TokenRange(HALF, HALF), 20.0)]
+    assert summarize_ranges("kv", local_ranges, parts, purge_watermarks)[0].repaired_at == 20.0, (
+        "the oldest subrange sets the time"
+    )
 
 
 def test_file_format_does_not_change_with_python_names(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Replicas that serve each other in one process, over the in-process transport, and clients that ask them."""
+"""Repair participants and their clients, connected by the in-memory transport."""
 
 from __future__ import annotations
 
@@ -34,30 +34,30 @@ from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 FULL = TokenRange.full()
 NOW = 1_750_000_000.0
-#: Versions of the tests: milliseconds, shifted as those of a hybrid logical clock.
+#: Default settings. Versions are milliseconds shifted left by 16 bits, as in a hybrid logical clock.
 CONFIG: dict[str, Any] = {
     "version_at": lambda seconds: int(seconds * 1000) << 16,
     "version_time": lambda version: (version >> 16) / 1000,
     "rpc_timeout_seconds": 5.0,
 }
-FAST = RetryPolicy(initial_delay_seconds=0.001, delay_seconds_max=0.002)
+FAST_RETRY = RetryPolicy(initial_delay_seconds=0.001, delay_seconds_max=0.002)
 
 
-def row(number: int, version: int = 1, value: bytes = b"value") -> Row:
+def make_row(number: int, version: int = 1, value: bytes = b"value") -> Row:
     return Row(b"key%06d" % number, version, value)
 
 
-def gone(number: int, version: int) -> Row:
+def make_tombstone(number: int, version: int) -> Row:
     return Row(b"key%06d" % number, version, b"", deleted=True)
 
 
-def in_order(rows: list[Row]) -> list[Row]:
-    return sorted(rows, key=lambda one: one.token)
+def sort_by_token(rows: list[Row]) -> list[Row]:
+    return sorted(rows, key=lambda row: row.token)
 
 
 @dataclass
-class Once:
-    """A fault for the first message of a method on one way, of some index where it is a stream."""
+class MessageFault:
+    """Injects a fault into the first `times` messages that match a method, direction and stream index."""
 
     kind: FaultKind
     method: str
@@ -75,7 +75,7 @@ class Once:
 
 @dataclass
 class Ring:
-    """Who holds what, as one node sees it."""
+    """One node's view of which replicas hold each range."""
 
     local_endpoint: str
     ring: list[ReplicatedRange]
@@ -93,25 +93,25 @@ class Ring:
 
 @dataclass
 class Node:
-    """One replica of keyspace "kv" and its answering side."""
+    """A replica of the keyspace "kv" and the participant service that serves it."""
 
     endpoint: str
     store: MemoryRowStore
     replica: Replica
     ring: Ring
     service: PeerService
-    spent: list[int]
+    throttled_sizes: list[int]
 
     def root(self, token_range: TokenRange = FULL, floors: NDArray[np.uint64] | None = None) -> Root:
         return self.replica.root(token_range, floors)
 
     def rows(self) -> list[Row]:
         rows = self.store.scan(limit=100_000)
-        return sorted(rows, key=lambda one: one.key)
+        return sorted(rows, key=lambda row: row.key)
 
 
-class World:
-    """Nodes 1, 2, ... of one network. Close it."""
+class PeerNetwork:
+    """A group of nodes on one in-memory network. Call `close` after use."""
 
     def __init__(self) -> None:
         self.network = MemoryNetwork()
@@ -120,9 +120,9 @@ class World:
         self.now = NOW
         self.nodes: list[Node] = []
         self.statistics = RepairStatistics()
-        self._sessions = 0
+        self._session_count = 0
 
-    def node(self, rows: Iterable[Row] = (), *, store: MemoryRowStore | None = None, **config: Any) -> Node:
+    def add_node(self, rows: Iterable[Row] = (), *, store: MemoryRowStore | None = None, **config: Any) -> Node:
         endpoint = f"127.0.0.1:{7000 + len(self.nodes)}"
         if store is None:
             store = MemoryRowStore()
@@ -130,10 +130,10 @@ class World:
         replica = Replica(store)
         replica.open()
         ring = Ring(endpoint, [])
-        spent: list[int] = []
+        throttled_sizes: list[int] = []
 
-        async def spend(size: int) -> None:
-            spent.append(size)
+        async def record_size(size: int) -> None:
+            throttled_sizes.append(size)
 
         service = PeerService(
             {"kv": replica},
@@ -142,30 +142,32 @@ class World:
             transport=MemoryTransport(self.network, endpoint),
             executor=self.executor,
             random=self.random,
-            throttle=spend,
+            throttle=record_size,
             clock=lambda: self.now,
         )
-        node = Node(endpoint, store, replica, ring, service, spent)
+        node = Node(endpoint, store, replica, ring, service, throttled_sizes)
         self.nodes.append(node)
-        for one in self.nodes:
-            one.ring.ring = [ReplicatedRange(FULL, tuple(each.endpoint for each in self.nodes), endpoint)]
+        for member in self.nodes:
+            member.ring.ring = [
+                ReplicatedRange(FULL, tuple(replica_node.endpoint for replica_node in self.nodes), endpoint)
+            ]
         serve(self.network, endpoint, service)
         return node
 
-    def session(self) -> int:
-        """A name for a session that is later than all before."""
-        self._sessions += 1
-        return new_session_id(NOW + self._sessions, self.random)
+    def new_session_id(self) -> int:
+        """Return a session ID that is greater than all previous ones."""
+        self._session_count += 1
+        return new_session_id(NOW + self._session_count, self.random)
 
-    def client(
+    def make_client(
         self,
         node: Node,
         *,
         session: int = 0,
         owner: str = "127.0.0.1:9000",
         token_range: TokenRange = FULL,
-        alive: Callable[[], bool] = lambda: True,
-        retry: RetryPolicy = FAST,
+        is_alive: Callable[[], bool] = lambda: True,
+        retry: RetryPolicy = FAST_RETRY,
         **config: Any,
     ) -> PeerClient:
         return PeerClient(
@@ -173,13 +175,13 @@ class World:
             MemoryTransport(self.network, owner).connect(node.endpoint),
             keyspace="kv",
             token_range=token_range,
-            session=session or self.session(),
+            session=session or self.new_session_id(),
             owner=owner,
             config=RepairConfig(**{**CONFIG, **config}),
             statistics=self.statistics,
             random=self.random,
             retry=retry,
-            is_alive=alive,
+            is_alive=is_alive,
             executor=self.executor,
         )
 
@@ -191,22 +193,22 @@ class World:
         self.executor.shutdown()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until it is so."""
+async def wait_until(condition: Callable[[], bool]) -> None:
+    """Wait up to ten seconds for `condition` to become true."""
     async with asyncio.timeout(10):
         while not condition():
             await asyncio.sleep(0.002)
 
 
-async def raw(world: World, node: Node, method: str, request: Message) -> Any:
-    """The answer to a request, the last one of a stream."""
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(node.endpoint)
+async def send_raw_request(peers: PeerNetwork, node: Node, method: str, request: Message) -> Any:
+    """Send a request without a `PeerClient` and return the response, or the last message of a response stream."""
+    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(node.endpoint)
     if METHODS[method].kind is MethodKind.UNARY:
-        return await calls.unary(method, request, 5)
-    return [answer async for answer in calls.response_stream(method, request, 5, 5)][-1]
+        return await connection.unary(method, request, 5)
+    return [response async for response in connection.response_stream(method, request, 5, 5)][-1]
 
 
-def opening(root: Root, session: int, **fields: Any) -> pb.CompareRequest:
+def make_compare_request(root: Root, session: int, **fields: Any) -> pb.CompareRequest:
     request = pb.CompareRequest(
         keyspace="kv",
         session=session,
@@ -219,11 +221,11 @@ def opening(root: Root, session: int, **fields: Any) -> pb.CompareRequest:
     return request
 
 
-def fetch_tokens(found: Difference) -> NDArray[np.uint64]:
-    """Where the remote row wins."""
-    return found.tokens[found.remote.wins_over(found.local)]
+def fetch_tokens(difference: Difference) -> NDArray[np.uint64]:
+    """Return the tokens at which the remote row wins."""
+    return difference.tokens[difference.remote.wins_over(difference.local)]
 
 
-def push_tokens(found: Difference) -> NDArray[np.uint64]:
-    """Where the local row wins."""
-    return found.tokens[found.local.wins_over(found.remote)]
+def push_tokens(difference: Difference) -> NDArray[np.uint64]:
+    """Return the tokens at which the local row wins."""
+    return difference.tokens[difference.local.wins_over(difference.remote)]

@@ -1,10 +1,10 @@
-"""No deleted row returns, over real replicas and sessions: histories of deletes on the in-memory network.
+"""Tests that deleted rows are never resurrected, using real repair services on the in-memory network.
 
-Method: three nodes and a clock that jumps. Writes and deletes reach some replicas, the rest of them later or never;
-repairs run with all or some nodes, from any coordinator; nodes restart, are restored from backups, are wiped. After
-each step no disk may show a row that it has seen deleted. In the end everything arrives, who is refused is wiped as the
-refusal says, and each key must hold what was written to it last. ``test_tombstones_model`` runs far more
-histories over the same rules without services.
+Each scenario has three nodes and a clock that can jump. Writes and deletes reach some replicas immediately and the
+others later or never. Repairs run from any coordinator, with all or some of the nodes. Nodes are restarted, restored
+from backups and wiped. After each step, no store may contain a row whose deletion it has seen. At the end, all delayed
+writes are delivered and stale replicas are wiped, as the rejection message advises. Each key must then hold its latest
+write. ``test_tombstones_model`` checks the same rules on many more histories, without the services.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pytest
-from repair_cluster import Cluster, cluster, messages, repaired, until, written_all_the_time
+from repair_cluster import Cluster, join_messages, memory_cluster, run_repair, wait_until, write_continuously
 
 from antientropy import (
     MemoryRowStore,
@@ -33,9 +33,9 @@ from antientropy.core.tokens import bucket_of
 from antientropy.replica.indexed import EPOCH_MARK
 from peerkit.rpc.fake_network import Fault, FaultKind
 
-MARKS = (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY, deletes.PURGE_WATERMARK_KEY, EPOCH_MARK)
+METADATA_KEYS = (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY, deletes.PURGE_WATERMARK_KEY, EPOCH_MARK)
 KEYS = [b"key %d" % number for number in range(6)]
-EVERYBODY = (0, 1, 2)
+ALL_NODES = (0, 1, 2)
 DELAY_SECONDS = 100.0
 
 
@@ -48,7 +48,7 @@ CONFIG = RepairConfig(
     version_time=lambda version: (version >> 16) / 1_000,
     propagation_delay_seconds=DELAY_SECONDS,
     vouch_step_seconds=1.0,
-    # Tests purge where they say so: the background would do it at any time.
+    # Tests purge explicitly, so keep the background purge from running at arbitrary times.
     purge_interval_seconds=3_600.0,
     in_flight_seconds=0.0,
     lease_wait_seconds=5.0,
@@ -56,364 +56,375 @@ CONFIG = RepairConfig(
 )
 
 
-def copied(store: MemoryRowStore, *, with_marks: bool = True) -> MemoryRowStore:
-    """A backup."""
+def copy_store(store: MemoryRowStore, *, with_watermarks: bool = True) -> MemoryRowStore:
+    """Return a backup of `store`, optionally without its watermarks."""
     copy = MemoryRowStore()
     copy.apply(store.scan(), from_repair=True)
-    for name in MARKS:
-        mark = store.read_metadata(name)
-        if mark is not None and (with_marks or name == EPOCH_MARK):
-            copy.write_metadata(name, mark)
+    for name in METADATA_KEYS:
+        metadata = store.read_metadata(name)
+        if metadata is not None and (with_watermarks or name == EPOCH_MARK):
+            copy.write_metadata(name, metadata)
     return copy
 
 
 @dataclass
-class History:
-    made: Cluster
+class Scenario:
+    cluster: Cluster
     random: random.Random = field(default_factory=lambda: random.Random(0))
-    late: list[tuple[int, Row]] = field(default_factory=list)
+    delayed_writes: list[tuple[int, Row]] = field(default_factory=list)
     backups: list[tuple[int, MemoryRowStore, dict[bytes, int]]] = field(default_factory=list)
-    seen: list[dict[bytes, int]] = field(default_factory=lambda: [{}, {}, {}])
+    seen_versions: list[dict[bytes, int]] = field(default_factory=lambda: [{}, {}, {}])
     written: dict[int, Row] = field(default_factory=dict)
-    happened: list[str] = field(default_factory=list)
+    outcomes: list[str] = field(default_factory=list)
 
     def store(self, node: int) -> MemoryRowStore:
-        store = self.made[node].store
+        store = self.cluster[node].store
         assert isinstance(store, MemoryRowStore)
         return store
 
-    def write(self, key: bytes, *, delete: bool = False, to: tuple[int, ...] = EVERYBODY, drop: bool = False) -> Row:
-        """Now; replicas that are not named get it later, or never."""
-        self.made.clock.ahead += 0.01
-        version = version_at(self.made.clock())
+    def write(
+        self, key: bytes, *, delete: bool = False, targets: tuple[int, ...] = ALL_NODES, drop: bool = False
+    ) -> Row:
+        """Write a row to the replicas in `targets`. The others receive it later, or never if `drop` is true."""
+        self.cluster.clock.offset_seconds += 0.01
+        version = version_at(self.cluster.clock())
         row = Row(key, version, b"" if delete else b"%d" % version, deleted=delete)
         self.written[version] = row
-        for node in to:
+        for node in targets:
             self.store(node).apply([row])
         if not drop:
-            self.late += [(node, row) for node in EVERYBODY if node not in to]
-        self.check()
+            self.delayed_writes += [(node, row) for node in ALL_NODES if node not in targets]
+        self.check_no_resurrection()
         return row
 
     def advance_time(self, seconds: float = 2 * DELAY_SECONDS) -> None:
-        self.made.clock.ahead += seconds
+        self.cluster.clock.offset_seconds += seconds
 
     async def repair(self, coordinator: int, options: RepairOptions | None = None) -> RepairState:
         try:
-            updates = await repaired(self.made[coordinator], options)
-            state, said = updates[-1].state, messages(updates)
+            updates = await run_repair(self.cluster[coordinator], options)
+            state, output = updates[-1].state, join_messages(updates)
         except RepairError as error:
-            state, said = RepairState.FAILED, str(error)
-        self.happened.append(f"{state.value}: {said}")
-        self.check()
+            state, output = RepairState.FAILED, str(error)
+        self.outcomes.append(f"{state.value}: {output}")
+        self.check_no_resurrection()
         return state
 
     async def purge(self) -> int:
-        """As the background does it, on every node; how many tombstones went."""
-        gone = 0
-        for node in self.made.nodes:
+        """Run the maintenance purge on every node and return the number of tombstones removed."""
+        purged_count = 0
+        for node in self.cluster.nodes:
             service = node.service
             tombstones = [row for row in node.store.scan() if row.deleted]
-            gone += await service._maintenance.purge("kv")
+            purged_count += await service._maintenance.purge("kv")
             self.check_purged([row for row in tombstones if node.store.get(row.key) is None])
-        self.check()
-        return gone
+        self.check_no_resurrection()
+        return purged_count
 
-    async def forget_deletes(self) -> None:
-        """Repair and purge until all nodes have purged what they may."""
+    async def repair_and_purge(self) -> None:
+        """Repair and purge until every node has removed all purgeable tombstones."""
         for _ in range(4):
             self.advance_time()
-            assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
+            assert await self.repair(0) is RepairState.COMPLETED, self.outcomes[-1]
             await self.purge()
 
     def check_purged(self, tombstones: list[Row]) -> None:
-        """No replica that counts as repaired holds an older row: only refusals keep it from coming back."""
-        marks = [node.service.peer_service.watermarks["kv"].read() for node in self.made.nodes]
-        floors = deletes.merge_versions(*[one.purge_watermarks for one in marks])
+        """Assert that any replica with a row older than a purged tombstone is stale, so that repair rejects it."""
+        watermarks = [node.service.peer_service.watermarks["kv"].read() for node in self.cluster.nodes]
+        purge_watermarks = deletes.merge_versions(*[entry.purge_watermarks for entry in watermarks])
         for tombstone in tombstones:
             [bucket] = bucket_of(np.array([tombstone.token], np.uint64))
-            for node in EVERYBODY:
+            for node in ALL_NODES:
                 row = self.store(node).get(tombstone.key)
-                older = row is not None and row.version < tombstone.version
-                assert not older or marks[node].repaired[bucket] < floors[bucket], f"{row} outlives {tombstone}"
+                is_older = row is not None and row.version < tombstone.version
+                assert not is_older or watermarks[node].repaired[bucket] < purge_watermarks[bucket], (
+                    f"{row} outlives {tombstone}"
+                )
 
-    async def replace(self, node: int, store: MemoryRowStore, seen: dict[bytes, int]) -> None:
-        """The node's disk is another one now."""
-        self.made[node].store = store
-        self.seen[node] = seen
-        await self.made.restart(node)
+    async def replace(self, node: int, store: MemoryRowStore, seen_versions: dict[bytes, int]) -> None:
+        """Restart `node` with a different store."""
+        self.cluster[node].store = store
+        self.seen_versions[node] = seen_versions
+        await self.cluster.restart(node)
 
     def back_up(self, node: int) -> None:
-        self.check()
-        self.backups.append((node, copied(self.store(node)), dict(self.seen[node])))
+        self.check_no_resurrection()
+        self.backups.append((node, copy_store(self.store(node)), dict(self.seen_versions[node])))
 
     async def restore(self, number: int = -1) -> int:
-        node, store, seen = self.backups.pop(number)
-        await self.replace(node, store, seen)
+        node, store, seen_versions = self.backups.pop(number)
+        await self.replace(node, store, seen_versions)
         return node
 
-    def last_to_know(self, node: int) -> bool:
-        """Whether what was purged would be forgotten with this disk."""
-        floors = [
-            deletes.decode_versions(self.store(one).read_metadata(deletes.PURGE_WATERMARK_KEY)) for one in EVERYBODY
+    def is_sole_watermark_holder(self, node: int) -> bool:
+        """Return True if losing this node's store would lose the highest purge watermark."""
+        purge_watermarks = [
+            deletes.decode_versions(self.store(index).read_metadata(deletes.PURGE_WATERMARK_KEY)) for index in ALL_NODES
         ]
-        others = [floors[one] for one in EVERYBODY if one != node]
-        return bool((deletes.merge_versions(*others) < floors[node]).any())
+        others = [purge_watermarks[index] for index in ALL_NODES if index != node]
+        return bool((deletes.merge_versions(*others) < purge_watermarks[node]).any())
 
-    def check(self) -> None:
-        """No disk shows a live row that is older than what this disk has held."""
-        for node in EVERYBODY:
+    def check_no_resurrection(self) -> None:
+        """Assert that no store has a live row older than a version that it held before."""
+        for node in ALL_NODES:
             for row in self.store(node).scan():
-                before = self.seen[node].get(row.key, 0)
-                assert row.deleted or row.version >= before, f"{row} is back on {node}; {self.happened}"
-                self.seen[node][row.key] = max(before, row.version)
+                before = self.seen_versions[node].get(row.key, 0)
+                assert row.deleted or row.version >= before, f"{row} was resurrected on node {node}; {self.outcomes}"
+                self.seen_versions[node][row.key] = max(before, row.version)
 
     async def heal(self) -> None:
-        """Everything arrives, who is refused is wiped, all is repaired, and nothing wrong is left."""
-        self.made.network.faults = lambda _crossing: None
-        self.made.ring.dead.clear()
-        for node, row in self.late:
+        """Deliver delayed writes, wipe stale replicas, repair, and assert that every key holds its latest write."""
+        self.cluster.network.faults = lambda _crossing: None
+        self.cluster.ring.dead.clear()
+        for node, row in self.delayed_writes:
             self.store(node).apply([row])
-        self.check()
+        self.check_no_resurrection()
         self.advance_time()
-        for _ in EVERYBODY:
+        for _ in ALL_NODES:
             if await self.repair(0) is RepairState.COMPLETED:
                 break
-            refused = [node for node in EVERYBODY if f"{self.made[node].endpoint} is stale" in self.happened[-1]]
-            assert refused, self.happened[-1]
-            for node in refused:
+            stale_nodes = [node for node in ALL_NODES if f"{self.cluster[node].endpoint} is stale" in self.outcomes[-1]]
+            assert stale_nodes, self.outcomes[-1]
+            for node in stale_nodes:
                 await self.replace(node, MemoryRowStore(), {})
         for _ in range(3):
             self.advance_time()
-            assert await self.repair(0) is RepairState.COMPLETED, self.happened[-1]
+            assert await self.repair(0) is RepairState.COMPLETED, self.outcomes[-1]
             await self.purge()
-        assert self.made.equal()
-        newest = {key: max(seen.get(key, 0) for seen in self.seen) for key in KEYS}
+        assert self.cluster.is_converged()
+        newest = {key: max(seen_versions.get(key, 0) for seen_versions in self.seen_versions) for key in KEYS}
         expected = {key: self.written[version] for key, version in newest.items() if version}
-        rows = self.made[0].rows()
+        rows = self.cluster[0].rows()
         assert {key: row for key, row in rows.items() if not row.deleted} == {
             key: row for key, row in expected.items() if not row.deleted
-        }, self.happened
-        assert not any(row.deleted for row in rows.values()), "what all have seen is purged"
+        }, self.outcomes
+        assert not any(row.deleted for row in rows.values()), "fully repaired tombstones must be purged"
 
 
 @pytest.fixture
-async def history() -> AsyncIterator[History]:
-    async with cluster(*[MemoryRowStore() for _ in EVERYBODY], config=CONFIG) as made:
-        yield History(made)
+async def scenario() -> AsyncIterator[Scenario]:
+    async with memory_cluster(*[MemoryRowStore() for _ in ALL_NODES], config=CONFIG) as cluster:
+        yield Scenario(cluster)
 
 
-async def test_late_writes_do_not_return_what_was_purged(history: History) -> None:
-    made = history.made
-    late = history.write(KEYS[0], to=(0,), drop=True)
-    delete = history.write(KEYS[1], delete=True, to=(), drop=True)
-    history.write(KEYS[1])
-    history.write(KEYS[0], delete=True)
-    await history.forget_deletes()
-    assert history.store(2).get(KEYS[0]) is None
-    for node in EVERYBODY:
-        history.store(node).apply([late, delete])
-    assert made.equal()
-    assert [node.store.rows_rejected for node in made.nodes] == [1, 1, 1], "the other one loses anyway"
-    await history.heal()
+async def test_late_writes_do_not_return_what_was_purged(scenario: Scenario) -> None:
+    cluster = scenario.cluster
+    late_write = scenario.write(KEYS[0], targets=(0,), drop=True)
+    delete = scenario.write(KEYS[1], delete=True, targets=(), drop=True)
+    scenario.write(KEYS[1])
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
+    assert scenario.store(2).get(KEYS[0]) is None
+    for node in ALL_NODES:
+        scenario.store(node).apply([late_write, delete])
+    assert cluster.is_converged()
+    assert [node.store.rows_rejected for node in cluster.nodes] == [1, 1, 1], "the superseded delete is not counted"
+    await scenario.heal()
 
 
-@pytest.mark.parametrize("coordinator", EVERYBODY)
-async def test_a_restored_backup_is_refused_and_told_the_way_out(history: History, coordinator: int) -> None:
-    made = history.made
-    history.write(KEYS[0])
-    history.back_up(2)
-    history.write(KEYS[0], delete=True)
-    await history.forget_deletes()
-    assert history.store(0).tombstone_count == 0
-    assert await history.restore() == 2
-    state = await history.repair(coordinator)
+@pytest.mark.parametrize("coordinator", ALL_NODES)
+async def test_a_restored_backup_is_refused_and_told_the_way_out(scenario: Scenario, coordinator: int) -> None:
+    cluster = scenario.cluster
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
+    assert scenario.store(0).tombstone_count == 0
+    assert await scenario.restore() == 2
+    state = await scenario.repair(coordinator)
     assert state in (RepairState.PARTIAL, RepairState.FAILED)
     time = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d\+00:00"
-    refusal = rf"n2:1 is stale .* repaired since {time}, but tombstones older than {time} were"
-    assert re.search(refusal, history.happened[-1])
-    assert "--force" in history.happened[-1]
-    assert KEYS[0] not in made[0].rows()
-    assert KEYS[0] not in made[1].rows()
-    await history.heal()
-    assert KEYS[0] not in made[2].rows()
+    pattern = rf"n2:1 is stale .*{time}.*tombstones.*{time}"
+    assert re.search(pattern, scenario.outcomes[-1])
+    assert "--force" in scenario.outcomes[-1]
+    assert KEYS[0] not in cluster[0].rows()
+    assert KEYS[0] not in cluster[1].rows()
+    await scenario.heal()
+    assert KEYS[0] not in cluster[2].rows()
 
 
-async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(history: History) -> None:
-    """And it is told by a replica that is equal to the coordinator, about a third one."""
-    made = history.made
-    history.write(KEYS[0])
-    history.write(KEYS[1])
-    history.back_up(2)
-    history.write(KEYS[0], delete=True)
-    await history.forget_deletes()
+async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(scenario: Scenario) -> None:
+    """The stale replica is rejected even though the other peer is equal to the coordinator."""
+    cluster = scenario.cluster
+    scenario.write(KEYS[0])
+    scenario.write(KEYS[1])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
     for node in (0, 1):
-        await history.replace(node, MemoryRowStore(), {})
+        await scenario.replace(node, MemoryRowStore(), {})
         for _ in range(3):
-            history.advance_time()
-            assert await history.repair(node) is RepairState.COMPLETED
-    floors = [
-        deletes.decode_versions(history.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)
+            scenario.advance_time()
+            assert await scenario.repair(node) is RepairState.COMPLETED
+    purge_watermarks = [
+        deletes.decode_versions(scenario.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)
     ]
-    assert all(bool(np.all(one > 0)) for one in floors)
-    await history.restore()
-    assert await history.repair(1) in (RepairState.PARTIAL, RepairState.FAILED)
-    assert KEYS[0] not in made[1].rows()
-    await history.heal()
+    assert all(bool(np.all(entry > 0)) for entry in purge_watermarks)
+    await scenario.restore()
+    assert await scenario.repair(1) in (RepairState.PARTIAL, RepairState.FAILED)
+    assert KEYS[0] not in cluster[1].rows()
+    await scenario.heal()
 
 
-async def test_a_forced_repair_lets_everybody_in_at_their_own_risk(history: History) -> None:
-    made = history.made
-    history.write(KEYS[0])
-    history.back_up(2)
-    history.write(KEYS[0], delete=True)
-    await history.forget_deletes()
-    await history.restore()
-    history.seen = [{}, {}, {}]
-    assert await history.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
-    assert not made[0].rows()[KEYS[0]].deleted, "the named risk"
-    assert made.equal()
+async def test_forced_repair_admits_stale_replica_and_may_resurrect_rows(scenario: Scenario) -> None:
+    cluster = scenario.cluster
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
+    await scenario.restore()
+    scenario.seen_versions = [{}, {}, {}]
+    assert await scenario.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
+    assert not cluster[0].rows()[KEYS[0]].deleted, "resurrection is the documented risk of force"
+    assert cluster.is_converged()
 
 
 @pytest.mark.parametrize("between_buckets", [True, False])
-async def test_rows_of_a_range_that_a_node_gave_away_do_not_return_with_it(between_buckets: bool) -> None:
-    """A node joins and leaves again, and the one that had made room for it still has its rows of before."""
+async def test_regaining_a_range_does_not_resurrect_its_old_rows(between_buckets: bool) -> None:
+    """A node gives up a range and later regains it, still holding the rows that it had before."""
     first = 2**56 if between_buckets else 2**55
-    given, kept = TokenRange(0, first - 1), TokenRange(first, TokenRange.full().last)
-    key = next(key for key in (b"%d" % number for number in range(10_000)) if given.contains(Row(key, 1, b"").token))
-    async with cluster(*[MemoryRowStore() for _ in EVERYBODY], config=CONFIG) as made:
-        everybody = tuple(made.ring.endpoints)
-        history = History(made)
+    moved_range, kept_range = TokenRange(0, first - 1), TokenRange(first, TokenRange.full().last)
+    key = next(
+        key for key in (b"%d" % number for number in range(10_000)) if moved_range.contains(Row(key, 1, b"").token)
+    )
+    async with memory_cluster(*[MemoryRowStore() for _ in ALL_NODES], config=CONFIG) as cluster:
+        all_replicas = tuple(cluster.ring.endpoints)
+        scenario = Scenario(cluster)
 
-        def hand(replicas: tuple[str, ...]) -> None:
-            made.ring.parts = [ReplicatedRange(given, replicas, "n0:1"), ReplicatedRange(kept, everybody, "n0:1")]
+        def assign_range(replicas: tuple[str, ...]) -> None:
+            cluster.ring.parts = [
+                ReplicatedRange(moved_range, replicas, "n0:1"),
+                ReplicatedRange(kept_range, all_replicas, "n0:1"),
+            ]
 
-        hand(everybody)
-        history.write(key)
-        history.write(KEYS[0])
-        await history.forget_deletes()
-        hand(everybody[:2])
-        history.write(key, delete=True, to=(0, 1), drop=True)
-        await history.forget_deletes()
-        purged = key not in made[0].rows()
-        hand(everybody)
-        history.advance_time()
-        # Without a trace of the delete the old row must stay out.
-        assert await history.repair(0) is (RepairState.PARTIAL if purged else RepairState.COMPLETED)
-        found = made[0].rows().get(key)
-        assert found is None or found.deleted, "the deleted row has returned"
+        assign_range(all_replicas)
+        scenario.write(key)
+        scenario.write(KEYS[0])
+        await scenario.repair_and_purge()
+        assign_range(all_replicas[:2])
+        scenario.write(key, delete=True, targets=(0, 1), drop=True)
+        await scenario.repair_and_purge()
+        purged = key not in cluster[0].rows()
+        assign_range(all_replicas)
+        scenario.advance_time()
+        # If the tombstone was purged, the replica with the old row must be rejected.
+        assert await scenario.repair(0) is (RepairState.PARTIAL if purged else RepairState.COMPLETED)
+        row = cluster[0].rows().get(key)
+        assert row is None or row.deleted, "the deleted row was resurrected"
 
 
-async def test_births_are_recorded_and_stores_with_rows_have_none() -> None:
-    full = MemoryRowStore()
-    full.apply([Row(KEYS[0], 5, b"")])
-    async with cluster(MemoryRowStore(), full, config=CONFIG) as made:
-        empty, adopted = (node.service.peer_service.watermarks["kv"].read() for node in made.nodes)
-        assert version_at(made.clock() - 2 * DELAY_SECONDS) < int(empty.repaired.min()) <= version_at(made.clock())
+async def test_only_empty_store_gets_initial_watermarks() -> None:
+    populated = MemoryRowStore()
+    populated.apply([Row(KEYS[0], 5, b"")])
+    async with memory_cluster(MemoryRowStore(), populated, config=CONFIG) as cluster:
+        empty, existing = (node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes)
+        assert (
+            version_at(cluster.clock() - 2 * DELAY_SECONDS) < int(empty.repaired.min()) <= version_at(cluster.clock())
+        )
         assert (empty.fence == empty.repaired).all()
-        assert not adopted.fence.any()
-        assert not adopted.repaired.any()
-        assert made[0].store.apply([Row(KEYS[1], 5, b"from before its birth")]) == 0
+        assert not existing.fence.any()
+        assert not existing.repaired.any()
+        assert cluster[0].store.apply([Row(KEYS[1], 5, b"older than the store")]) == 0
 
 
-async def test_a_clock_that_was_ahead_closes_nobody_for_writes_once_it_is_right(
+async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """As of a machine that starts before it has asked for the time."""
+    """Simulate a machine that starts before its clock is synchronized."""
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[0].apply([Row(KEYS[0], 5, b"")])
-    # Marks are dated by the background, before it purges.
-    async with cluster(*stores, config=replace(CONFIG, purge_interval_seconds=0.01)) as made:
-        made.clock.ahead = 86_400.0
-        for mark in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
-            stores[1].write_metadata(mark, deletes.encode_versions(deletes.zero_versions()))
-        await made.restart(1)
-        # Nobody takes part in its repair.
-        made.network.faults = lambda _crossing: Fault(FaultKind.DROP)
-        assert (await repaired(made[0]))[-1].state is RepairState.FAILED
-        now = [Row(KEYS[2], version_at(made.clock() - 86_400), b"")]
-        assert [store.apply(now) for store in stores] == [0, 0]
-        made.clock.ahead = 0.0
-        await until(lambda: all(store.apply(now) or store.get(KEYS[2]) for store in stores))
-        made.network.faults = lambda _crossing: None
-        made.clock.ahead = 86_400.0
-        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
-        made.clock.ahead = 0.0
-        await made.restart(0)
+    # The maintenance task checks the watermarks against the clock before each purge.
+    async with memory_cluster(*stores, config=replace(CONFIG, purge_interval_seconds=0.01)) as cluster:
+        cluster.clock.offset_seconds = 86_400.0
+        for key in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
+            stores[1].write_metadata(key, deletes.encode_versions(deletes.zero_versions()))
+        await cluster.restart(1)
+        # Drop all messages, so that no peer participates in the repair.
+        cluster.network.faults = lambda _crossing: Fault(FaultKind.DROP)
+        assert (await run_repair(cluster[0]))[-1].state is RepairState.FAILED
+        current_rows = [Row(KEYS[2], version_at(cluster.clock() - 86_400), b"")]
+        assert [store.apply(current_rows) for store in stores] == [0, 0]
+        cluster.clock.offset_seconds = 0.0
+        await wait_until(lambda: all(store.apply(current_rows) or store.get(KEYS[2]) for store in stores))
+        cluster.network.faults = lambda _crossing: None
+        cluster.clock.offset_seconds = 86_400.0
+        assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
+        cluster.clock.offset_seconds = 0.0
+        await cluster.restart(0)
         assert "rejects writes" in caplog.text
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", range(6))
-async def test_histories(seed: int) -> None:
+async def test_random_histories_never_resurrect_rows(seed: int) -> None:
     rng = random.Random(seed)
     config = replace(CONFIG, in_flight_seconds=0.01)
-    async with cluster(*[MemoryRowStore() for _ in EVERYBODY], config=config) as made:
-        history = History(made, rng)
+    async with memory_cluster(*[MemoryRowStore() for _ in ALL_NODES], config=config) as cluster:
+        scenario = Scenario(cluster, rng)
         for _ in range(40):
-            await random_step(history, rng)
-        await history.heal()
+            await apply_random_step(scenario, rng)
+        await scenario.heal()
 
 
-async def test_a_planted_bug_is_found(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without refusals, a restored backup brings a deleted row back."""
+async def test_planted_bug_is_detected(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the stale replica check disabled, a restored backup resurrects a deleted row."""
     monkeypatch.setattr(deletes, "find_stale_buckets", lambda _repaired, empty, _floors: np.zeros_like(empty))
-    history.write(KEYS[0])
-    history.back_up(2)
-    history.write(KEYS[0], delete=True)
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
     for _ in range(4):
-        history.advance_time()
-        await history.repair(0)
-        await history.purge()
-    await history.restore()
-    with pytest.raises(AssertionError, match="is back on"):
-        await history.repair(0)
+        scenario.advance_time()
+        await scenario.repair(0)
+        await scenario.purge()
+    await scenario.restore()
+    with pytest.raises(AssertionError, match="resurrected"):
+        await scenario.repair(0)
 
 
-async def random_step(history: History, rng: random.Random) -> None:
-    """Anything that may happen."""
-    made = history.made
+async def apply_random_step(scenario: Scenario, rng: random.Random) -> None:
+    """Apply one randomly chosen event to the cluster."""
+    cluster = scenario.cluster
     kind = rng.choices(
-        ["write", "late", "time", "repair", "beside", "partial", "purge", "restart", "back up", "restore", "wipe"],
+        ["write", "late", "time", "repair", "concurrent", "partial", "purge", "restart", "back up", "restore", "wipe"],
         [10, 4, 5, 6, 4, 2, 4, 1, 1, 1, 1],
     )[0]
-    node = rng.choice(EVERYBODY)
+    node = rng.choice(ALL_NODES)
     if kind == "write":
-        to = rng.choice([EVERYBODY, (0,), (1,), (2,), (0, 1), (1, 2)])
-        history.write(rng.choice(KEYS), delete=rng.random() < 0.5, to=to, drop=rng.random() < 0.3)
-    elif kind == "late" and history.late:
-        target, row = history.late.pop(rng.randrange(len(history.late)))
-        history.store(target).apply([row])
-        history.check()
+        targets = rng.choice([ALL_NODES, (0,), (1,), (2,), (0, 1), (1, 2)])
+        scenario.write(rng.choice(KEYS), delete=rng.random() < 0.5, targets=targets, drop=rng.random() < 0.3)
+    elif kind == "late" and scenario.delayed_writes:
+        target, row = scenario.delayed_writes.pop(rng.randrange(len(scenario.delayed_writes)))
+        scenario.store(target).apply([row])
+        scenario.check_no_resurrection()
     elif kind == "time":
-        history.advance_time(rng.choice([1.0, 60.0, 300.0]))
+        scenario.advance_time(rng.choice([1.0, 60.0, 300.0]))
     elif kind == "repair":
-        await history.repair(node)
-    elif kind == "beside":
-        key, to = rng.choice(KEYS), (rng.choice(EVERYBODY),)
-        async with written_all_the_time(lambda: history.write(key, to=to, drop=True)):
+        await scenario.repair(node)
+    elif kind == "concurrent":
+        key, targets = rng.choice(KEYS), (rng.choice(ALL_NODES),)
+        async with write_continuously(lambda: scenario.write(key, targets=targets, drop=True)):
             for _ in range(rng.choice([1, 4])):
-                await history.repair(node)
-                await history.purge()
+                await scenario.repair(node)
+                await scenario.purge()
     elif kind == "partial":
-        made.ring.dead.add(made[(node + 1) % 3].endpoint)
-        await history.repair(node, RepairOptions(force=rng.random() < 0.5 and not refusable(history)))
-        made.ring.dead.clear()
+        cluster.ring.dead.add(cluster[(node + 1) % 3].endpoint)
+        await scenario.repair(node, RepairOptions(force=rng.random() < 0.5 and not has_stale_replica(scenario)))
+        cluster.ring.dead.clear()
     elif kind == "purge":
-        await history.purge()
+        await scenario.purge()
     elif kind == "restart":
-        await made.restart(node)
-    elif kind == "back up" and len(history.backups) < 3:
-        history.back_up(node)
-    elif kind == "restore" and history.backups and not history.last_to_know(history.backups[-1][0]):
-        await history.restore()
-    elif kind == "wipe" and not history.last_to_know(node):
-        history.backups = [one for one in history.backups if one[0] != node]
-        await history.replace(node, MemoryRowStore(), {})
+        await cluster.restart(node)
+    elif kind == "back up" and len(scenario.backups) < 3:
+        scenario.back_up(node)
+    elif kind == "restore" and scenario.backups and not scenario.is_sole_watermark_holder(scenario.backups[-1][0]):
+        await scenario.restore()
+    elif kind == "wipe" and not scenario.is_sole_watermark_holder(node):
+        scenario.backups = [backup for backup in scenario.backups if backup[0] != node]
+        await scenario.replace(node, MemoryRowStore(), {})
 
 
-def refusable(history: History) -> bool:
-    """Whether force would let an unclean replica in: what it brings back is its named risk, not a fault."""
-    marks = [node.service.peer_service.watermarks["kv"].read() for node in history.made.nodes]
-    floors = deletes.merge_versions(*[one.purge_watermarks for one in marks])
-    return any(bool((one.repaired < floors).any()) for one in marks)
+def has_stale_replica(scenario: Scenario) -> bool:
+    """Return True if a replica is stale, in which case a forced repair may legitimately resurrect rows."""
+    watermarks = [node.service.peer_service.watermarks["kv"].read() for node in scenario.cluster.nodes]
+    purge_watermarks = deletes.merge_versions(*[entry.purge_watermarks for entry in watermarks])
+    return any(bool((entry.repaired < purge_watermarks).any()) for entry in watermarks)

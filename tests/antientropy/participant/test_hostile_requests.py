@@ -1,4 +1,4 @@
-"""Messages that no peer should send are refused whole: over the in-process transport, and over gRPC."""
+"""Tests that malformed and malicious requests are rejected without side effects, in memory and over gRPC."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import grpc
 import numpy as np
 import pytest
 from google.protobuf.message import Message
-from repair_peers import FAST, FULL, World, opening, raw, row
+from repair_peers import FAST_RETRY, FULL, PeerNetwork, make_compare_request, make_row, send_raw_request
 
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
@@ -25,10 +25,10 @@ from peerkit.rpc.channels import new_server
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
-    world = World()
-    yield world
-    await world.close()
+async def peers() -> AsyncIterator[PeerNetwork]:
+    peers = PeerNetwork()
+    yield peers
+    await peers.close()
 
 
 # --- hostile messages ---
@@ -39,20 +39,24 @@ SESSION = 77
 @pytest.mark.parametrize(
     ("method", "request_message", "match"),
     [
-        ("Compare", opening(Root(b"x" * 15, 1), SESSION), "root digest"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "root digest"),
-        ("Compare", opening(Root(b"x" * 15, 1), SESSION, repaired_version=b"\x01"), "root digest"),
-        ("Compare", opening(Root(b"x" * 16, 2**63), SESSION), "row count"),
-        ("Compare", opening(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "row count"),
-        ("Compare", opening(EMPTY_ROOT, 0), "session ID"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, purge_watermarks=bytes(3)), "watermarks"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, purge_watermarks=b"\x08" + bytes(9)), "truncated"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, repaired_version=bytes(9)), "version"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, purge_version=b"\xff" * 8), "future"),
-        ("Compare", opening(EMPTY_ROOT, SESSION, hash_scheme=2**32 - 1 - (2**32 - 1) % 16 + HASH_VERSION), "epoch"),
+        ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION), "root digest"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "root digest"),
+        ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION, repaired_version=b"\x01"), "root digest"),
+        ("Compare", make_compare_request(Root(b"x" * 16, 2**63), SESSION), "row count"),
+        ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "row count"),
+        ("Compare", make_compare_request(EMPTY_ROOT, 0), "session ID"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=bytes(3)), "watermarks"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=b"\x08" + bytes(9)), "truncated"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, repaired_version=bytes(9)), "version"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_version=b"\xff" * 8), "future"),
+        (
+            "Compare",
+            make_compare_request(EMPTY_ROOT, SESSION, hash_scheme=2**32 - 1 - (2**32 - 1) % 16 + HASH_VERSION),
+            "epoch",
+        ),
         ("Locate", pb.LocateRequest(session=SESSION), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\xff" * 50), "INVALID"),
@@ -61,91 +65,95 @@ SESSION = 77
         ("Measure", pb.MeasureRequest(session=SESSION), "invalid tokens"),
     ],
 )
-async def test_hostile_requests_are_refused_whole(
-    world: World, method: str, request_message: Message, match: str
+async def test_hostile_request_is_rejected_without_side_effects(
+    peers: PeerNetwork, method: str, request_message: Message, match: str
 ) -> None:
-    there = world.node([row(1)])
+    remote = peers.add_node([make_row(1)])
     if method != "Compare":
-        await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
-    before = there.service.session_count
+        await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
+    before = remote.service.session_count
     with pytest.raises(CallError, match=match) as caught:
-        await raw(world, there, method, request_message)
+        await send_raw_request(peers, remote, method, request_message)
     assert caught.value.code is grpc.StatusCode.INVALID_ARGUMENT
-    assert there.service.session_count == before
-    assert there.rows() == [row(1)]
-    assert there.replica.epoch == 0
-    assert not there.service.watermarks["kv"].read().fence.any()
+    assert remote.service.session_count == before
+    assert remote.rows() == [make_row(1)]
+    assert remote.replica.epoch == 0
+    assert not remote.service.watermarks["kv"].read().fence.any()
 
 
-async def test_keyspaces_and_hashes_that_are_not_spoken_here(world: World) -> None:
-    there = world.node([row(1)])
+async def test_unknown_keyspace_and_hash_version_are_rejected(peers: PeerNetwork) -> None:
+    remote = peers.add_node([make_row(1)])
     with pytest.raises(CallError, match="not served") as caught:
-        await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, keyspace="other"))
+        await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="other"))
     assert caught.value.code is grpc.StatusCode.NOT_FOUND
-    answer = await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, hash_scheme=HASH_VERSION + 1))
-    assert answer.rejection.kind == pb.Rejection.KIND_HASH_VERSION
-    assert there.service.session_count == 0
+    response = await send_raw_request(
+        peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION, hash_scheme=HASH_VERSION + 1)
+    )
+    assert response.rejection.kind == pb.Rejection.KIND_HASH_VERSION
+    assert remote.service.session_count == 0
 
 
-async def test_a_session_cannot_be_turned_to_another_range(world: World) -> None:
-    there = world.node([row(1)])
-    await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
+async def test_session_range_cannot_be_changed(peers: PeerNetwork) -> None:
+    remote = peers.add_node([make_row(1)])
+    await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
     with pytest.raises(CallError, match="different keyspace"):
-        await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION, sequence=1, first_token=5))
+        await send_raw_request(
+            peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION, sequence=1, first_token=5)
+        )
 
 
 @pytest.mark.parametrize("tokens", [b"", bytes(9), bytes(16), (5).to_bytes(8, "little") + bytes(8), bytes(8 * 20_000)])
-async def test_bad_tokens_are_refused(world: World, tokens: bytes) -> None:
-    there = world.node([row(1)])
-    await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(there.endpoint)
-    stream = calls.response_stream("Fetch", pb.FetchRequest(session=SESSION, tokens=tokens), 5, 5)
+async def test_fetch_rejects_invalid_tokens(peers: PeerNetwork, tokens: bytes) -> None:
+    remote = peers.add_node([make_row(1)])
+    await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
+    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
+    stream = connection.response_stream("Fetch", pb.FetchRequest(session=SESSION, tokens=tokens), 5, 5)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
         await anext(stream)
 
 
-def chunk(*rows: Row) -> pb.RowColumns:
+def make_chunk(*rows: Row) -> pb.RowColumns:
     [message] = wire.encode_rows(rows)
     return message.message
 
 
-def damaged(good: pb.RowColumns) -> pb.RowColumns:
-    return pb.RowColumns(columns=good.columns, content=good.content[:-1] + b"!")
+def corrupt_chunk(chunk: pb.RowColumns) -> pb.RowColumns:
+    return pb.RowColumns(columns=chunk.columns, content=chunk.content[:-1] + b"!")
 
 
 @pytest.mark.parametrize(
     "second",
     [
-        pb.PushRequest(rows=damaged(chunk(row(3)))),
+        pb.PushRequest(rows=corrupt_chunk(make_chunk(make_row(3)))),
         pb.PushRequest(),
-        pb.PushRequest(session=5, rows=chunk(row(3))),
+        pb.PushRequest(session=5, rows=make_chunk(make_row(3))),
         pb.PushRequest(rows=pb.RowColumns(columns=b"\xff\xff\x03\0\0\0" + bytes(16))),
-        pb.PushRequest(rows=chunk(Row(b"tombstone", 1, b"with a value", True))),
+        pb.PushRequest(rows=make_chunk(Row(b"tombstone", 1, b"with a value", True))),
     ],
-    ids=["damaged", "empty", "of two sessions", "absurd count", "no row of a store"],
+    ids=["corrupt", "empty", "different session", "excessive count", "invalid row"],
 )
-async def test_a_bad_chunk_ends_its_stream_and_nothing_of_it_is_applied(world: World, second: pb.PushRequest) -> None:
-    there = world.node([row(1)])
-    await raw(world, there, "Compare", opening(EMPTY_ROOT, SESSION))
+async def test_invalid_chunk_aborts_stream_and_is_not_applied(peers: PeerNetwork, second: pb.PushRequest) -> None:
+    remote = peers.add_node([make_row(1)])
+    await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
 
     async def requests() -> AsyncIterator[Message]:
-        yield pb.PushRequest(session=SESSION, rows=chunk(row(2)))
+        yield pb.PushRequest(session=SESSION, rows=make_chunk(make_row(2)))
         yield second
 
-    calls = MemoryTransport(world.network, "127.0.0.1:6666").connect(there.endpoint)
+    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
-        await calls.request_stream("Push", requests(), 5, 5)
-    assert there.rows() == [row(1), row(2)]
+        await connection.request_stream("Push", requests(), 5, 5)
+    assert remote.rows() == [make_row(1), make_row(2)]
 
 
 # --- over gRPC ---
 
 
-async def test_a_session_over_grpc_and_what_is_too_large_for_it(world: World) -> None:
-    there = world.node([row(number) for number in range(2_000)])
+async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetwork) -> None:
+    remote = peers.add_node([make_row(number) for number in range(2_000)])
     malformed: list[str] = []
     server = new_server(calls_max=100, on_malformed=malformed.append)
-    register(server, there.service)
+    register(server, remote.service)
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     transport = GrpcTransport()
@@ -155,29 +163,29 @@ async def test_a_session_over_grpc_and_what_is_too_large_for_it(world: World) ->
         transport.connect(endpoint),
         keyspace="kv",
         token_range=FULL,
-        session=world.session(),
+        session=peers.new_session_id(),
         owner="127.0.0.1:9000",
         config=RepairConfig(rpc_timeout_seconds=5),
         statistics=statistics,
-        random=world.random,
-        retry=FAST,
-        executor=world.executor,
+        random=peers.random,
+        retry=FAST_RETRY,
+        executor=peers.executor,
     )
     try:
-        answer = await client.compare(EMPTY_ROOT)
-        assert (answer.equal, answer.root_count) == (False, 2_000)
-        tokens = np.array(sorted(row(number).token for number in range(2_000)), np.uint64)
-        rows = [one async for some in client.fetch(tokens) for one in some]
+        response = await client.compare(EMPTY_ROOT)
+        assert (response.equal, response.root_count) == (False, 2_000)
+        tokens = np.array(sorted(make_row(number).token for number in range(2_000)), np.uint64)
+        rows = [row async for batch in client.fetch(tokens) for row in batch]
         assert len(rows) == 2_000
-        assert statistics.move_bytes == sum(len(one.key) + len(one.value) for one in rows)
-        assert (await client.push(lambda: iter([row(5_000)]))).rows_applied == 1
+        assert statistics.move_bytes == sum(len(row.key) + len(row.value) for row in rows)
+        assert (await client.push(lambda: iter([make_row(5_000)]))).rows_applied == 1
         await client.heartbeat()
         with pytest.raises(PeerError, match="RESOURCE_EXHAUSTED"):
             await client.send_rows(endpoint, np.arange(600_000, dtype=np.uint64))
         with pytest.raises(PeerError, match="INVALID_ARGUMENT"):
             await client.send_rows(endpoint, np.arange(20_000, dtype=np.uint64))
-        assert (await client.compare(there.root())).equal
-        assert there.service.session_count == 0
+        assert (await client.compare(remote.root())).equal
+        assert remote.service.session_count == 0
         assert malformed == []
     finally:
         await transport.close()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 
 import pytest
-from repair_cluster import cluster, messages, repaired, rows_named
+from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
 from antientropy import MemoryRowStore, RepairConfig, RepairState, StoreError
 from antientropy.coordinator import session
@@ -40,8 +40,8 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_coordinator_waits_while_index_build_makes_progress() -> None:
     remote = BlockedStore()
-    remote.apply(rows_named(100))
-    async with cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+    remote.apply(make_rows(100))
+    async with memory_cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
         replica = nodes[1].service._replicas["kv"]
 
         def advance(crossing: Crossing) -> None:
@@ -51,36 +51,36 @@ async def test_coordinator_waits_while_index_build_makes_progress() -> None:
                     remote.unblocked.set()
 
         nodes.network.faults = advance
-        updates = await repaired(nodes[0])
+        updates = await run_repair(nodes[0])
         assert updates[-1].state is RepairState.COMPLETED
-        assert nodes.equal()
+        assert nodes.is_converged()
         assert sum("%" in update.message and "n1:1" in update.message for update in updates) > 3
 
 
 async def test_stalled_or_failed_index_build_fails_the_repair_and_is_retried() -> None:
     remote = BlockedStore()
-    async with cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
-        updates = await repaired(nodes[0])
+    async with memory_cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+        updates = await run_repair(nodes[0])
         assert updates[-1].state is RepairState.FAILED
-        assert "index" in messages(updates)
+        assert "index" in join_messages(updates)
         remote.is_broken = True
         remote.unblocked.set()
-        assert "a broken disk" in messages(await repaired(nodes[0]))
+        assert "a broken disk" in join_messages(await run_repair(nodes[0]))
         remote.is_broken = False
-        assert (await repaired(nodes[0]))[-1].state is RepairState.COMPLETED
+        assert (await run_repair(nodes[0]))[-1].state is RepairState.COMPLETED
 
 
 async def test_repair_can_be_cancelled_while_waiting_for_the_local_index() -> None:
     local, remote = BlockedStore(), MemoryRowStore()
-    remote.apply(rows_named(100))
-    async with cluster(local, remote) as nodes:
+    remote.apply(make_rows(100))
+    async with memory_cluster(local, remote) as nodes:
         service = nodes[0].service
         async with aclosing(service.repair("kv")) as updates:
             first_update = await anext(updates)
             assert first_update.state is RepairState.PREPARING
             await service.cancel(first_update.repair_id)
             assert [update async for update in updates][-1].state is RepairState.CANCELLED
-        assert nodes.held() == 0
+        assert nodes.count_resources() == 0
         local.unblocked.set()
-        assert (await repaired(nodes[0]))[-1].state is RepairState.COMPLETED
-        assert nodes.equal()
+        assert (await run_repair(nodes[0]))[-1].state is RepairState.COMPLETED
+        assert nodes.is_converged()

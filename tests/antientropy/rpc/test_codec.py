@@ -1,4 +1,4 @@
-"""Packed columns and chunks of rows: what goes in comes out, and nothing else is taken."""
+"""Tests that the repair wire codec round-trips valid data and rejects invalid data."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ ROWS = st.lists(
 )
 
 
-def in_order(rows: list[Row]) -> list[Row]:
+def sort_by_token(rows: list[Row]) -> list[Row]:
     return sorted(rows, key=lambda row: row.token)
 
 
-def message(rows: list[Row]) -> pb.RowColumns:
+def encode_chunk(rows: list[Row]) -> pb.RowColumns:
     [chunk] = wire.encode_rows(rows)
     assert chunk.row_count == len(rows)
     assert chunk.row_bytes == sum(len(row.key) + len(row.value) for row in rows)
@@ -47,14 +47,14 @@ def message(rows: list[Row]) -> pb.RowColumns:
 
 
 @given(st.lists(st.one_of(U64, st.integers(0, 300)), max_size=50), st.binary(max_size=3))
-def test_a_packed_column_comes_back_and_ends_where_it_ends(values: list[int], before: bytes) -> None:
+def test_packed_column_round_trips_and_reports_its_end_offset(values: list[int], prefix: bytes) -> None:
     packed = wire.pack_column(np.array(values, np.uint64))
-    column, end = wire.unpack_column(before + packed + b"more", len(values), len(before))
+    column, end = wire.unpack_column(prefix + packed + b"more", len(values), len(prefix))
     assert column.tolist() == values
-    assert end == len(before) + len(packed)
+    assert end == len(prefix) + len(packed)
 
 
-def test_columns_are_as_short_as_they_can_be() -> None:
+def test_packed_columns_use_minimal_width() -> None:
     assert len(wire.pack_column(np.full(1000, 100, np.uint64))) == 2
     assert len(wire.pack_column(np.zeros(1000, np.uint64))) == 1
     versions = np.uint64(1_750_000_000_000 << 16) + np.arange(1000, dtype=np.uint64)
@@ -72,25 +72,25 @@ def test_columns_are_as_short_as_they_can_be() -> None:
         (b"\x81" + b"\xff" * 8 + b"\x01", 1),
         (b"\x08" + bytes(800), 2**31),
     ],
-    ids=["missing", "wide base", "wide entry", "short base", "no entries", "beyond 64 bits", "absurd count"],
+    ids=["missing", "wide base", "wide entry", "short base", "no entries", "beyond 64 bits", "excessive count"],
 )
-def test_a_broken_packed_column_is_refused(data: bytes, count: int) -> None:
+def test_malformed_packed_column_is_rejected(data: bytes, count: int) -> None:
     with pytest.raises(PeerMessageError):
         wire.unpack_column(data, count)
 
 
-# --- ranges, roots, floors, versions ---
+# --- ranges, roots, purge watermarks and versions ---
 
 
 @given(U64, U64)
-def test_ranges_come_back(one: int, other: int) -> None:
-    token_range = TokenRange(min(one, other), max(one, other))
+def test_token_range_round_trips(token: int, other_token: int) -> None:
+    token_range = TokenRange(min(token, other_token), max(token, other_token))
     request = pb.CompareRequest()
     wire.write_range(request, token_range)
     assert wire.read_range(request) == token_range
 
 
-def test_the_full_range_takes_no_bytes_and_an_empty_one_is_refused() -> None:
+def test_full_range_takes_no_bytes_and_empty_range_is_rejected() -> None:
     request = pb.CompareRequest()
     wire.write_range(request, FULL)
     assert request.ByteSize() == 0
@@ -98,7 +98,7 @@ def test_the_full_range_takes_no_bytes_and_an_empty_one_is_refused() -> None:
         wire.read_range(pb.CompareRequest(first_token=TOKEN_MAX, tokens_after=1))
 
 
-def test_roots_are_16_bytes_and_a_count() -> None:
+def test_root_digest_must_be_16_bytes_unless_count_is_zero() -> None:
     assert wire.decode_root(b"", 0) == Root(EMPTY_DIGEST, 0)
     assert wire.decode_root(b"x" * 16, 3) == Root(b"x" * 16, 3)
     for digest, count in [(b"x" * 16, 0), (b"", 3), (b"x" * 15, 3)]:
@@ -107,18 +107,18 @@ def test_roots_are_16_bytes_and_a_count() -> None:
 
 
 @given(st.lists(U64, min_size=256, max_size=256), U64, U64)
-def test_floors_of_the_buckets_of_a_range_come_back(floors: list[int], one: int, other: int) -> None:
-    token_range = TokenRange(min(one, other), max(one, other))
+def test_purge_watermarks_round_trip_for_buckets_in_range(watermarks: list[int], token: int, other_token: int) -> None:
+    token_range = TokenRange(min(token, other_token), max(token, other_token))
     decoded = wire.decode_purge_watermarks(
-        wire.encode_purge_watermarks(np.array(floors, np.uint64), token_range), token_range
+        wire.encode_purge_watermarks(np.array(watermarks, np.uint64), token_range), token_range
     )
     first, last = token_range.first >> 56, token_range.last >> 56
-    assert decoded[first : last + 1].tolist() == floors[first : last + 1]
+    assert decoded[first : last + 1].tolist() == watermarks[first : last + 1]
     assert not decoded[:first].any()
     assert not decoded[last + 1 :].any()
 
 
-def test_uniform_floors_take_a_few_bytes_and_none_take_none() -> None:
+def test_uniform_purge_watermarks_are_compact_and_validated() -> None:
     assert wire.encode_purge_watermarks(wire.NO_PURGE_WATERMARKS, FULL) == b""
     uniform = np.full(256, 1_750_000_000_000 << 16, np.uint64)
     assert len(wire.encode_purge_watermarks(uniform, FULL)) <= 7
@@ -129,7 +129,7 @@ def test_uniform_floors_take_a_few_bytes_and_none_take_none() -> None:
         wire.decode_purge_watermarks(b"\xff" + bytes(9), FULL)
 
 
-def test_a_version_of_a_whole_second_is_short_and_has_one_form() -> None:
+def test_whole_second_version_has_short_canonical_encoding() -> None:
     assert len(wire.encode_version(1_750_000_000_000 << 16)) <= 6
     assert wire.encode_version(0) == b""
     for data in (b"\x01\0", bytes(9), b"\x01" * 9):
@@ -138,18 +138,18 @@ def test_a_version_of_a_whole_second_is_short_and_has_one_form() -> None:
 
 
 @given(st.integers(0, 2**20), st.integers(1, 15))
-def test_hash_version_and_epoch_come_back(epoch: int, hash_version: int) -> None:
+def test_hash_scheme_round_trips(epoch: int, hash_version: int) -> None:
     assert wire.decode_hash_scheme(wire.encode_hash_scheme(hash_version, epoch)) == (hash_version, epoch)
 
 
 @pytest.mark.parametrize("keyspace", ["", "k" * 256, "ü" * 128])
-def test_absurd_keyspaces_are_refused(keyspace: str) -> None:
+def test_empty_or_overlong_keyspace_is_rejected(keyspace: str) -> None:
     with pytest.raises(PeerMessageError, match="keyspace"):
         wire.check_keyspace(keyspace)
 
 
 @pytest.mark.parametrize("endpoint", ["", "h" * 261])
-def test_absurd_endpoints_are_refused(endpoint: str) -> None:
+def test_empty_or_overlong_endpoint_is_rejected(endpoint: str) -> None:
     with pytest.raises(PeerMessageError, match="endpoint"):
         wire.check_endpoint(endpoint)
 
@@ -168,12 +168,12 @@ def test_absurd_endpoints_are_refused(endpoint: str) -> None:
         ([0, 5], "outside"),
     ],
 )
-def test_bad_tokens_are_refused(tokens: list[int], match: str) -> None:
+def test_invalid_tokens_are_rejected(tokens: list[int], match: str) -> None:
     with pytest.raises(PeerMessageError, match=match):
         wire.decode_tokens(np.array(tokens, "<u8").tobytes(), TokenRange(1, 100))
 
 
-def test_tokens_cut_short_are_refused() -> None:
+def test_truncated_tokens_are_rejected() -> None:
     with pytest.raises(PeerMessageError, match="invalid tokens"):
         wire.decode_tokens(bytes(9), FULL)
 
@@ -182,14 +182,14 @@ def test_tokens_cut_short_are_refused() -> None:
 
 
 @given(ROWS)
-def test_rows_come_back(rows: list[Row]) -> None:
-    rows = in_order(rows)
-    assert wire.decode_rows(message(rows), FULL) == rows
+def test_rows_round_trip(rows: list[Row]) -> None:
+    rows = sort_by_token(rows)
+    assert wire.decode_rows(encode_chunk(rows), FULL) == rows
 
 
-def test_chunks_stay_below_a_mebibyte_and_the_number_of_rows() -> None:
-    large = in_order([Row(b"large%d" % number, number, bytes(VALUE_BYTES_MAX)) for number in range(5)])
-    small = in_order([Row(b"small%d" % number, number, b"") for number in range(2 * CHUNK_ROWS_SENT_MAX + 1)])
+def test_chunks_respect_byte_and_row_limits() -> None:
+    large = sort_by_token([Row(b"large%d" % number, number, bytes(VALUE_BYTES_MAX)) for number in range(5)])
+    small = sort_by_token([Row(b"small%d" % number, number, b"") for number in range(2 * CHUNK_ROWS_SENT_MAX + 1)])
     for rows in (large, small):
         chunks = list(wire.encode_rows(iter(rows)))
         assert all(chunk.message.ByteSize() < CHUNK_BYTES_MAX for chunk in chunks)
@@ -197,53 +197,55 @@ def test_chunks_stay_below_a_mebibyte_and_the_number_of_rows() -> None:
     assert len(chunks) == 3
 
 
-def test_a_change_of_any_byte_of_a_chunk_is_noticed() -> None:
-    good = message(in_order([Row(b"one", 1, b"first"), Row(b"two", 2, b""), Row(b"three", 3, b"", True)]))
+def test_any_corrupted_byte_in_chunk_is_detected() -> None:
+    valid_chunk = encode_chunk(
+        sort_by_token([Row(b"one", 1, b"first"), Row(b"two", 2, b""), Row(b"three", 3, b"", True)])
+    )
     for field in ("columns", "content"):
-        data = getattr(good, field)
-        for at in range(len(data)):
+        data = getattr(valid_chunk, field)
+        for offset in range(len(data)):
             changed = pb.RowColumns()
-            changed.CopyFrom(good)
-            setattr(changed, field, data[:at] + bytes([data[at] ^ 0x11]) + data[at + 1 :])
+            changed.CopyFrom(valid_chunk)
+            setattr(changed, field, data[:offset] + bytes([data[offset] ^ 0x11]) + data[offset + 1 :])
             with pytest.raises(PeerMessageError):
                 wire.decode_rows(changed, FULL)
-        for cut in (data[:-1], data + b"\0", b""):
+        for resized in (data[:-1], data + b"\0", b""):
             changed = pb.RowColumns()
-            changed.CopyFrom(good)
-            setattr(changed, field, cut)
+            changed.CopyFrom(valid_chunk)
+            setattr(changed, field, resized)
             with pytest.raises(PeerMessageError):
                 wire.decode_rows(changed, FULL)
 
 
-def forged(rows: list[Row]) -> pb.RowColumns:
-    """A chunk whose digest is right and whose rows are whatever they are."""
+def forge_chunk(rows: list[Row]) -> pb.RowColumns:
+    """Return a chunk with a correct digest, without validating its rows."""
     return wire._encode_chunk(rows).message
 
 
-def test_rows_out_of_order_twice_or_outside_of_the_range_are_refused() -> None:
-    low, high = in_order([Row(b"one", 1, b"first"), Row(b"two", 2, b"second")])
+def test_unordered_duplicate_or_out_of_range_rows_are_rejected() -> None:
+    low, high = sort_by_token([Row(b"one", 1, b"first"), Row(b"two", 2, b"second")])
     with pytest.raises(PeerMessageError, match="out of order"):
-        wire.decode_rows(forged([high, low]), FULL)
+        wire.decode_rows(forge_chunk([high, low]), FULL)
     with pytest.raises(PeerMessageError, match="duplicate key"):
-        wire.decode_rows(forged([low, Row(low.key, 9, b"other")]), FULL)
+        wire.decode_rows(forge_chunk([low, Row(low.key, 9, b"other")]), FULL)
     with pytest.raises(PeerMessageError, match="outside"):
-        wire.decode_rows(forged([low, high]), TokenRange(low.token, low.token))
+        wire.decode_rows(forge_chunk([low, high]), TokenRange(low.token, low.token))
 
 
 @pytest.mark.parametrize(
     "row", [Row(b"", 1, b"no key"), Row(b"k" * 504, 1, b""), Row(b"k", 1, b"value of a tombstone", True)]
 )
-def test_rows_that_no_store_takes_are_refused(row: Row) -> None:
+def test_invalid_row_is_rejected(row: Row) -> None:
     with pytest.raises(PeerMessageError, match=r"invalid (key|tombstone)"):
-        wire.decode_rows(forged([row]), FULL)
+        wire.decode_rows(forge_chunk([row]), FULL)
 
 
-def test_a_value_that_no_store_takes_is_refused() -> None:
+def test_oversized_value_is_rejected() -> None:
     with pytest.raises(PeerMessageError, match="too large"):
-        wire.decode_rows(forged([Row(b"k", 1, bytes(VALUE_BYTES_MAX + 1))]), FULL)
+        wire.decode_rows(forge_chunk([Row(b"k", 1, bytes(VALUE_BYTES_MAX + 1))]), FULL)
 
 
-def test_absurd_counts_and_lengths_are_refused() -> None:
+def test_invalid_counts_and_lengths_are_rejected() -> None:
     digest = bytes(16)
     for columns in (
         b"\xff\xff\x03" + b"\0\0\0" + digest,
@@ -252,7 +254,7 @@ def test_absurd_counts_and_lengths_are_refused() -> None:
         b"\x07" + b"\0\0\0" + digest,
         b"\x80",
         b"",
-        # Two keys of 2**63 bytes each: their sum is 0 in 64 bits.
+        # Two key lengths of 2**63 bytes each, whose sum wraps to 0 in 64 bits.
         b"\x08" + b"\x80" + (2**63).to_bytes(8, "little") + b"\0\0" + digest,
     ):
         with pytest.raises(PeerMessageError):

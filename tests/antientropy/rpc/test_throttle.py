@@ -1,4 +1,4 @@
-"""The throttle in virtual time: its limit, and repairs that go on however slow they are."""
+"""Tests for the bandwidth throttle and for throttled repairs, mostly in virtual time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import random
 
 import pytest
-from repair_cluster import cluster, messages, repaired, rows_named
+from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
 from antientropy import MemoryRowStore, RepairConfig, RepairOptions, RepairState, Strategy
 from antientropy.errors import ConfigError, RepairRequestError
@@ -17,45 +17,45 @@ from gossiper.testing.virtual_loop import run, running_virtual_loop
 from peerkit.rpc.fake_network import Fault, FaultKind
 
 
-async def spent(throttle: Throttle, *sizes: int) -> float:
-    """Spend one after the other; virtual seconds that it took."""
-    begun = running_virtual_loop().elapsed_seconds
+async def time_acquisitions(throttle: Throttle, *sizes: int) -> float:
+    """Acquire each of `sizes` in turn and return the elapsed virtual time in seconds."""
+    started_at = running_virtual_loop().elapsed_seconds
     for size in sizes:
         await throttle.acquire(size)
-    return running_virtual_loop().elapsed_seconds - begun
+    return running_virtual_loop().elapsed_seconds - started_at
 
 
-def test_without_a_limit_nothing_waits() -> None:
-    assert run(spent(Throttle(), *[10**9] * 100)) == 0.0
+def test_unlimited_throttle_never_waits() -> None:
+    assert run(time_acquisitions(Throttle(), *[10**9] * 100)) == 0.0
 
 
-def test_no_more_passes_than_the_limit_a_burst_and_one_message() -> None:
+def test_throughput_exceeds_limit_by_at_most_one_burst_and_one_message() -> None:
     async def scenario(seed: int) -> None:
-        rng, throttle, passed = random.Random(seed), Throttle(1000.0), 0
-        begun = running_virtual_loop().elapsed_seconds
+        rng, throttle, passed_bytes = random.Random(seed), Throttle(1000.0), 0
+        started_at = running_virtual_loop().elapsed_seconds
         for _ in range(200):
             size = rng.choice([0, 1, 10, 100, 5000])
             await throttle.acquire(size)
-            seconds = running_virtual_loop().elapsed_seconds - begun
-            assert passed <= 1000 * (seconds + BURST_SECONDS) + 5000 + 1e-3
-            passed += size
+            seconds = running_virtual_loop().elapsed_seconds - started_at
+            assert passed_bytes <= 1000 * (seconds + BURST_SECONDS) + 5000 + 1e-3
+            passed_bytes += size
             await asyncio.sleep(rng.choice([0, 0, 0.01, 1]))
 
     for seed in range(10):
         run(scenario(seed), limit_seconds=10_000)
 
 
-def test_many_at_once_share_the_limit_and_pass_in_order() -> None:
+def test_concurrent_callers_share_limit_in_fifo_order() -> None:
     async def scenario() -> tuple[list[int], float]:
         throttle, order = Throttle(1000.0), []
 
-        async def one(number: int) -> None:
+        async def acquire(number: int) -> None:
             await throttle.acquire(1000)
             order.append(number)
 
-        begun = running_virtual_loop().elapsed_seconds
-        await asyncio.gather(*(one(number) for number in range(20)))
-        return order, running_virtual_loop().elapsed_seconds - begun
+        started_at = running_virtual_loop().elapsed_seconds
+        await asyncio.gather(*(acquire(number) for number in range(20)))
+        return order, running_virtual_loop().elapsed_seconds - started_at
 
     order, seconds = run(scenario())
     assert order == list(range(20))
@@ -63,112 +63,112 @@ def test_many_at_once_share_the_limit_and_pass_in_order() -> None:
 
 
 @pytest.mark.parametrize(("limit", "seconds"), [(None, 10), (1_000_000.0, 11), (500.0, 1990)])
-def test_another_limit_holds_for_who_waits(limit: float | None, seconds: float) -> None:
+def test_new_limit_applies_to_waiting_callers(limit: float | None, seconds: float) -> None:
     async def scenario() -> float:
         throttle = Throttle(1000.0)
         await throttle.acquire(1_000_000)
-        waiting = asyncio.create_task(spent(throttle, 1))
+        waiter = asyncio.create_task(time_acquisitions(throttle, 1))
         await asyncio.sleep(10)
         throttle.set_limit(limit)
-        return await waiting
+        return await waiter
 
     assert run(scenario(), limit_seconds=10_000) == pytest.approx(seconds, abs=1.1)
 
 
 @pytest.mark.parametrize("limit", [0.0, -1.0, math.nan, math.inf])
-def test_what_is_no_limit_is_refused_and_changes_nothing(limit: float) -> None:
+def test_invalid_limit_is_rejected_and_old_limit_is_kept(limit: float) -> None:
     throttle = Throttle(1000.0)
     with pytest.raises(RepairRequestError):
         throttle.set_limit(limit)
     assert throttle.status().bytes_per_second == 1000
 
 
-def test_the_setting_is_checked() -> None:
+def test_config_rejects_zero_limit() -> None:
     with pytest.raises(ConfigError, match="bytes_per_second"):
         RepairConfig(bytes_per_second=0)
 
 
-def test_who_gives_up_has_spent_nothing() -> None:
+def test_cancelled_waiter_consumes_no_budget() -> None:
     async def scenario() -> float:
         throttle = Throttle(1000.0)
         await throttle.acquire(100_000)
-        waiting = asyncio.create_task(throttle.acquire(1_000_000))
+        waiter = asyncio.create_task(throttle.acquire(1_000_000))
         await asyncio.sleep(1)
-        waiting.cancel()
+        waiter.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await waiting
+            await waiter
         await throttle.acquire(0)
         return running_virtual_loop().elapsed_seconds
 
     assert run(scenario()) == pytest.approx(100 - BURST_SECONDS)
 
 
-def test_it_counts_what_passes_and_how_long_that_waits() -> None:
+def test_metrics_count_bytes_and_wait_time() -> None:
     metrics = RepairMetrics()
-    run(spent(Throttle(1000.0, metrics=metrics), 1000, 1500, 0))
+    run(time_acquisitions(Throttle(1000.0, metrics=metrics), 1000, 1500, 0))
     assert metrics.value("antientropy_throttled_bytes_total") == 2500
     assert metrics.value("antientropy_throttle_wait_seconds_total") == pytest.approx(2.5 - BURST_SECONDS)
 
 
 @pytest.mark.parametrize("coordinator", [0, 1])
-def test_a_slow_transfer_is_not_cut_off(coordinator: int) -> None:
-    """Rows of one of three replicas, of which each chunk takes half a minute."""
+def test_throttled_transfer_does_not_time_out(coordinator: int) -> None:
+    """One of three replicas has all the rows, and each chunk takes about 30 seconds to send."""
 
     async def scenario() -> None:
         stores = [MemoryRowStore() for _ in range(3)]
-        stores[1].apply(rows_named(600, value=bytes(50_000)))
-        async with cluster(*stores, config=RepairConfig(bytes_per_second=32 * 1024)) as made:
-            updates = await repaired(made[coordinator])
-            assert made.equal()
+        stores[1].apply(make_rows(600, value=bytes(50_000)))
+        async with memory_cluster(*stores, config=RepairConfig(bytes_per_second=32 * 1024)) as cluster:
+            updates = await run_repair(cluster[coordinator])
+            assert cluster.is_converged()
         last = updates[-1]
         assert last.state is RepairState.COMPLETED
         assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (1_200, 1_200)
-        assert "failed" not in messages(updates)
-        assert "another route" not in messages(updates)
+        assert "failed" not in join_messages(updates)
+        assert "another route" not in join_messages(updates)
         assert running_virtual_loop().elapsed_seconds > 1_000
 
     run(scenario(), limit_seconds=10_000)
 
 
-def test_a_slow_transfer_to_a_replica_that_has_died_ends_soon() -> None:
+def test_throttled_transfer_to_down_replica_fails_promptly() -> None:
     async def scenario() -> None:
         stores = [MemoryRowStore() for _ in range(2)]
-        stores[0].apply(rows_named(600, value=bytes(50_000)))
-        async with cluster(*stores, config=RepairConfig(bytes_per_second=32 * 1024)) as made:
-            repair = asyncio.create_task(repaired(made[0]))
+        stores[0].apply(make_rows(600, value=bytes(50_000)))
+        async with memory_cluster(*stores, config=RepairConfig(bytes_per_second=32 * 1024)) as cluster:
+            repair = asyncio.create_task(run_repair(cluster[0]))
             await asyncio.sleep(100)
             assert not repair.done()
-            made.ring.dead.add(made[1].endpoint)
-            made.network.faults = lambda _crossing: Fault(FaultKind.DROP)
-            begun = running_virtual_loop().elapsed_seconds
+            cluster.ring.dead.add(cluster[1].endpoint)
+            cluster.network.faults = lambda _crossing: Fault(FaultKind.DROP)
+            started_at = running_virtual_loop().elapsed_seconds
             assert (await repair)[-1].state is RepairState.FAILED
-            assert running_virtual_loop().elapsed_seconds - begun < 60
+            assert running_virtual_loop().elapsed_seconds - started_at < 60
 
     run(scenario(), limit_seconds=10_000)
 
 
-async def test_what_is_said_to_find_differences_is_paid_for_on_both_sides() -> None:
+async def test_diff_traffic_is_throttled_on_both_sides() -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
     for store in stores:
-        store.apply(rows_named(20_000))
-    stores[1].apply(rows_named(1, version=2))
-    async with cluster(*stores) as made:
-        statistics = (await repaired(made[0], RepairOptions(strategy=Strategy.ROWS)))[-1].statistics
+        store.apply(make_rows(20_000))
+    stores[1].apply(make_rows(1, version=2))
+    async with memory_cluster(*stores) as cluster:
+        statistics = (await run_repair(cluster[0], RepairOptions(strategy=Strategy.ROWS)))[-1].statistics
         assert statistics.find_bytes > 100_000
-        for node in made.nodes:
-            paid = dict(node.service.metrics.snapshot())["antientropy_throttled_bytes_total"]
-            assert paid > 0.9 * statistics.find_bytes
+        for node in cluster.nodes:
+            throttled_bytes = dict(node.service.metrics.snapshot())["antientropy_throttled_bytes_total"]
+            assert throttled_bytes > 0.9 * statistics.find_bytes
 
 
-async def test_a_low_limit_at_one_side_does_not_cut_off_finding() -> None:
-    """Its answers are long, and nobody could be told that it is only the throttle that they would wait for."""
+async def test_low_limit_on_participant_does_not_time_out_diff() -> None:
+    """Locate responses are large, and the coordinator cannot distinguish a throttled peer from an unresponsive one."""
     stores = [MemoryRowStore(), MemoryRowStore()]
     for store in stores:
-        store.apply(rows_named(60_000))
-    stores[1].apply(rows_named(600, version=2))
+        store.apply(make_rows(60_000))
+    stores[1].apply(make_rows(600, version=2))
     config = RepairConfig(rpc_timeout_seconds=2.0)
-    async with cluster(*stores, config=config) as made:
-        made[1].service.throttle.set_limit(100_000)
-        last = (await repaired(made[0], RepairOptions(strategy=Strategy.ROWS)))[-1]
+    async with memory_cluster(*stores, config=config) as cluster:
+        cluster[1].service.throttle.set_limit(100_000)
+        last = (await run_repair(cluster[0], RepairOptions(strategy=Strategy.ROWS)))[-1]
         assert last.state is RepairState.COMPLETED, last.message
-        assert made.equal()
+        assert cluster.is_converged()

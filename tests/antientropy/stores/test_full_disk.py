@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from repair_cluster import cluster, collected, diverge, repaired, rows_named, until
+from repair_cluster import collect_updates, diverge, make_rows, memory_cluster, run_repair, wait_until
 
 from antientropy import MemoryRowStore, RepairConfig, RepairState, RepairUpdate, Row, StoreError, StoreFullError
 
@@ -55,33 +55,33 @@ async def refused_writes(node: int, first: int, count: int) -> list[str]:
     """Repair with a disk of a node that is full from its ``first`` write on, then with room; what had no room."""
     stores = [FullStore() for _ in range(3)]
     for store in stores:
-        store.apply(rows_named(300, version=10))
+        store.apply(make_rows(300, version=10))
     diverge([*stores], first, 100, keys=300)
     for number, store in enumerate(stores):
         store.apply([Row(b"only %d" % number, 20, b"x"), Row(b"dead %d" % number, 12, b"", deleted=True)])
-    async with cluster(*stores, config=CONFIG) as made:
+    async with memory_cluster(*stores, config=CONFIG) as made:
         # The repair after a complete one has the peers record that.
-        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
-        made.clock.ahead += 5
+        assert (await run_repair(made[0]))[-1].state is RepairState.COMPLETED
+        made.clock.offset_seconds += 5
         now = int(made.clock() - EPOCH_SECONDS) * 1_000
         for number, store in enumerate(stores):
             store.apply([Row(b"late %d" % number, now, b"x")])
-        made.clock.ahead += 5
+        made.clock.offset_seconds += 5
         begun = stores[node].writes + 1
         stores[node].full = range(begun + first, begun + first + count)
         updates: list[RepairUpdate] = []
         try:
             async with asyncio.timeout(20):
-                await collected(made[0].service.repair("kv"), updates)
+                await collect_updates(made[0].service.repair("kv"), updates)
         except StoreError as error:
             assert "no space left" in str(error)  # noqa: PT017 - only where the coordinator's own disk is full
         stores[node].full = range(0)
-        made.clock.ahead += 5
-        assert (await repaired(made[0]))[-1].state is RepairState.COMPLETED
+        made.clock.offset_seconds += 5
+        assert (await run_repair(made[0]))[-1].state is RepairState.COMPLETED
         live = [{key: row for key, row in one.rows().items() if not row.deleted} for one in made.nodes]
         assert live[0] == live[1] == live[2]
         assert len(live[0]) > 200
-        await until(lambda: made.held() == 0)
+        await wait_until(lambda: made.count_resources() == 0)
     return stores[node].refused
 
 
