@@ -27,7 +27,7 @@ SUSPICIONS_PER_MESSAGE_MAX: Final = 256
 ENDPOINTS_MAX: Final = 100_000
 #: The maximum number of unconfirmed endpoints that unsolicited messages may add. It exceeds the number of nodes that
 #: ever start together. Replies to this node's requests may add more, for example when it joins a large cluster.
-STRANGERS_MAX: Final = 1_024
+UNCONFIRMED_ENDPOINTS_MAX: Final = 1_024
 CLUSTER_NAME_BYTES_MAX: Final = 128
 #: The shortest gossip interval. A Python process cannot gossip faster.
 INTERVAL_MS_MIN: Final = 10

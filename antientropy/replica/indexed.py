@@ -56,7 +56,7 @@ class ReplicaSnapshot:
         index: A copy of the index that matches ``reader`` and covers at least ``token_range``. The snapshot takes
             ownership of it.
         token_range: The token range that the snapshot covers.
-        floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are hidden, as
+        purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden, as
             if they had been purged.
 
     Raises:
@@ -69,10 +69,10 @@ class ReplicaSnapshot:
         reader: RowReader,
         index: Index,
         token_range: TokenRange,
-        floors: NDArray[np.uint64] | None = None,
+        purge_watermarks: NDArray[np.uint64] | None = None,
     ) -> None:
         self.token_range: Final = token_range
-        self.floors: Final = zero_versions() if floors is None else floors
+        self.purge_watermarks: Final = zero_versions() if purge_watermarks is None else purge_watermarks
         self.index: Final = index
         self._store = store
         self._reader = reader
@@ -81,8 +81,10 @@ class ReplicaSnapshot:
         try:
             edge_rows = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
             index.trim(token_range, edge_rows)
-            for part in reader.tombstones(int(self.floors.max())):
-                expired_rows = part.take(find_expired(part, self.floors) & token_range.contains_each(part.tokens))
+            for part in reader.tombstones(int(self.purge_watermarks.max())):
+                expired_rows = part.take(
+                    find_expired(part, self.purge_watermarks) & token_range.contains_each(part.tokens)
+                )
                 index.apply_changes(Changes.from_removed(expired_rows))
         except BaseException:
             reader.close()
@@ -130,7 +132,7 @@ class ReplicaSnapshot:
             StoreCorruptError: The token, version or digest of a row is unreadable.
         """
         for part in self._iterate_locked(self._reader.digests(clip_ranges(ranges, self.token_range))):
-            live_rows = part.take(~find_expired(part, self.floors))
+            live_rows = part.take(~find_expired(part, self.purge_watermarks))
             if len(live_rows):
                 yield live_rows
 
@@ -147,10 +149,10 @@ class ReplicaSnapshot:
             StoreClosedError: The snapshot or the store has been closed.
             StoreCorruptError: A row is damaged and the store cannot quarantine it.
         """
-        floors = self.floors.tolist()
+        purge_watermarks = self.purge_watermarks.tolist()
         tokens_in_range = [token for token in tokens if self.token_range.contains(token)]
         for row in self._iterate_locked(read_intact_rows(self._store, self._reader, tokens_in_range)):
-            if not is_row_expired(row, floors):
+            if not is_row_expired(row, purge_watermarks):
                 yield row
 
     def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
@@ -321,7 +323,7 @@ def _read_chunk(
 
 
 #: The metadata key under which a replica persists its hash epoch.
-EPOCH_MARK: Final = "epoch"
+EPOCH_KEY: Final = "epoch"
 
 
 class Replica:
@@ -392,7 +394,7 @@ class Replica:
                 return
             epoch = self._configured_epoch
             if epoch is None:
-                epoch = int.from_bytes(self.store.read_metadata(EPOCH_MARK) or b"", "big")
+                epoch = int.from_bytes(self.store.read_metadata(EPOCH_KEY) or b"", "big")
             self.store.subscribe(self._record_changes)
             try:
                 self._build_index(epoch, self._configured_depth)
@@ -435,12 +437,12 @@ class Replica:
         """The number of hash tree levels below the root."""
         return self._ensure_open().depth
 
-    def root(self, token_range: TokenRange, floors: NDArray[np.uint64] | None = None) -> Root:
+    def root(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
         """Compute the root hash of a token range.
 
         Args:
             token_range: The token range to summarize.
-            floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
+            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
 
         Returns:
             A 16-byte digest of the rows in the range, and their number.
@@ -449,18 +451,20 @@ class Replica:
             StoreError: The store cannot be read, or the replica has been closed.
         """
         self._ensure_open()
-        if token_range.is_full and not (floors is not None and floors.any() and self.store.tombstone_count):
+        if token_range.is_full and not (
+            purge_watermarks is not None and purge_watermarks.any() and self.store.tombstone_count
+        ):
             with self._index_lock:
                 return self._flush_log().tree.root
-        with self.snapshot(token_range, floors) as snapshot:
+        with self.snapshot(token_range, purge_watermarks) as snapshot:
             return snapshot.root
 
-    def snapshot(self, token_range: TokenRange, floors: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
+    def snapshot(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
         """Take a consistent snapshot of the rows and the index of a token range.
 
         Args:
             token_range: The token range to include.
-            floors: The purge watermark of each bucket, as a uint64 array of shape (256,). Older tombstones are hidden.
+            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are hidden.
 
         Returns:
             The snapshot, which the caller must close.
@@ -480,7 +484,7 @@ class Replica:
             except BaseException:
                 reader.close()
                 raise
-        return ReplicaSnapshot(self.store, reader, index, token_range, floors)
+        return ReplicaSnapshot(self.store, reader, index, token_range, purge_watermarks)
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
         """Rebuild the index from all rows in the worker thread. The old index stays in use until then.
@@ -508,7 +512,7 @@ class Replica:
             epoch = previous_epoch if epoch is None else epoch
             self._build_index(epoch, self._configured_depth)
             if epoch != previous_epoch:
-                self.store.write_metadata(EPOCH_MARK, epoch.to_bytes(4, "big"))
+                self.store.write_metadata(EPOCH_KEY, epoch.to_bytes(4, "big"))
         except StoreError as error:
             logger.warning("failed to rebuild the index: %s", error)
             raise

@@ -87,7 +87,7 @@ class WatermarkStore:
             return True
 
     def raise_fence(
-        self, session: int, token_range: TokenRange, as_of: int, floors: NDArray[np.uint64] | None = None
+        self, session: int, token_range: TokenRange, as_of: int, purge_watermarks: NDArray[np.uint64] | None = None
     ) -> None:
         """Raise the write fence of a range and join a session. This must happen before the range's rows are read.
 
@@ -95,7 +95,7 @@ class WatermarkStore:
             session: The session ID.
             token_range: The token range of the session.
             as_of: The version up to which the session repairs the range. The fence is raised to this version.
-            floors: The peer's purge watermarks. The fence is also raised to these.
+            purge_watermarks: The peer's purge watermarks. The fence is also raised to these.
         """
         with self._lock:
             before = self.read()
@@ -103,7 +103,7 @@ class WatermarkStore:
             self._write(
                 tombstones.WRITE_FENCE_KEY,
                 before.fence,
-                fence if floors is None else tombstones.merge_versions(fence, floors),
+                fence if purge_watermarks is None else tombstones.merge_versions(fence, purge_watermarks),
             )
             self._ledger.record_participation(session, token_range, as_of)
 
@@ -112,33 +112,37 @@ class WatermarkStore:
         with self._lock:
             self._ledger.discard(session)
 
-    def confirm(self, session: int, held: Sequence[TokenRange], floors: NDArray[np.uint64] | None = None) -> None:
+    def confirm(
+        self, session: int, local_ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None = None
+    ) -> None:
         """Record a completed session as repaired, provided that this replica joined it since its last restart.
 
         Args:
             session: The session ID.
-            held: The token ranges that this node currently holds.
-            floors: The highest purge watermarks of all participants, or None to keep the local ones.
+            local_ranges: The token ranges that this node currently holds.
+            purge_watermarks: The highest purge watermarks of all participants, or None to keep the local ones.
         """
         with self._lock:
-            fully_repaired_buckets = self._ledger.covered_buckets(session, held)
-            versions = self._ledger.confirm(session, held)
+            fully_repaired_buckets = self._ledger.covered_buckets(session, local_ranges)
+            versions = self._ledger.confirm(session, local_ranges)
             if versions is None:
                 return
-            versions[self._find_buckets_with_unowned_rows(versions, held)] = 0
+            versions[self._find_buckets_with_unowned_rows(versions, local_ranges)] = 0
             before = self.read()
             # Adopt purge watermarks only for fully repaired buckets. Replicas of a bucket's other tokens may not have
             # been repaired, and must not be rejected as stale because of this session.
-            adopted_floors = (
-                before.purge_watermarks if floors is None else np.where(fully_repaired_buckets, floors, np.uint64(0))
+            adopted_watermarks = (
+                before.purge_watermarks
+                if purge_watermarks is None
+                else np.where(fully_repaired_buckets, purge_watermarks, np.uint64(0))
             )
-            after = before.with_confirmed_repair(versions, adopted_floors)
+            after = before.with_confirmed_repair(versions, adopted_watermarks)
             self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
             if not np.array_equal(before.purge_watermarks, after.purge_watermarks):
                 self._store.purge(after.purge_watermarks, 0)
 
     def _find_buckets_with_unowned_rows(
-        self, versions: NDArray[np.uint64], held: Sequence[TokenRange]
+        self, versions: NDArray[np.uint64], local_ranges: Sequence[TokenRange]
     ) -> NDArray[np.int64]:
         """Return the buckets set in ``versions`` that contain rows from ranges that this node no longer holds.
 
@@ -147,7 +151,7 @@ class WatermarkStore:
         buckets = np.flatnonzero(versions)
         gaps = [
             part
-            for gap in subtract(TokenRange.full(), sorted(held, key=lambda part: part.first))
+            for gap in subtract(TokenRange.full(), sorted(local_ranges, key=lambda part: part.first))
             for part in ranges_for_nodes(BUCKET_BITS, buckets, gap)
         ]
         if not gaps:
@@ -168,47 +172,51 @@ class WatermarkStore:
 
 
 def check_not_stale(
-    marks: WatermarkStore, snapshot: ReplicaSnapshot, floors: NDArray[np.uint64], local: str, config: RepairConfig
+    watermark_store: WatermarkStore,
+    snapshot: ReplicaSnapshot,
+    purge_watermarks: NDArray[np.uint64],
+    local: str,
+    config: RepairConfig,
 ) -> None:
     """Check that this replica cannot resurrect rows whose tombstones were purged on other replicas.
 
     Args:
-        marks: The watermarks of this replica.
+        watermark_store: The watermarks of this replica.
         snapshot: This replica's snapshot of the range that is being repaired.
-        floors: The highest purge watermarks of all participants.
+        purge_watermarks: The highest purge watermarks of all participants.
         local: This node's endpoint, for the error message.
         config: The repair configuration, which is used to format versions as times.
 
     Raises:
         StaleReplicaError: This replica is stale and may hold such rows.
     """
-    repaired = marks.read().repaired
+    repaired = watermark_store.read().repaired
     level = snapshot.tree.levels[min(BUCKET_LEVEL, snapshot.tree.depth)]
     is_empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
-    unclean = tombstones.find_stale_buckets(repaired, is_empty, floors) & tombstones.overlapping_buckets(
-        snapshot.token_range
-    )
-    if unclean.any():
+    stale_buckets = tombstones.find_stale_buckets(
+        repaired, is_empty, purge_watermarks
+    ) & tombstones.overlapping_buckets(snapshot.token_range)
+    if stale_buckets.any():
         raise StaleReplicaError(
             tombstones.describe_stale_replica(
-                local, unclean, repaired, floors, make_version_formatter(config.version_time)
+                local, stale_buckets, repaired, purge_watermarks, make_version_formatter(config.version_time)
             )
         )
 
 
-def initialize_watermarks(marks: WatermarkStore, config: RepairConfig, now: float) -> None:
+def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig, now: float) -> None:
     """Set the initial watermarks of a new store, if versions are timestamps.
 
     Call this before the first row is written. A store that has rows but no watermarks counts as never repaired.
 
     Args:
-        marks: The watermarks of the store.
+        watermark_store: The watermarks of the store.
         config: The configuration of the repair service that uses the store.
         now: The current time in seconds since the epoch.
     """
     if config.version_at is None:
         return
-    marks.initialize(compute_repair_version(config, now), config.version_at(now + CLOCK_AHEAD_SECONDS_MAX))
+    watermark_store.initialize(compute_repair_version(config, now), config.version_at(now + CLOCK_AHEAD_SECONDS_MAX))
 
 
 def compute_repair_version(config: RepairConfig, started_at: float) -> int:

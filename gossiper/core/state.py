@@ -82,7 +82,7 @@ from gossiper.core.messages import (
 from gossiper.core.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
 from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
 from gossiper.core.versions import Now, next_tick
-from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX
+from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 
 #: The number of silent intervals after which an endpoint is forgotten if it has no STATUS, or if it is joining or
 #: unconfirmed, and the number of intervals that it then spends in quarantine. Cassandra uses 30 s, 300 s and 60 s.
@@ -249,7 +249,7 @@ class ClusterState:
         """
         table = self.table
         unconfirmed = table.in_use & ~table.is_confirmed
-        if not solicited and np.count_nonzero(unconfirmed) >= STRANGERS_MAX:
+        if not solicited and np.count_nonzero(unconfirmed) >= UNCONFIRMED_ENDPOINTS_MAX:
             # Evict unconfirmed endpoints that do not reply, to make room for nodes that want to join.
             for slot in (
                 (unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status).nonzero()[0].tolist()
@@ -259,7 +259,7 @@ class ClusterState:
         self._new_endpoints_allowed = ENDPOINTS_MAX - len(table)
         if not solicited:
             self._new_endpoints_allowed = min(
-                self._new_endpoints_allowed, STRANGERS_MAX - int(np.count_nonzero(unconfirmed))
+                self._new_endpoints_allowed, UNCONFIRMED_ENDPOINTS_MAX - int(np.count_nonzero(unconfirmed))
             )
         return sum(self._apply_one(state, sender) for state in sorted(states, key=_apply_sort_key))
 

@@ -20,7 +20,26 @@ FIRST_PORT: Final = 7000
 
 
 class MemoryTransport:
-    """A :class:`~gossiper.transport.base.Transport` over a ``MemoryNetwork``. It can be started only once."""
+    """A gossip transport over a ``MemoryNetwork``. It can be started only once.
+
+    ``MemoryCluster`` creates one for each member. Create one yourself to attach a member that you configure directly.
+
+    Args:
+        network: The network that connects the members.
+        endpoint: The ``host:port`` to listen on. Port 0 picks the first free port from 7000 upward.
+        metrics: The metrics that count messages and bytes. If None, the transport creates its own.
+
+    Example:
+        >>> from gossiper import AsyncGossiper, GossipConfig
+        >>> from gossiper.testing import MemoryNetwork, MemoryTransport, run
+        >>> async def main():
+        ...     config = GossipConfig(cluster_name="shop", listen="127.0.0.1:7000")
+        ...     transport = MemoryTransport(MemoryNetwork(), config.listen)
+        ...     async with AsyncGossiper(config, transport=transport) as member:
+        ...         print(member.endpoint)
+        >>> run(main())
+        127.0.0.1:7000
+    """
 
     def __init__(self, network: MemoryNetwork, endpoint: str, *, metrics: GossipMetrics | None = None) -> None:
         self._network = network
@@ -30,7 +49,17 @@ class MemoryTransport:
         self._running = False
 
     async def start(self, handler: Handler) -> str:
-        """Start serving, and return the endpoint. Port 0 picks the first free port from 7000 upward."""
+        """Start serving requests.
+
+        Args:
+            handler: The function that handles each incoming request.
+
+        Returns:
+            The endpoint that was bound, with its actual port.
+
+        Raises:
+            LocalStateError: If the transport was started before, or the endpoint is in use.
+        """
         if self._started:
             raise LocalStateError("this transport has already been started; create a new one")
         host, port = parse_endpoint(self._endpoint)
@@ -45,7 +74,19 @@ class MemoryTransport:
         return endpoint
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
-        """Send ``request`` to ``peer`` and return the reply."""
+        """Send a request and wait for its reply.
+
+        Args:
+            peer: The ``host:port`` of the receiver.
+            request: The message to send.
+            timeout_seconds: The deadline of the call, in seconds.
+
+        Returns:
+            The peer's reply.
+
+        Raises:
+            TransportError: If the request fails, times out or is rejected.
+        """
 
         async def transmit(kind: str, data: bytes) -> bytes:
             if not self._running:
@@ -65,10 +106,18 @@ class MemoryTransport:
         return await self._coder.send(peer, request, transmit)
 
     async def disconnect(self, peer: str) -> None:
-        """Do nothing, because the in-memory network has no connections."""
+        """Do nothing, because the in-memory network has no connections.
+
+        Args:
+            peer: The ``host:port`` of the peer.
+        """
 
     async def stop(self, grace_seconds: float) -> None:  # noqa: ARG002 - required by the Transport protocol
-        """Stop serving, and reset calls in progress immediately instead of waiting for them."""
+        """Stop serving.
+
+        Args:
+            grace_seconds: Ignored, because calls in progress are reset immediately.
+        """
         if self._running:
             self._running = False
             self._network.kill(self._endpoint)

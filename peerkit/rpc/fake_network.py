@@ -114,7 +114,7 @@ class MemoryNetwork:
         self._servers: dict[str, dict[str, _Server]] = {}
         self._cut_links: set[Link] = set()
         self._delays: dict[Link, float] = {}
-        self._held: dict[str, list[Callable[[], None]]] = {}
+        self._deferred_actions: dict[str, list[Callable[[], None]]] = {}
         """The pending sends and deliveries of each hung endpoint, which run when it resumes."""
         self._calls: dict[Callable[[Exception], None], Link] = {}
         """The link of each call in progress, keyed by the function that fails the call."""
@@ -169,7 +169,7 @@ class MemoryNetwork:
         Args:
             endpoint: The endpoint to suspend.
         """
-        self._held.setdefault(endpoint, [])
+        self._deferred_actions.setdefault(endpoint, [])
 
     def resume(self, endpoint: str) -> None:
         """Undo :meth:`hang`, and release the messages that were held.
@@ -177,7 +177,7 @@ class MemoryNetwork:
         Args:
             endpoint: The endpoint to resume.
         """
-        for action in self._held.pop(endpoint, ()):
+        for action in self._deferred_actions.pop(endpoint, ()):
             action()
 
     # -- servers -----------------------------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class MemoryNetwork:
                 response at all, until a service is registered there again.
         """
         self._servers.pop(endpoint, None)
-        self._held.pop(endpoint, None)
+        self._deferred_actions.pop(endpoint, None)
         (self._powered_off.add if host else self._powered_off.discard)(endpoint)
         for fail, (source, target) in list(self._calls.items()):
             if source == endpoint or (target == endpoint and not host):
@@ -262,8 +262,8 @@ class MemoryNetwork:
 
     def _transmit(self, crossing: Crossing, deliver: Callable[[], None], *, may_repeat: bool = False) -> None:
         """Send a message through the configured faults, and call ``deliver`` if and when it arrives."""
-        if (held := self._held.get(crossing.origin)) is not None:
-            held.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat))
+        if (deferred_actions := self._deferred_actions.get(crossing.origin)) is not None:
+            deferred_actions.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat))
             return
         link = crossing.origin, crossing.destination
         self.messages[link] += 1
@@ -293,8 +293,8 @@ class MemoryNetwork:
             self._deliver(crossing.destination, deliver)
 
     def _deliver(self, destination: str, deliver: Callable[[], None]) -> None:
-        if (held := self._held.get(destination)) is not None:
-            held.append(partial(self._deliver, destination, deliver))
+        if (deferred_actions := self._deferred_actions.get(destination)) is not None:
+            deferred_actions.append(partial(self._deliver, destination, deliver))
         else:
             deliver()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -284,3 +285,13 @@ def test_row_at_the_watermark_is_not_below_it() -> None:
 
 def test_bucket_is_not_repaired_while_its_last_token_is_missing() -> None:
     assert tombstones.bucket_versions([(TokenRange(0, FULL.last - 1), 100)], [FULL])[-2:].tolist() == [100, 0]
+
+
+def test_confirmation_closes_the_snapshot_that_it_reads(
+    store: MemoryRowStore, watermarks: WatermarkStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader = Mock(wraps=store.read())
+    monkeypatch.setattr(store, "read", lambda: reader)
+    watermarks.raise_fence(1, FULL, 100)
+    watermarks.confirm(1, [TokenRange(1, FULL.last)])
+    reader.close.assert_called_once()

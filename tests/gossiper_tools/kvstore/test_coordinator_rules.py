@@ -202,3 +202,15 @@ def test_local_scan_reads_only_the_local_replica_and_hides_tombstones(rows_max: 
         assert [replica.calls for replica in (local, *peers)] == [[("scan", page_rows)], [], []]
 
     run(scenario())
+
+
+def test_local_scan_continues_after_each_page() -> None:
+    async def scenario() -> None:
+        coordinator, (local, *_) = make_cluster()
+        rows = {Row(b"key%d" % number, 1, b"value") for number in range(PAGE_ROWS_MAX + 1)}
+        local.store.apply(rows)
+        scan = coordinator.scan(consistency=Consistency.LOCAL)
+        assert {*await anext(scan), *await anext(scan)} == rows
+        assert await anext(scan, None) is None
+
+    run(scenario())
