@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
-from pages import ROOT, page
+from pages import ROOT, read_page
 
-TEXT = page("CONTRIBUTING.md")
+TEXT = read_page("CONTRIBUTING.md")
 
 
 def test_paths_exist() -> None:

@@ -1,4 +1,4 @@
-"""The examples do what they say: each runs as its users run it, with real processes, and one of them is killed."""
+"""End-to-end tests that run the programs in examples/ as real processes, and kill some of them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Eventually = Callable[..., None]
 
 
 class Program:
-    """A command in the directory of the examples, with all processes that it starts."""
+    """A Python command that runs in the examples directory, in its own process group."""
 
     def __init__(self, log: Path, *command: str, **environment: str) -> None:
         self._log = log
@@ -42,7 +42,7 @@ class Program:
     def log(self) -> str:
         return self._log.read_text()
 
-    def end(self) -> None:
+    def kill(self) -> None:
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
@@ -50,104 +50,111 @@ class Program:
 
 
 class Programs:
-    """The programs of one test. Their members form one cluster, which gossips ten times a second."""
+    """The programs of one test. Their nodes form one cluster, with a gossip interval of 0.1 seconds."""
 
-    def __init__(self, directory: Path, ends: ExitStack) -> None:
+    def __init__(self, directory: Path, exit_stack: ExitStack) -> None:
         self._directory = directory
-        self._ends = ends
+        self._exit_stack = exit_stack
         port = self.port()
         ports = f"127.0.0.1:{port}-{port + 19}"
         self.environment = {
             "GOSSIPER_LISTEN": ports,
             "GOSSIPER_SEEDS": ports,
-            "GOSSIPER_SHADOW_TIMEOUT_SECONDS": "3600",  # nobody waits for the ports at which nobody listens
+            "GOSSIPER_SHADOW_TIMEOUT_SECONDS": "3600",  # Startup must not wait for the unused seed ports.
             "GOSSIPER_INTERVAL_SECONDS": "0.1",
-            "HOME": str(directory),  # gunicorn keeps a socket there
+            "HOME": str(directory),  # gunicorn creates a socket in the home directory.
         }
 
     def port(self) -> int:
-        port: int = self._ends.enter_context(reserve_port()).getsockname()[1]
+        port: int = self._exit_stack.enter_context(reserve_port()).getsockname()[1]
         return port
 
     def start(self, name: str, *command: str, **environment: str) -> Program:
         program = Program(self._directory / name, *command, **self.environment, **environment)
-        self._ends.callback(program.end)
+        self._exit_stack.callback(program.kill)
         return program
 
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
-    with ExitStack() as ends:
-        yield Programs(tmp_path, ends)
+    with ExitStack() as exit_stack:
+        yield Programs(tmp_path, exit_stack)
 
 
-#: Each request has a connection of its own, so that any worker may take it.
+#: An HTTP client that opens a new connection for each request, so that any worker can accept it.
 CLIENT = httpx.Client(timeout=5, headers={"connection": "close"})
 
 
-def ask(method: str, url: str, **options: Any) -> Any:
-    """The answer; None when there is none, or it is an error."""
+def request_json(method: str, url: str, **options: Any) -> Any:
+    """Send a request and return its JSON response, or None if the request failed."""
     with suppress(httpx.TransportError):
-        answer = CLIENT.request(method, url, **options)
-        if answer.is_success:
-            return answer.json()
+        response = CLIENT.request(method, url, **options)
+        if response.is_success:
+            return response.json()
     return None
 
 
-def test_fastapi_workers_keep_the_counters_of_their_keys(programs: Programs, eventually: Eventually) -> None:
+def test_fastapi_workers_partition_the_counters_by_key(programs: Programs, eventually: Eventually) -> None:
     port = programs.port()
     server = programs.start("uvicorn", "-m", "uvicorn", "fastapi_workers:app", "--workers", "2", "--port", str(port))
 
     def count(keys: str) -> dict[str, Any]:
-        return {key: ask("POST", f"http://127.0.0.1:{port}/counters/{key}") for key in keys}
+        return {key: request_json("POST", f"http://127.0.0.1:{port}/counters/{key}") for key in keys}
 
-    def all_answer() -> bool:
-        answers = count("abcdefgh").values()
-        return all(answers) and len({answer["worker"] for answer in answers}) == 2
+    def are_both_workers_responding() -> bool:
+        responses = count("abcdefgh").values()
+        return all(responses) and len({response["worker"] for response in responses}) == 2
 
-    eventually(all_answer, "two workers share the keys")
-    # Whoever is asked: there is one counter for each key.
+    eventually(are_both_workers_responding, "two workers share the keys")
+    # Each key has a single counter, regardless of which worker receives the request.
     before = [count("stuvwxyz") for _ in range(3)][-1]
-    assert {answer["count"] for answer in before.values()} == {3}
+    assert {response["count"] for response in before.values()} == {3}
 
-    killed = re.findall(r"Started server process \[(\d+)\]", server.log)[0]
-    os.kill(int(killed), signal.SIGKILL)
-    eventually(lambda: server.log.count("Started server process") >= 3 and all_answer(), "another worker has its place")
+    killed_pid = re.findall(r"Started server process \[(\d+)\]", server.log)[0]
+    os.kill(int(killed_pid), signal.SIGKILL)
+    eventually(
+        lambda: server.log.count("Started server process") >= 3 and are_both_workers_responding(),
+        "the worker is replaced",
+    )
     after = count("stuvwxyz")
-    kept = {after[name]["worker"] for name in after if after[name]["count"] == 4}
-    lost = {after[name]["worker"] for name in after if after[name]["count"] < 4}
-    assert len(kept) == len(lost) == 1, "only the keys of the killed worker begin again"
-    assert {name: answer["worker"] for name, answer in after.items()} == {
-        name: answer["worker"] for name, answer in before.items()
+    surviving_workers = {after[name]["worker"] for name in after if after[name]["count"] == 4}
+    restarted_workers = {after[name]["worker"] for name in after if after[name]["count"] < 4}
+    assert len(surviving_workers) == len(restarted_workers) == 1, "only the counters of the killed worker are reset"
+    assert {name: response["worker"] for name, response in after.items()} == {
+        name: response["worker"] for name, response in before.items()
     }
 
 
-def test_flask_workers_forget_together(programs: Programs, eventually: Eventually, tmp_path: Path) -> None:
+def test_flask_workers_invalidate_each_others_caches(
+    programs: Programs, eventually: Eventually, tmp_path: Path
+) -> None:
     port = programs.port()
     options = ("--preload", "--workers", "2", "--threads", "2", "--bind", f"127.0.0.1:{port}")
     server = programs.start("gunicorn", "-m", "gunicorn", *options, "flask_cache:app", PRICES=str(tmp_path / "db"))
     url = f"http://127.0.0.1:{port}"
 
-    def both_say(price: str) -> bool:
-        answers = [ask("GET", f"{url}/prices/tea") for _ in range(8)]
-        return all(answers) and {(a["price"], a["worker"]) for a in answers} == {
-            (price, worker) for worker in workers()
+    def is_price_on_both_workers(price: str) -> bool:
+        responses = [request_json("GET", f"{url}/prices/tea") for _ in range(8)]
+        return all(responses) and {(a["price"], a["worker"]) for a in responses} == {
+            (price, worker) for worker in list_live_workers()
         }
 
-    def workers() -> list[str]:
-        return [endpoint for endpoint, alive in (ask("GET", f"{url}/members") or {}).items() if alive]
+    def list_live_workers() -> list[str]:
+        return [endpoint for endpoint, alive in (request_json("GET", f"{url}/members") or {}).items() if alive]
 
-    eventually(lambda: len(workers()) == 2, "the workers see each other")
-    ask("PUT", f"{url}/prices/tea", content="3")
-    eventually(lambda: both_say("3"), "both have it")
-    ask("PUT", f"{url}/prices/tea", content="4")
-    eventually(lambda: both_say("4"), "both have forgotten the old price", 30)
+    eventually(lambda: len(list_live_workers()) == 2, "the workers have discovered each other")
+    request_json("PUT", f"{url}/prices/tea", content="3")
+    eventually(lambda: is_price_on_both_workers("3"), "both workers return the price")
+    request_json("PUT", f"{url}/prices/tea", content="4")
+    eventually(lambda: is_price_on_both_workers("4"), "both workers have invalidated the old price", 30)
 
     os.kill(int(re.findall(r"Booting worker with pid: (\d+)", server.log)[0]), signal.SIGKILL)
-    eventually(lambda: server.log.count("Booting worker") == 3 and both_say("4"), "another worker has its place")
+    eventually(
+        lambda: server.log.count("Booting worker") == 3 and is_price_on_both_workers("4"), "the worker is replaced"
+    )
 
 
-def test_a_fleet_has_one_scheduler(programs: Programs, eventually: Eventually, tmp_path: Path) -> None:
+def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: Eventually, tmp_path: Path) -> None:
     jobs = str(tmp_path / "jobs.db")
     ports = programs.environment["GOSSIPER_SEEDS"]
     first = ports.partition("-")[0]
@@ -158,40 +165,47 @@ def test_a_fleet_has_one_scheduler(programs: Programs, eventually: Eventually, t
         worker.process.kill()
         fleet.remove(worker)
 
-    def goes_on() -> None:
-        done = [len(worker.log) for worker in fleet]
-        eventually(lambda: all(len(worker.log) > before for worker, before in zip(fleet, done, strict=True)), "jobs")
+    def wait_for_progress() -> None:
+        log_sizes = [len(worker.log) for worker in fleet]
+        eventually(
+            lambda: all(len(worker.log) > before for worker, before in zip(fleet, log_sizes, strict=True)),
+            "every worker has run a job",
+        )
 
-    goes_on()
+    wait_for_progress()
     with Gossiper(GossipConfig.local(cluster_name="jobs", seeds=(ports,))) as g:
         eventually(lambda: g.leader("worker"), "the leader is known")
         leader = g.leader("worker")
         assert leader is not None
         for endpoint in {leader.endpoint, first}:
             kill(endpoint)
-        goes_on()
-        eventually(lambda: (g.leader("worker") or leader).endpoint != leader.endpoint, "another one plans")
+        wait_for_progress()
+        eventually(lambda: (g.leader("worker") or leader).endpoint != leader.endpoint, "there is a new leader")
 
-        # Who starts now takes the address of the first one, and finds the others through their ports.
+        # A new worker reuses the first worker's address, and discovers the others through the seed port range.
         fleet.append(programs.start("worker3", "worker_fleet.py", jobs))
-        goes_on()
-        eventually(lambda: g.is_alive(first), "it and the others have met")
+        wait_for_progress()
+        eventually(lambda: g.is_alive(first), "the new worker has joined")
         for worker in fleet:
             worker.process.terminate()
         assert {worker.process.wait(30) for worker in fleet} == {0}
-        eventually(lambda: g.leader("worker") is None, "they have said goodbye")
+        eventually(lambda: g.leader("worker") is None, "all workers have announced their shutdown")
 
 
-def test_multiprocessing_as_documented(programs: Programs, eventually: Eventually, tmp_path: Path) -> None:
+def test_documented_multiprocessing_example_forms_a_cluster(
+    programs: Programs, eventually: Eventually, tmp_path: Path
+) -> None:
     text = (EXAMPLES.parent / "docs/in-a-web-service.md").read_text()
     (block,) = (block for block in re.findall(r"(?s)```python\n(.*?)```", text) if "import multiprocessing" in block)
     (tmp_path / "fleet.py").write_text(block.replace("GossipConfig(", "GossipConfig.from_env("))
     parent = programs.start("fleet", "-m", "fleet")
     pairs = 3 * 2
-    eventually(lambda: len(set(re.findall(r".* sees .*", parent.log))) == pairs, "all see all")
+    eventually(
+        lambda: len(set(re.findall(r".* sees .*", parent.log))) == pairs, "all processes have discovered each other"
+    )
 
 
-HANGING = """
+HANGING_SERVER_SOURCE = """
 import time
 from pathlib import Path
 import inference_server
@@ -213,11 +227,11 @@ inference_server.SLOW_SECONDS = 0.5
 """
 
 
-def test_the_router_leaves_out_who_hangs_drains_or_has_ended(
+def test_router_skips_hung_draining_and_dead_servers(
     programs: Programs, eventually: Eventually, tmp_path: Path
 ) -> None:
-    hangs = tmp_path / "hangs"
-    (tmp_path / "hanging.py").write_text(HANGING.format(path=str(hangs)))
+    hang_flag = tmp_path / "hangs"
+    (tmp_path / "hanging.py").write_text(HANGING_SERVER_SOURCE.format(path=str(hang_flag)))
     ports = [programs.port(), programs.port()]
     servers = [
         programs.start(
@@ -230,30 +244,32 @@ def test_the_router_leaves_out_who_hangs_drains_or_has_ended(
     port = programs.port()
     programs.start("router", "-m", "uvicorn", "inference_router:app", "--port", str(port))
 
-    def states() -> list[str]:
-        return sorted((ask("GET", f"http://127.0.0.1:{port}/servers") or {}).values())
+    def get_server_states() -> list[str]:
+        return sorted((request_json("GET", f"http://127.0.0.1:{port}/servers") or {}).values())
 
-    def used() -> set[str]:
-        """Who answers in ten conversations."""
+    def find_used_servers() -> set[str]:
+        """Return the servers that handle ten conversations, including "nobody" if a request failed."""
         url = f"http://127.0.0.1:{port}/llama"
-        answers = [ask("POST", f"{url}/{conversation}", json="Hi") for conversation in range(10)]
-        return {answer["server"] if answer else "nobody" for answer in answers}
+        responses = [request_json("POST", f"{url}/{conversation}", json="Hi") for conversation in range(10)]
+        return {response["server"] if response else "nobody" for response in responses}
 
-    eventually(lambda: len(used() - {"nobody"}) == 2, "both servers are used")
-    for what, reason in (("model", "the model is hung"), ("loop", "its event loop has been blocked")):
-        hangs.touch()
+    eventually(lambda: len(find_used_servers() - {"nobody"}) == 2, "both servers are used")
+    for component, reason in (("model", "the model is hung"), ("loop", "its event loop has been blocked")):
+        hang_flag.touch()
         with suppress(httpx.ReadTimeout):
-            CLIENT.post(f"http://127.0.0.1:{ports[0]}/generate", json=f"hang the {what}", timeout=0.5)
-        eventually(lambda reason=reason: any(reason in state for state in states()), "the hanging one is seen")
-        (other,) = used()
+            CLIENT.post(f"http://127.0.0.1:{ports[0]}/generate", json=f"hang the {component}", timeout=0.5)
+        eventually(
+            lambda reason=reason: any(reason in state for state in get_server_states()), "the hung server is detected"
+        )
+        (other,) = find_used_servers()
         assert other != "nobody"
-        hangs.unlink()
-        eventually(lambda: states() == ["serving", "serving"], "it works again")
+        hang_flag.unlink()
+        eventually(lambda: get_server_states() == ["serving", "serving"], "the hung server has recovered")
 
     CLIENT.post(f"http://127.0.0.1:{ports[1]}/drain")
-    eventually(lambda: states() == ["draining", "serving"], "the other one drains")
-    (first,) = used()
+    eventually(lambda: get_server_states() == ["draining", "serving"], "the second server is draining")
+    (first,) = find_used_servers()
     assert first not in {other, "nobody"}
     servers[0].process.kill()
-    eventually(lambda: states() == ["draining", "down"], "the death is seen")
-    assert used() == {"nobody"}
+    eventually(lambda: get_server_states() == ["draining", "down"], "the killed server is marked down")
+    assert find_used_servers() == {"nobody"}

@@ -1,4 +1,4 @@
-"""The examples of docs/repair.md run."""
+"""Tests that run the examples in docs/repair.md."""
 
 from __future__ import annotations
 
@@ -29,39 +29,41 @@ TEXT = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
 
 
-def example(with_text: str) -> str:
-    """The example that has this text."""
+def find_example(with_text: str) -> str:
+    """Return the first example that contains ``with_text``."""
     return next(text for text in EXAMPLES if with_text in text)
 
 
-def test_a_store_of_ones_own_is_tested(tmp_path: Path) -> None:
-    names: dict[str, object] = {}
-    exec(example("StoreContract"), names)
-    contract = names["TestMyStore"]
+def test_store_contract_example_runs(tmp_path: Path) -> None:
+    namespace: dict[str, object] = {}
+    exec(find_example("StoreContract"), namespace)
+    contract = namespace["TestMyStore"]
     assert isinstance(contract, type)
     assert issubclass(contract, StoreContract)
-    made = contract()
-    with made.temporary_store(tmp_path) as store:
-        made.test_rows_below_the_write_fence_are_rejected(store)
-    made.test_the_winning_row_is_kept_in_any_order()
+    suite = contract()
+    with suite.temporary_store(tmp_path) as store:
+        suite.test_rows_below_the_write_fence_are_rejected(store)
+    suite.test_the_winning_row_is_kept_in_any_order()
     with pytest.raises(pytest.skip.Exception):
-        made.test_rows_and_metadata_survive_reopening(tmp_path)
+        suite.test_rows_and_metadata_survive_reopening(tmp_path)
     tests = [name for name in dir(StoreContract) if name.startswith("test_")]
     assert f"The contract has {len(tests)} tests" in TEXT
 
 
-async def test_stores_of_two_machines_become_equal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_fixed_membership_example_synchronizes_two_stores(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     paths = [tmp_path / "one", tmp_path / "other"]
     for number, path in enumerate(paths):
         with LmdbRowStore(path) as store:
             store.apply([Row(b"order %d" % number, 1, b"paid")])
-    names: dict[str, object] = {"__name__": "replica"}
-    exec(example("FixedMembership("), names)
-    main = cast("Callable[..., Coroutine[None, None, None]]", names["main"])
+    namespace: dict[str, object] = {"__name__": "replica"}
+    exec(find_example("FixedMembership("), namespace)
+    main = cast("Callable[..., Coroutine[None, None, None]]", namespace["main"])
     with socket.socket() as one, socket.socket() as other:
         one.bind(("127.0.0.1", 0))
         other.bind(("127.0.0.1", 0))
-        addresses = [f"127.0.0.1:{taken.getsockname()[1]}" for taken in (one, other)]
+        addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in (one, other)]
     # A process can open an LMDB directory only once, so the test reads through the stores that the example opens.
     stores: list[LmdbRowStore] = []
 
@@ -69,62 +71,64 @@ async def test_stores_of_two_machines_become_equal(tmp_path: Path, capsys: pytes
         stores.append(LmdbRowStore(path))
         return stores[-1]
 
-    names["LmdbRowStore"] = open_store
-    running = [asyncio.create_task(main(str(path), *addresses[:: 1 - 2 * at])) for at, path in enumerate(paths)]
+    namespace["LmdbRowStore"] = open_store
+    tasks = [asyncio.create_task(main(str(path), *addresses[:: 1 - 2 * index])) for index, path in enumerate(paths)]
 
-    def equal() -> bool:
+    def are_stores_equal() -> bool:
         return [sorted(row.key for row in store.scan()) for store in stores] == [[b"order 0", b"order 1"]] * 2
 
     async with asyncio.timeout(40):
-        while not equal():
-            assert not any(task.done() for task in running), running
+        while not are_stores_equal():
+            assert not any(task.done() for task in tasks), tasks
             await asyncio.sleep(0.05)
-    for task in running:
+    for task in tasks:
         task.cancel()
-    await asyncio.gather(*running, return_exceptions=True)
+    await asyncio.gather(*tasks, return_exceptions=True)
     assert "Starting repair of keyspace" in capsys.readouterr().out
 
 
-def test_rows_are_written_read_and_removed(tmp_path: Path) -> None:
-    names: dict[str, Any] = {}
-    exec(example("def put("), names)
+def test_row_example_writes_reads_and_deletes(tmp_path: Path) -> None:
+    namespace: dict[str, Any] = {}
+    exec(find_example("def put("), namespace)
     with LmdbRowStore(tmp_path) as store:
-        assert names["get"](store, b"key") is None
-        names["put"](store, b"key", b"value")
-        assert names["get"](store, b"key") == b"value"
+        assert namespace["get"](store, b"key") is None
+        namespace["put"](store, b"key", b"value")
+        assert namespace["get"](store, b"key") == b"value"
         store.apply([Row(b"key", 5, b"older")])
-        assert names["get"](store, b"key") == b"value"
-        names["remove"](store, b"key")
-        assert names["get"](store, b"key") is None
-    assert names["config"].version_time(names["config"].version_at(5.0)) == 5.0
+        assert namespace["get"](store, b"key") == b"value"
+        namespace["remove"](store, b"key")
+        assert namespace["get"](store, b"key") is None
+    assert namespace["config"].version_time(namespace["config"].version_at(5.0)) == 5.0
 
 
-async def test_a_replica_that_is_away_is_no_exception_but_an_outcome(capsys: pytest.CaptureFixture[str]) -> None:
-    names: dict[str, Any] = {}
-    exec(example("raise RuntimeError(last.message)"), names)
-    administer = example("RepairAdmin(")
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        port = str(taken.getsockname()[1])
-    exec(administer.replace("7199", port), names)
+async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
+    namespace: dict[str, Any] = {}
+    exec(find_example("raise RuntimeError(last.message)"), namespace)
+    administer = find_example("RepairAdmin(")
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        port = str(listener.getsockname()[1])
+    exec(administer.replace("7199", port), namespace)
     config = RepairConfig()
-    alone = RepairService({"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", []), config)
-    left = RepairService({"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", ["127.0.0.1:1"]), config)
-    async with alone, left:
-        await names["repair"](alone)
+    single_replica = RepairService({"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", []), config)
+    with_unreachable_peer = RepairService(
+        {"orders": MemoryRowStore()}, FixedMembership("127.0.0.1:7100", ["127.0.0.1:1"]), config
+    )
+    async with single_replica, with_unreachable_peer:
+        await namespace["repair"](single_replica)
         with pytest.raises(RuntimeError, match="no replica"):
-            await names["repair"](left)
-        server = await names["administer"](alone)
+            await namespace["repair"](with_unreachable_peer)
+        server = await namespace["administer"](single_replica)
         status = await asyncio.to_thread(nodetool, ["-p", port, "repair"])
         await server.stop(None)
     assert status == 0
     assert "Replication factor is 1" in capsys.readouterr().out
 
 
-async def test_members_that_gossip_finds_are_repaired() -> None:
-    names: dict[str, object] = {}
-    exec(example("AsyncGossiper("), names)
-    replica = cast("Callable[..., tuple[AsyncGossiper, RepairService]]", names["replica"])
+async def test_gossip_example_repairs_discovered_members() -> None:
+    namespace: dict[str, object] = {}
+    exec(find_example("AsyncGossiper("), namespace)
+    replica = cast("Callable[..., tuple[AsyncGossiper, RepairService]]", namespace["replica"])
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[0].apply([Row(b"key", 1, b"value")])
     async with AsyncExitStack() as stack:

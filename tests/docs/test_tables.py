@@ -1,4 +1,4 @@
-"""The commands of docs/tables.md work in their order, its program runs, and its picture shows what they show."""
+"""Tests that run the commands and the program in docs/tables.md, and compare the output with its screenshot."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from scripts.picture import DOCS, run
 
 
 @pytest.mark.process
-def test_a_reader_repairs_a_row(
+def test_tutorial_repairs_the_table(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = tmp_path / "antientropy"  # the same, but without the pause for replicas that lag
+    command = tmp_path / "antientropy"  # A wrapper that skips the wait for lagging replicas.
     command.write_text(f'#!/bin/sh\nverb=$1\nshift\nexec {sys.executable} -m antientropy $verb --lag 0 "$@"\n')
     command.chmod(0o755)
     monkeypatch.setenv("PYTHONPATH", str(DOCS.parent))
-    shown = [output for line, output in run(tmp_path) if line.startswith("antientropy")]
-    assert "orders: 3 rows in A, 2 in B; 1 changed, 1 only in A" in shown[0]
-    assert "nothing was changed; with --apply: 1 inserted, 1 updated" in shown[1]
-    assert shown[2:] == ["orders: equal now: 1 inserted, 1 updated, 0 deleted\n", "orders: 3 rows, equal\n"]
+    outputs = [output for line, output in run(tmp_path) if line.startswith("antientropy")]
+    assert "orders: 3 rows in A, 2 in B; 1 changed, 1 only in A" in outputs[0]
+    assert "nothing was changed; with --apply: 1 inserted, 1 updated" in outputs[1]
+    assert outputs[2:] == ["orders: equal now: 1 inserted, 1 updated, 0 deleted\n", "orders: 3 rows, equal\n"]
 
     picture = "".join("".join(ET.fromstring((DOCS / "tables.svg").read_text()).itertext()).split())
-    for output in (shown[0], *shown[2:]):
+    for output in (outputs[0], *outputs[2:]):
         for line in re.sub(r"\x1b\[\d*m", "", output).splitlines():
-            assert "".join(line.split()) in picture, "python -m scripts.picture draws it again"
+            assert "".join(line.split()) in picture, "tables.svg is stale: run `python -m scripts.picture`"
 
     (program,) = re.findall(r"```python\n(.*?)```", (DOCS / "tables.md").read_text(), re.DOTALL)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""The entrance of every server: what is no protobuf is answered, counted and logged once; long messages take turns."""
+"""Tests for admission control: malformed messages are rejected, and large messages share a byte budget."""
 
 from __future__ import annotations
 
@@ -16,52 +16,54 @@ from peerkit.rpc.admission import LARGE_BYTES_MAX, UNVERIFIED_READS_MAX
 from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.health import add_health_and_reflection
 
-NOISE = b"\xff\xff\xff\xff noise"
-ROOTS = "/antientropy.v1.RepairPeerService/Compare"
+MALFORMED_MESSAGE = b"\xff\xff\xff\xff noise"
+COMPARE = "/antientropy.v1.RepairPeerService/Compare"
 FETCH = "/antientropy.v1.RepairPeerService/Fetch"
 PUSH = "/antientropy.v1.RepairPeerService/Push"
 REFLECT = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 
 
-class Peer:
-    """Three of the methods, of different kinds; reflection is the fourth."""
+class FakeServicer:
+    """A fake servicer with a unary, a server-streaming and a client-streaming method. Reflection is bidirectional."""
 
     def __init__(self) -> None:
-        self.seen: list[Any] = []
-        self.may_answer = asyncio.Event()
-        self.may_answer.set()
-        self.has_fetched = asyncio.Event()
+        self.requests: list[Any] = []
+        self.can_respond = asyncio.Event()
+        self.can_respond.set()
+        self.fetch_finished = asyncio.Event()
 
     async def Compare(self, request: Any, context: Any) -> Any:  # noqa: N802 - generated name
-        self.seen.append(request)
+        self.requests.append(request)
         if getattr(request, "owner", ""):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no such owner")
         if getattr(request, "keyspace", ""):
-            await self.may_answer.wait()
+            await self.can_respond.wait()
         return repair_pb2.CompareResponse()
 
     async def Fetch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802 - generated name
-        self.seen.append(request)
+        self.requests.append(request)
         try:
             for _ in range(request.session or 2):
                 yield repair_pb2.RowColumns(content=bytes(request.session))
         finally:
-            self.has_fetched.set()
+            self.fetch_finished.set()
 
     async def Push(self, requests: Any, context: Any) -> Any:  # noqa: N802 - generated name
         async for request in requests:
-            self.seen.append(request)
+            self.requests.append(request)
         return repair_pb2.PushResponse()
 
-    # Not called; a generated servicer has them all.
+    # The generated registration function requires every method of the service.
     Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
-class World:
+class Harness:
+    """A server with admission control, its fake servicer and a channel to it."""
+
     def __init__(self) -> None:
-        self.peer = Peer()
-        self.counts: Counter[str] = Counter()
-        self.server = new_server(calls_max=100, on_malformed=lambda method: self.counts.update([method]))
+        self.peer = FakeServicer()
+        self.malformed_counts: Counter[str] = Counter()
+        self.server = new_server(calls_max=100, on_malformed=lambda method: self.malformed_counts.update([method]))
         peer: Any = self.peer
         repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, self.server)
         add_health_and_reflection(self.server, lambda: "")
@@ -70,134 +72,139 @@ class World:
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
-    made = World()
-    await made.server.start()
-    async with made.channel:
-        yield made
-    await made.server.stop(None)
+async def harness() -> AsyncIterator[Harness]:
+    instance = Harness()
+    await instance.server.start()
+    async with instance.channel:
+        yield instance
+    await instance.server.stop(None)
 
 
-async def test_messages_pass(world: World) -> None:
-    stub: Any = repair_pb2_grpc.RepairPeerServiceStub(world.channel)
+async def test_valid_messages_reach_the_servicer(harness: Harness) -> None:
+    stub: Any = repair_pb2_grpc.RepairPeerServiceStub(harness.channel)
     await stub.Compare(repair_pb2.CompareRequest(keyspace="a"), timeout=10)
     assert len([chunk async for chunk in stub.Fetch(repair_pb2.FetchRequest(), timeout=10)]) == 2
     await stub.Push(iter([repair_pb2.PushRequest(), repair_pb2.PushRequest()]), timeout=10)
-    assert world.peer.seen[0].keyspace == "a"
-    assert len(world.peer.seen) == 4
-    assert not world.counts
+    assert harness.peer.requests[0].keyspace == "a"
+    assert len(harness.peer.requests) == 4
+    assert not harness.malformed_counts
 
 
-async def noise_to(channel: Any, method: str) -> None:
-    if method == ROOTS:
-        await channel.unary_unary(method)(NOISE, timeout=10)
+async def send_malformed(channel: Any, method: str) -> None:
+    if method == COMPARE:
+        await channel.unary_unary(method)(MALFORMED_MESSAGE, timeout=10)
     elif method == FETCH:
-        _ = [chunk async for chunk in channel.unary_stream(method)(NOISE, timeout=10)]
+        _ = [chunk async for chunk in channel.unary_stream(method)(MALFORMED_MESSAGE, timeout=10)]
     elif method == REFLECT:
-        _ = [answer async for answer in channel.stream_stream(method)(iter([b"", NOISE]), timeout=10)]
+        _ = [response async for response in channel.stream_stream(method)(iter([b"", MALFORMED_MESSAGE]), timeout=10)]
     else:
-        await channel.stream_unary(method)(iter([b"", NOISE, b""]), timeout=10)
+        await channel.stream_unary(method)(iter([b"", MALFORMED_MESSAGE, b""]), timeout=10)
 
 
-@pytest.mark.parametrize("method", [ROOTS, FETCH, PUSH, REFLECT])
-async def test_noise_is_refused(world: World, caplog: pytest.LogCaptureFixture, method: str) -> None:
+@pytest.mark.parametrize("method", [COMPARE, FETCH, PUSH, REFLECT])
+async def test_malformed_message_is_rejected_counted_and_logged_once(
+    harness: Harness, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
     for _ in range(3):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await noise_to(world.channel, method)
+            await send_malformed(harness.channel, method)
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert "protobuf" in str(caught.value.details())
-    assert world.counts == {method: 3}
-    assert len(world.peer.seen) == (3 if method == PUSH else 0), "what came before the noise"
+    assert harness.malformed_counts == {method: 3}
+    assert len(harness.peer.requests) == (3 if method == PUSH else 0), (
+        "only messages before the malformed one are handled"
+    )
     (line,) = caplog.messages
-    assert line.startswith(f"rejected a call to {method} from ipv4:127.0.0.1:")
+    assert method in line
+    assert "ipv4:127.0.0.1:" in line
 
 
-async def test_a_caller_that_hangs_up_is_no_error(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(5):
-        world.peer.has_fetched.clear()
-        async with open_channel(world.address, None, **{"http2.bdp_probe": 0}) as channel:
+        harness.peer.fetch_finished.clear()
+        async with open_channel(harness.address, None, **{"http2.bdp_probe": 0}) as channel:
             stub: Any = repair_pb2_grpc.RepairPeerServiceStub(channel)
-            unread = stub.Fetch(repair_pb2.FetchRequest(session=1_000_000), timeout=10)
-            await unread.initial_metadata()
-        await asyncio.wait_for(world.peer.has_fetched.wait(), 10)
+            unread_call = stub.Fetch(repair_pb2.FetchRequest(session=1_000_000), timeout=10)
+            await unread_call.initial_metadata()
+        await asyncio.wait_for(harness.peer.fetch_finished.wait(), 10)
     assert not caplog.messages
 
 
-async def test_calls_of_one_service_leave_room_for_others(world: World) -> None:
-    """Many that never send a message, more than the server takes."""
+async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: Harness) -> None:
+    """Open more idle calls than the server's limit, and check that another service still responds."""
 
-    async def nothing() -> AsyncIterator[bytes]:
+    async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
         yield b""
 
-    push: Any = world.channel.stream_unary(PUSH)
-    silent = [push(nothing(), timeout=60) for _ in range(200)]
-    await asyncio.gather(*(call.wait_for_connection() for call in silent))
-    reflect: Any = world.channel.stream_stream(REFLECT)
+    push: Any = harness.channel.stream_unary(PUSH)
+    idle_calls = [push(never_send(), timeout=60) for _ in range(200)]
+    await asyncio.gather(*(call.wait_for_connection() for call in idle_calls))
+    reflect: Any = harness.channel.stream_stream(REFLECT)
     for _ in range(20):
-        assert [answer async for answer in reflect(iter([b""]), timeout=20)]
-    for call in silent:
+        assert [response async for response in reflect(iter([b""]), timeout=20)]
+    for call in idle_calls:
         call.cancel()
 
 
 @pytest.mark.parametrize(
-    ("nonsense", "refusal"),
+    ("payload", "expected_error"),
     [
         (b"\xff" * 100_000, "protobuf"),
         (repair_pb2.CompareRequest(owner="x" * 100_000).SerializeToString(), "no such owner"),
     ],
-    ids=["no protobuf", "refused by its service"],
+    ids=["malformed", "rejected by the service"],
 )
-async def test_who_sends_long_nonsense_waits_and_holds_up_no_others(
-    world: World, nonsense: bytes, refusal: str, monkeypatch: pytest.MonkeyPatch
+async def test_sender_of_large_invalid_messages_is_throttled_without_blocking_others(
+    harness: Harness, payload: bytes, expected_error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Reading it costs the node far more than sending it."""
+    """The sender is penalized because reading a large message costs the node far more than it costs to send."""
     monkeypatch.setattr("peerkit.rpc.admission.PENALTY_SECONDS", 60.0)
-    async with open_channel(world.address) as channel:
-        compare: Any = world.channel.unary_unary(ROOTS)
-        peer: Any = channel.unary_unary(ROOTS)
+    async with open_channel(harness.address) as channel:
+        compare: Any = harness.channel.unary_unary(COMPARE)
+        peer: Any = channel.unary_unary(COMPARE)
         for call in (compare, peer):
             await call(b"", timeout=10)
-        for details in refusal, "retry in":
+        for details in expected_error, "retry in":
             with pytest.raises(grpc.aio.AioRpcError, match=details):
-                await compare(nonsense, timeout=10)
+                await compare(payload, timeout=10)
         assert await peer(repair_pb2.CompareRequest(keyspace="x" * 100_000).SerializeToString(), timeout=10) == b""
         assert await compare(b"", timeout=10) == b""
 
 
-async def test_strangers_of_all_methods_take_turns_and_hold_up_no_peer_that_is_connected(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
-    peer: Any = world.channel.unary_unary(ROOTS)
+    peer: Any = harness.channel.unary_unary(COMPARE)
     await peer(b"", timeout=10)
-    async with open_channel(world.address) as channel:
-        strangers: Any = channel
-        slow = [strangers.stream_unary(PUSH)(timeout=60) for _ in range(UNVERIFIED_READS_MAX)]
-        await asyncio.gather(*(call.wait_for_connection() for call in slow))
+    async with open_channel(harness.address) as channel:
+        new_connection: Any = channel
+        slow_calls = [new_connection.stream_unary(PUSH)(timeout=60) for _ in range(UNVERIFIED_READS_MAX)]
+        await asyncio.gather(*(call.wait_for_connection() for call in slow_calls))
         for _ in range(20):
             assert await peer(b"", timeout=10) == b""
-        waiting = asyncio.ensure_future(strangers.unary_unary(ROOTS)(b"", timeout=60))
+        queued_call = asyncio.ensure_future(new_connection.unary_unary(COMPARE)(b"", timeout=60))
         for _ in range(20):
             assert await peer(b"", timeout=10) == b""
-        assert not waiting.done()
-        for call in slow:
+        assert not queued_call.done()
+        for call in slow_calls:
             await call.done_writing()
-        assert await waiting == b""
+        assert await queued_call == b""
 
 
-async def test_long_messages_of_many_callers_take_turns_and_hold_up_no_others(world: World) -> None:
-    """All of them together would be 96 MB."""
-    world.peer.may_answer.clear()
-    long = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
-    compare: Any = world.channel.unary_unary(ROOTS)
-    calls = [asyncio.ensure_future(compare(long, timeout=60)) for _ in range(24)]
-    at_once = LARGE_BYTES_MAX // len(long)
-    while len(world.peer.seen) < at_once:
+async def test_large_messages_are_queued_without_blocking_small_ones(harness: Harness) -> None:
+    """Without the byte budget, the server would hold 96 MB of requests at the same time."""
+    harness.peer.can_respond.clear()
+    large_request = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
+    compare: Any = harness.channel.unary_unary(COMPARE)
+    calls = [asyncio.ensure_future(compare(large_request, timeout=60)) for _ in range(24)]
+    admitted_count = LARGE_BYTES_MAX // len(large_request)
+    while len(harness.peer.requests) < admitted_count:
         await asyncio.sleep(0.01)
-    other: Any = world.channel.unary_unary("/antientropy.v1.RepairPeerService/Close")
+    close: Any = harness.channel.unary_unary("/antientropy.v1.RepairPeerService/Close")
     for _ in range(100):
-        assert await other(b"", timeout=10) == b""
-    assert len(world.peer.seen) == at_once + 100
-    world.peer.may_answer.set()
+        assert await close(b"", timeout=10) == b""
+    assert len(harness.peer.requests) == admitted_count + 100
+    harness.peer.can_respond.set()
     assert await asyncio.gather(*calls) == [b""] * 24

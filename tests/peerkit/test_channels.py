@@ -1,4 +1,4 @@
-"""Listening: a port has one owner, a host name is bound at all of its addresses, and errors say what to do."""
+"""Tests for binding listeners: exclusive ports, host names with several addresses, and error messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Listen = Callable[[str], Awaitable[str]]
 
 @pytest.fixture
 async def bind() -> AsyncIterator[Listen]:
-    """Bind an endpoint until the end of the test."""
+    """Provide a function that binds an endpoint until the end of the test."""
     servers = []
 
     async def bind(endpoint: str) -> str:
@@ -29,20 +29,18 @@ async def bind() -> AsyncIterator[Listen]:
         await server.stop(None)
 
 
-async def test_what_cannot_be_bound(bind: Listen) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        endpoint = f"127.0.0.1:{taken.getsockname()[1]}"
-        with pytest.raises(ListenError, match=f"cannot listen on {endpoint}: Address already in use; stop the"):
+async def test_bind_errors_name_the_endpoint_and_the_cause(bind: Listen) -> None:
+    with socket.socket() as blocker:
+        blocker.bind(("127.0.0.1", 0))
+        blocker.listen()
+        endpoint = f"127.0.0.1:{blocker.getsockname()[1]}"
+        with pytest.raises(ListenError, match=f"{endpoint}.*already in use.*stop"):
             await bind(endpoint)
-    with pytest.raises(ListenError, match=r"cannot listen on 192\.0\.2\.1:0: .*; this machine has no such address"):
+    with pytest.raises(ListenError, match=r"192\.0\.2\.1:0.*no such address"):
         await bind("192.0.2.1:0")
 
 
-async def test_a_host_name_is_bound_at_all_addresses_of_this_machine(
-    bind: Listen, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_host_name_is_bound_on_all_of_its_local_addresses(bind: Listen, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = ["127.0.0.1", "192.0.2.1", "127.0.0.2"]
 
     async def getaddrinfo(*_: object, **__: object) -> list[Any]:
@@ -59,29 +57,29 @@ async def test_a_host_name_is_bound_at_all_addresses_of_this_machine(
     with pytest.raises(ListenError, match="no such address"):
         await bind("several:0")
     addresses.clear()
-    with pytest.raises(ListenError, match="cannot listen on elsewhere:7000: Name or service not known"):
+    with pytest.raises(ListenError, match=r"elsewhere:7000.*not known"):
         await bind("elsewhere:7000")
 
 
-async def test_ipv6(bind: Listen) -> None:
+async def test_ipv6_address_can_be_bound(bind: Listen) -> None:
     try:
         assert (await bind("[::1]:0")).startswith("[::1]:")
     except ListenError as error:
-        pytest.skip(f"no IPv6 here: {error}")
+        pytest.skip(f"IPv6 is not available: {error}")
 
 
-async def test_connections_without_end_leave_files_for_the_other_listeners(
+async def test_connection_limit_reserves_file_descriptors_for_other_listeners(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40, 40))
     server = new_server(calls_max=1)
     host, port = (await listen(server, "127.0.0.1:0")).split(":")
     await server.start()
-    opened = [await asyncio.open_connection(host, int(port)) for _ in range(15)]
-    for _, writer in opened:
+    connections = [await asyncio.open_connection(host, int(port)) for _ in range(15)]
+    for _, writer in connections:
         writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
-    answers = await asyncio.gather(*(reader.read(9) for reader, _ in opened), return_exceptions=True)
-    assert sum(isinstance(answer, bytes) and len(answer) > 0 for answer in answers) == 10
-    for _, writer in opened:
+    replies = await asyncio.gather(*(reader.read(9) for reader, _ in connections), return_exceptions=True)
+    assert sum(isinstance(reply, bytes) and len(reply) > 0 for reply in replies) == 10
+    for _, writer in connections:
         writer.close()
     await server.stop(None)

@@ -1,9 +1,9 @@
-"""Random messages of every method to the listeners for clients, administration and peers of a running node, over the
-wire, and for clients and administration also without it, which is faster.
+"""Fuzz tests for every method of a running node's client, admin and peer listeners.
 
-They follow the schema, with values that matter: limits and their neighbours, names that exist, control characters. Some
-are damaged afterwards. Whatever comes, the node answers with a status that says why, and goes on. ``make soak`` sends a
-million of them.
+All listeners are called over the network. The client and admin services are also called directly, which is faster.
+Messages follow the schema and use boundary values, existing names and control characters. Some are corrupted after
+serialization. The node must reply to each with a meaningful status code and keep running. ``make soak`` sends a
+million messages.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.safe_parse import get_request_parser
 
-INPUTS: Final = int(os.environ.get("FUZZ_INPUTS", "3000"))
-#: Calls at once.
-WIDTH: Final = 50
+INPUT_COUNT: Final = int(os.environ.get("FUZZ_INPUTS", "3000"))
+#: The number of concurrent calls.
+CONCURRENCY: Final = 50
 SERVICES: Final = {
     "clients": (kvstore_pb2.DESCRIPTOR.services_by_name["KeyValueService"],),
     "admin": (
@@ -49,8 +49,8 @@ SERVICES: Final = {
         kvstore_pb2.DESCRIPTOR.services_by_name["ReplicaService"],
     ),
 }
-#: They do what they say.
-ENDING: Final = {"Leave", "Drain", "DisableGossip"}
+#: The methods that are not fuzzed, because they would stop the node or its gossip.
+EXCLUDED_METHODS: Final = {"Leave", "Drain", "DisableGossip"}
 NUMBERS: Final = (
     0,
     1,
@@ -70,62 +70,65 @@ NUMBERS: Final = (
     2**63,
     2**64 - 1,
 )
-TEXTS: Final = (
+STRINGS: Final = (
     *("", "a", "kv", "STATUS", "HOST_ID", "SCHEMA", "NORMAL", "shutdown,true", "LEFT,1", "removed,x,9", "test"),
     *("\x1b[2J\x07", "a\nb", "\u202eevil", "\0", "ü" * 64, "x" * 300, "%s%n", "{}", "127.0.0.1:9", "[::1]:9", "-:1"),
 )
 FLOATS: Final = (0.0, 0.01, 0.5, -1.0, 1e308, float("inf"), float("-inf"), float("nan"))
-BITS_32: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32}
-SIGNED: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_INT64}
+TYPES_32_BIT: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32}
+SIGNED_TYPES: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_INT64}
 
 
-def fill(message: Message, rng: Random, known: dict[str, list[Any]]) -> Message:
-    """Give values to most fields; ``known`` has values that fit for some names."""
+def fill(message: Message, rng: Random, valid_values: dict[str, list[Any]]) -> Message:
+    """Set most fields of ``message`` to random values. ``valid_values`` has plausible values by field name."""
     for field in message.DESCRIPTOR.fields:
         if rng.random() < 0.15:
             continue
         if field.message_type is None:
-            values = [value_of(field, rng, known) for _ in range(rng.choice((1, 1, 2, 20)) if field.is_repeated else 1)]
+            values = [
+                generate_value(field, rng, valid_values)
+                for _ in range(rng.choice((1, 1, 2, 20)) if field.is_repeated else 1)
+            ]
             if field.is_repeated:
                 getattr(message, field.name).extend(values)
             else:
                 setattr(message, field.name, values[0])
         elif field.is_repeated:
             for _ in range(rng.choice((0, 1, 1, 3))):
-                fill(getattr(message, field.name).add(), rng, known)
+                fill(getattr(message, field.name).add(), rng, valid_values)
         else:
-            fill(getattr(message, field.name), rng, known).SetInParent()
+            fill(getattr(message, field.name), rng, valid_values).SetInParent()
     return message
 
 
-def value_of(field: Any, rng: Random, known: dict[str, list[Any]]) -> Any:
+def generate_value(field: Any, rng: Random, valid_values: dict[str, list[Any]]) -> Any:
     is_bytes = field.type == FieldDescriptor.TYPE_BYTES
-    fitting = [value for value in known.get(field.name, ()) if isinstance(value, bytes) == is_bytes]
-    if fitting and rng.random() < 0.8:
-        return rng.choice(fitting)
+    candidates = [value for value in valid_values.get(field.name, ()) if isinstance(value, bytes) == is_bytes]
+    if candidates and rng.random() < 0.8:
+        return rng.choice(candidates)
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING if is_bytes:
             return rng.randbytes(rng.choice((0, 1, 8, 16, 64, 503, 5000)))
         case FieldDescriptor.CPPTYPE_STRING:
-            return rng.choice(TEXTS)
+            return rng.choice(STRINGS)
         case FieldDescriptor.CPPTYPE_BOOL:
             return rng.random() < 0.5
         case FieldDescriptor.CPPTYPE_ENUM:
             return rng.choice((0, 1, 2, 3, 99))
         case FieldDescriptor.CPPTYPE_DOUBLE | FieldDescriptor.CPPTYPE_FLOAT:
             return rng.choice(FLOATS)
-    bits = 32 if field.cpp_type in BITS_32 else 64
+    bits = 32 if field.cpp_type in TYPES_32_BIT else 64
     number = rng.choice(NUMBERS) % 2**bits
-    return number - 2**bits if field.cpp_type in SIGNED and number >= 2 ** (bits - 1) else number
+    return number - 2**bits if field.cpp_type in SIGNED_TYPES and number >= 2 ** (bits - 1) else number
 
 
-def damaged(data: bytes, rng: Random) -> bytes:
-    at, more = rng.randrange(len(data) + 1), rng.randbytes(rng.randrange(4))
-    return data[:at] + more + data[at + rng.randrange(4) :]
+def corrupt(data: bytes, rng: Random) -> bytes:
+    offset, insertion = rng.randrange(len(data) + 1), rng.randbytes(rng.randrange(4))
+    return data[:offset] + insertion + data[offset + rng.randrange(4) :]
 
 
-async def answer(channel: Any, method: MethodDescriptor, data: bytes) -> grpc.StatusCode:
-    """The status with which a call ends; of a long answer the beginning is read."""
+async def call_method(channel: Any, method: MethodDescriptor, data: bytes) -> grpc.StatusCode:
+    """Call ``method`` and return its status code. Only the first message of a response stream is read."""
     path = f"/{method.containing_service.full_name}/{method.name}"
     call: Any
     try:
@@ -143,8 +146,8 @@ async def answer(channel: Any, method: MethodDescriptor, data: bytes) -> grpc.St
     return grpc.StatusCode.OK
 
 
-class Inside:
-    """The services of listeners, called without the network."""
+class DirectCaller:
+    """Captures the handlers of a node's servers, so that they can be called without the network."""
 
     def __init__(self) -> None:
         self.handlers: list[grpc.GenericRpcHandler] = []
@@ -153,39 +156,39 @@ class Inside:
         server = new_server(**options)
         add = server.add_generic_rpc_handlers
 
-        def note(generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]) -> None:
+        def capture_handlers(generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]) -> None:
             self.handlers += generic_rpc_handlers
             add(generic_rpc_handlers)
 
-        server.add_generic_rpc_handlers = note  # type: ignore[method-assign] # a spy
+        server.add_generic_rpc_handlers = capture_handlers  # type: ignore[method-assign] # a spy
         return server
 
-    async def answer(self, method: MethodDescriptor, data: bytes) -> grpc.StatusCode:
-        """As :func:`answer`; an error that a caller would be told as UNKNOWN is raised."""
+    async def call_method(self, method: MethodDescriptor, data: bytes) -> grpc.StatusCode:
+        """Call the handler of ``method`` and return its status code. Errors that gRPC reports as UNKNOWN propagate."""
         details: Any = SimpleNamespace(method=f"/{method.containing_service.full_name}/{method.name}")
-        called: Any = next(filter(None, (handler.service(details) for handler in self.handlers)))
-        caller = Caller()
+        method_handler: Any = next(filter(None, (handler.service(details) for handler in self.handlers)))
+        context = FakeContext()
         try:
             async with asyncio.timeout(2):
-                request = get_request_parser(called)(data)
+                request = get_request_parser(method_handler)(data)
                 if method.server_streaming:
-                    async with aclosing(called.unary_stream(request, caller)) as responses:
+                    async with aclosing(method_handler.unary_stream(request, context)) as responses:
                         async for response in responses:
-                            called.response_serializer(response)
+                            method_handler.response_serializer(response)
                             break
                 else:
-                    called.response_serializer(await called.unary_unary(request, caller))
+                    method_handler.response_serializer(await method_handler.unary_unary(request, context))
         except DecodeError:
             return grpc.StatusCode.INVALID_ARGUMENT
         except TimeoutError:
             return grpc.StatusCode.DEADLINE_EXCEEDED
         except grpc.aio.AbortError:
-            return caller.code
+            return context.code
         return grpc.StatusCode.OK
 
 
-class Caller:
-    """The context of a call."""
+class FakeContext:
+    """A fake servicer context that records the status code of an abort."""
 
     code = grpc.StatusCode.OK
 
@@ -203,8 +206,8 @@ class Caller:
         raise grpc.aio.AbortError
 
 
-def things_known(node: KvStoreNode) -> dict[str, list[Any]]:
-    """Values that get a message past the first checks."""
+def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
+    """Return values, by field name, that let a message pass the initial validation."""
     gossiper = node.gossiper
     endpoints = [gossiper.endpoint, "127.0.0.1:9"]
     generations = [gossiper.generation, gossiper.generation + 1, gossiper.generation + 86_000]
@@ -228,45 +231,55 @@ def things_known(node: KvStoreNode) -> dict[str, list[Any]]:
     }
 
 
-@pytest.mark.parametrize(("listener", "way"), [*((name, "wire") for name in SERVICES), ("clients", ""), ("admin", "")])
-async def test_whatever_is_sent_the_node_says_why_and_goes_on(
-    listener: str, way: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("listener", "route"), [*((name, "network") for name in SERVICES), ("clients", "direct"), ("admin", "direct")]
+)
+async def test_node_survives_fuzzed_requests_without_internal_errors(
+    listener: str, route: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    inside = Inside()
-    monkeypatch.setattr("gossiper_tools.kvstore.environment.new_server", inside.new_server)
-    rng, tally, wrong = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
-    methods = [method for service in SERVICES[listener] for method in service.methods if method.name not in ENDING]
+    direct_caller = DirectCaller()
+    monkeypatch.setattr("gossiper_tools.kvstore.environment.new_server", direct_caller.new_server)
+    rng, tally, failures = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
+    methods = [
+        method for service in SERVICES[listener] for method in service.methods if method.name not in EXCLUDED_METHODS
+    ]
     async with InProcessNodes(tmp_path) as nodes:
         node = await nodes.start("1")
-        known = things_known(node)
+        valid_values = build_valid_values(node)
         async with open_channel(getattr(node.addresses, listener)) as channel:
 
             async def send() -> None:
                 method = rng.choice(methods)
-                data = fill(GetMessageClass(method.input_type)(), rng, known).SerializeToString()
-                data = damaged(data, rng) if rng.random() < 0.15 else data
-                code = await (answer(channel, method, data) if way else inside.answer(method, data))
+                data = fill(GetMessageClass(method.input_type)(), rng, valid_values).SerializeToString()
+                data = corrupt(data, rng) if rng.random() < 0.15 else data
+                code = await (
+                    call_method(channel, method, data)
+                    if route == "network"
+                    else direct_caller.call_method(method, data)
+                )
                 tally[f"{method.name} {code.name}"] += 1
                 if code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}:
-                    wrong.append((method.name, code.name, data.hex()))
+                    failures.append((method.name, code.name, data.hex()))
 
-            for _ in range(INPUTS // 5 // WIDTH):
-                await asyncio.gather(*(send() for _ in range(WIDTH)))
-        # Three replicas that nobody has ever seen must not be needed for a majority.
-        invented = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=1))
-        invented.sender.endpoint = "127.0.0.1:9"
+            for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
+                await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
+        # Three fabricated replicas must not count toward the quorum of a write.
+        forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=1))
+        forged_message.sender.endpoint = "127.0.0.1:9"
         for port in (10, 11, 12):
-            told = invented.states.add(endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat=1, states_version=16)
-            told.generation = node.gossiper.generation
-            told.values.add(key="SCHEMA", version=16, value=SCHEMA_VERSION)
-            told.values.add(key="STATUS", version=16, value="NORMAL")
+            state = forged_message.states.add(
+                endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat=1, states_version=16
+            )
+            state.generation = node.gossiper.generation
+            state.values.add(key="SCHEMA", version=16, value=SCHEMA_VERSION)
+            state.values.add(key="STATUS", version=16, value="NORMAL")
         async with open_channel(node.addresses.peers) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
-            assert await answer(channel, deliver, invented.SerializeToString()) is grpc.StatusCode.OK
+            assert await call_method(channel, deliver, forged_message.SerializeToString()) is grpc.StatusCode.OK
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}
         async with create_client(node) as client:
             assert await client.put(b"city", b"Paris") > 0
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
-    assert not wrong, (wrong[:3], tracebacks[:3])
+    assert not failures, (failures[:3], tracebacks[:3])
     assert not tracebacks
-    assert sum(count for name, count in tally.items() if name.endswith(" OK")) > INPUTS / 200, tally
+    assert sum(count for name, count in tally.items() if name.endswith(" OK")) > INPUT_COUNT / 200, tally

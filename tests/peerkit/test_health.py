@@ -1,4 +1,4 @@
-"""Load balancers and grpcurl ask the listeners of a node as they ask every gRPC server."""
+"""Tests for the standard gRPC health and reflection services, which load balancers and grpcurl use."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from gossiper import AsyncGossiper, GossipConfig
 from peerkit.rpc.channels import listen, new_server, open_channel, stop_server
 from peerkit.rpc.health import add_health_and_reflection
 
-SECONDS_MAX = 20
+TIMEOUT_SECONDS = 20
 SERVICE = "gossiper.v1.GossipAdminService"
 
 
-async def test_health_is_that_of_the_member() -> None:
+async def test_health_status_follows_member_readiness() -> None:
     member = AsyncGossiper(GossipConfig(cluster_name="health", listen="127.0.0.1:0", interval_seconds=0.1))
     server = new_server(calls_max=4)
     add_health_and_reflection(server, member.not_ready_reason, SERVICE)
@@ -28,35 +28,35 @@ async def test_health_is_that_of_the_member() -> None:
     async with open_channel(address) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)
 
-        async def status(service: str = "") -> str:
-            answer = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=SECONDS_MAX)
-            return health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
+        async def check_status(service: str = "") -> str:
+            response = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=TIMEOUT_SECONDS)
+            return health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
 
-        assert await status() == "NOT_SERVING"
+        assert await check_status() == "NOT_SERVING"
         async with member:
-            assert [await status(), await status(SERVICE)] == ["SERVING", "SERVING"]
+            assert [await check_status(), await check_status(SERVICE)] == ["SERVING", "SERVING"]
             member.set_health(serving=False, reason="disk is full")
-            assert await status() == "NOT_SERVING"
+            assert await check_status() == "NOT_SERVING"
             with pytest.raises(grpc.aio.AioRpcError, match=f"available: {SERVICE}"):
-                await status("nothing")
-        assert await status() == "NOT_SERVING"
-        assert await asyncio.to_thread(_services, address) == [SERVICE, "grpc.health.v1.Health"]
+                await check_status("nothing")
+        assert await check_status() == "NOT_SERVING"
+        assert await asyncio.to_thread(_list_services, address) == [SERVICE, "grpc.health.v1.Health"]
     await stop_server(server, 0.0)
 
 
-def _services(address: str) -> list[str]:
-    """What a server says that it has, with the methods of the first."""
+def _list_services(address: str) -> list[str]:
+    """Return the service names that the server lists, and check that it describes the methods of the first one."""
     with grpc.insecure_channel(address) as channel:
-        described = ProtoReflectionDescriptorDatabase(channel)
-        names = sorted(described.get_services())
-        assert described.FindFileContainingSymbol(names[0]).service[0].method
+        database = ProtoReflectionDescriptorDatabase(channel)
+        names = sorted(database.get_services())
+        assert database.FindFileContainingSymbol(names[0]).service[0].method
         return names
 
 
-def test_without_the_extra_there_is_neither(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_service_is_added_without_the_optional_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "grpc_health.v1", None)
 
     class Server:
-        """Fails if anything is added."""
+        """A fake server without methods, so that adding a service fails."""
 
     add_health_and_reflection(Server(), lambda: "", SERVICE)  # type: ignore[arg-type]

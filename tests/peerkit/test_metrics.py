@@ -1,4 +1,4 @@
-"""Counters and gauges, and the way to Prometheus."""
+"""Tests for counters, gauges and their export to Prometheus."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from peerkit.metrics import Metrics, Sample
 
 
-def test_series_are_told_apart_by_labels_in_any_order() -> None:
+def test_series_are_identified_by_labels_in_any_order() -> None:
     metrics = Metrics()
     metrics.increment("messages_total", kind="syn", direction="sent")
     metrics.increment("messages_total", 2, direction="sent", kind="syn")
@@ -26,7 +26,7 @@ def test_series_are_told_apart_by_labels_in_any_order() -> None:
         metrics.increment("messages_total", -1)
 
 
-def test_sources_are_asked_each_time_until_they_are_removed() -> None:
+def test_sources_are_polled_for_each_snapshot_until_removed() -> None:
     metrics, ages = Metrics(), [1.0, 2.0]
     remove = metrics.add_source(lambda: [Sample("age_seconds", ages.pop(0), (("range", "r"),))])
     assert metrics.snapshot() == [('age_seconds{range="r"}', 1.0)]
@@ -36,7 +36,7 @@ def test_sources_are_asked_each_time_until_they_are_removed() -> None:
     assert metrics.snapshot() == []
 
 
-def test_a_program_exposes_them_with_prometheus_client() -> None:
+def test_metrics_can_be_exported_with_prometheus_client() -> None:
     metrics, registry = Metrics(), CollectorRegistry()
     metrics.increment("rounds_total", 2, kind="a")
     metrics.increment("rounds_total", kind="b")

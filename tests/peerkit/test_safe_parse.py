@@ -1,4 +1,4 @@
-"""The parts of messages are counted before they are parsed."""
+"""Tests for the limit on the number of fields, which is checked before a message is parsed."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ messages = st.builds(
 )
 
 
-def parts_of(message: Message) -> int:
-    """The same, after parsing."""
+def count_parsed_fields(message: Message) -> int:
+    """Count the fields of a parsed message, as a reference for ``count_fields``."""
     count = 0
     for field, value in message.ListFields():
-        parts = value if field.is_repeated else [value]
-        count += len(parts)
+        items = value if field.is_repeated else [value]
+        count += len(items)
         if field.message_type is not None and field.message_type.name not in {"Sender", "Value"}:
-            count += sum(map(parts_of, parts))
+            count += sum(map(count_parsed_fields, items))
     return count
 
 
 @given(messages)
-def test_all_parts_are_counted(message: pb.GossipDigestAck2) -> None:
-    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == parts_of(message)
+def test_field_count_matches_the_parsed_message(message: pb.GossipDigestAck2) -> None:
+    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == count_parsed_fields(message)
 
 
 @given(st.binary(max_size=200))
-def test_counting_ends_whatever_it_reads(data: bytes) -> None:
+def test_counting_terminates_on_arbitrary_bytes(data: bytes) -> None:
     assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, data) <= len(data)
 
 
@@ -55,14 +55,14 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
             user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * FIELDS_MAX))]
         ).SerializeToString(),
     ],
-    ids=["empty states", "empty values", "short states", "unknown fields", "empty texts"],
+    ids=["empty states", "empty values", "short states", "unknown fields", "empty strings"],
 )
-def test_too_many_are_refused_unparsed(data: bytes) -> None:
-    with pytest.raises(DecodeError, match="more than 131072 fields"):
+def test_message_with_too_many_fields_is_rejected_before_parsing(data: bytes) -> None:
+    with pytest.raises(DecodeError, match=f"{FIELDS_MAX} fields"):
         parse(pb.GossipDigestAck2, data)
 
 
-def test_a_long_list_of_small_numbers_is_refused_unparsed() -> None:
+def test_long_packed_list_is_rejected_before_parsing() -> None:
     data = pb.GossipDigestSyn(compact=pb.CompactDigests(escapes=bytes(4_000_000))).SerializeToString()
     with pytest.raises(DecodeError, match="fields"):
         parse(pb.GossipDigestSyn, data)

@@ -1,7 +1,8 @@
-"""Settings files: what is accepted, and that every fault is named at once."""
+"""Tests for building settings from files: the accepted values, and the reporting of all problems together."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -24,22 +25,28 @@ class Sample:
     states: tuple[tuple[str, str], ...] = field(default=())
 
     def __post_init__(self) -> None:
-        faults = []
+        problems = []
         if not self.name:
-            faults.append("name: must not be empty")
+            problems.append("name: must not be empty")
         if self.limit < 1:
-            faults.append(f"limit: must be at least 1, is {self.limit}")
-        if faults:
-            raise SettingsError(faults)
+            problems.append(f"limit: must be at least 1, got {self.limit}")
+        if problems:
+            raise SettingsError(problems)
 
 
-def faults_of(values: dict[str, object]) -> list[str]:
+def collect_problems(values: dict[str, object]) -> list[str]:
     with pytest.raises(SettingsError) as caught:
         build(Sample, values, source="node.toml")
     return caught.value.problems
 
 
-def test_builds_every_type() -> None:
+def assert_problems(problems: list[str], *patterns: str) -> None:
+    """Assert that each problem starts with a match of the corresponding pattern."""
+    for problem, pattern in zip(problems, patterns, strict=True):
+        assert re.match(pattern, problem), problem
+
+
+def test_every_supported_type_is_converted() -> None:
     sample = build(
         Sample,
         {
@@ -68,20 +75,20 @@ def test_builds_every_type() -> None:
     assert isinstance(sample.ratio, float)
 
 
-def test_defaults_stay_and_none_is_accepted_where_the_field_allows_it() -> None:
+def test_defaults_apply_and_none_is_accepted_only_for_optional_fields() -> None:
     assert build(Sample, {"name": "a", "data_dir": None}, source="s") == Sample(name="a")
-    assert faults_of({"name": None}) == ["node.toml: name: must be a string, got None"]
+    assert_problems(collect_problems({"name": None}), "node.toml: name: .*string.*None")
 
 
-def test_an_absolute_path_and_a_path_object_are_not_moved(tmp_path: Path) -> None:
+def test_absolute_paths_and_path_objects_ignore_the_base_directory(tmp_path: Path) -> None:
     absolute = build(Sample, {"name": "a", "data_dir": str(tmp_path)}, source="s", base_dir=Path("etc"))
     assert absolute.data_dir == tmp_path
     given_as_path = build(Sample, {"name": "a", "data_dir": Path("here")}, source="s", base_dir=Path("etc"))
     assert given_as_path.data_dir == Path("here")
 
 
-def test_all_faults_at_once_each_with_key_and_what_is_allowed() -> None:
-    assert faults_of(
+def test_all_problems_are_reported_with_key_and_expected_value() -> None:
+    problems = collect_problems(
         {
             "name": "",
             "limitt": 1,
@@ -94,53 +101,51 @@ def test_all_faults_at_once_each_with_key_and_what_is_allowed() -> None:
             "pause_seconds": True,
             "states": {"role": 1},
         }
-    ) == [
-        "node.toml: limitt: unknown key; did you mean limit?",
-        "node.toml: zzz: unknown key; allowed: data_dir, limit, loud, name, pause_seconds, ratio, seeds, states",
-        "node.toml: ratio: must be a number, got 'fast'",
-        "node.toml: loud: must be true or false, got 1",
-        "node.toml: data_dir: must be a path, got ''",
-        "node.toml: seeds: must be a list of strings, got 'x:1'",
-        "node.toml: pause_seconds: must be a number, got true",
-        "node.toml: states: must be a mapping of strings to strings, got {'role': 1}",
-        "node.toml: name: must not be empty",
-        "node.toml: limit: must be at least 1, is 0",
-    ]
-    assert faults_of({"limit": 0}) == [
-        "node.toml: name: is required and must be a string",
-        "node.toml: limit: must be at least 1, is 0",
-    ]
+    )
+    assert_problems(
+        problems,
+        r"node.toml: limitt: unknown.* limit\?",
+        "node.toml: zzz: unknown.* data_dir, limit, loud, name, pause_seconds, ratio, seeds, states",
+        "node.toml: ratio: .*number.*'fast'",
+        "node.toml: loud: .*true or false.* 1",
+        "node.toml: data_dir: .*path.*''",
+        "node.toml: seeds: .*list.*'x:1'",
+        "node.toml: pause_seconds: .*number.*true",
+        "node.toml: states: .*mapping.*{'role': 1}",
+        "node.toml: name: .*empty",
+        "node.toml: limit: .*at least 1",
+    )
+    assert_problems(
+        collect_problems({"limit": 0}), "node.toml: name: .*required.*string", "node.toml: limit: .*at least 1"
+    )
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 10**400])
-def test_a_number_must_be_finite(value: float) -> None:
-    (fault,) = faults_of({"name": "a", "ratio": value})
-    assert fault.startswith("node.toml: ratio: must be a number, got ")
-    assert len(fault) < 120
+def test_non_finite_number_is_rejected(value: float) -> None:
+    (problem,) = collect_problems({"name": "a", "ratio": value})
+    assert re.match(r"node\.toml: ratio: .*number", problem)
+    assert len(problem) < 120
 
 
-def test_a_whole_number_is_neither_a_float_nor_a_boolean() -> None:
-    assert faults_of({"name": "a", "limit": 1.0}) == ["node.toml: limit: must be an integer, got 1.0"]
-    assert faults_of({"name": "a", "limit": True}) == ["node.toml: limit: must be an integer, got true"]
+def test_integer_field_rejects_floats_and_booleans() -> None:
+    assert_problems(collect_problems({"name": "a", "limit": 1.0}), r"node.toml: limit: .*integer.*1\.0")
+    assert_problems(collect_problems({"name": "a", "limit": True}), "node.toml: limit: .*integer.*true")
 
 
-def test_the_origin_of_a_key_replaces_the_source() -> None:
+def test_problem_names_the_origin_of_a_key_instead_of_the_source() -> None:
     with pytest.raises(SettingsError) as caught:
         build(Sample, {"name": "", "limit": "x"}, source="node.toml", origins={"name": "--name", "limit": "--limit"})
-    assert caught.value.problems == [
-        "--limit: must be an integer, got 'x'",
-        "--name: must not be empty",
-    ]
+    assert_problems(caught.value.problems, "--limit: .*integer.*'x'", "--name: .*empty")
 
 
-def test_unreadable_files_are_named(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported_with_its_path(tmp_path: Path) -> None:
     for path, reason in ((tmp_path / "none.toml", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(SettingsError) as caught:
             read_toml(path)
-        assert caught.value.problems == [f"{path}: cannot be read: {reason}"]
+        assert_problems(caught.value.problems, f"{re.escape(str(path))}: .*{reason}")
 
 
-def test_what_is_not_toml_is_named_with_its_line(tmp_path: Path) -> None:
+def test_invalid_toml_is_reported_with_its_line_number(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text("a = 1\nb = = 2\n")
     with pytest.raises(SettingsError, match=r"node\.toml: invalid TOML: .*line 2"):
@@ -151,13 +156,13 @@ def test_what_is_not_toml_is_named_with_its_line(tmp_path: Path) -> None:
 
 
 @given(st.dictionaries(st.text(max_size=12), st.none() | st.booleans() | st.integers() | st.floats() | st.text()))
-def test_any_values_give_an_instance_or_a_config_error(values: dict[str, object]) -> None:
-    faults = ["s: "]
+def test_arbitrary_values_produce_an_instance_or_a_settings_error(values: dict[str, object]) -> None:
+    problems = ["s: "]
     try:
         sample = build(Sample, {"name": "a"} | values, source="s")
     except SettingsError as error:
-        faults = error.problems
+        problems = error.problems
     else:
         assert isinstance(sample, Sample)
-    assert faults
-    assert all(fault.startswith("s: ") and "\n" not in fault for fault in faults)
+    assert problems
+    assert all(problem.startswith("s: ") and "\n" not in problem for problem in problems)

@@ -1,4 +1,4 @@
-"""What is in deploy/, and on the pages about it, fits our programs: commands, options, variables, ports and paths."""
+"""Checks the commands, options, variables, ports and paths in deploy/ and its guides against the programs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
-from pages import ROOT, blocks, page
+from pages import ROOT, find_code_blocks, read_page
 
 import gossiper_tools.kvstore.serve
 from gossiper import GossipConfig, Gossiper
@@ -33,7 +33,7 @@ SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 
 
 def config_of(words: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
-    """What ``kvstore serve`` makes of a command."""
+    """Return the configuration that a ``kvstore serve`` command line produces."""
     configs: list[KvStoreConfig] = []
     monkeypatch.setattr(gossiper_tools.kvstore.serve, "run_node", lambda config, **_: configs.append(config))
     monkeypatch.setattr(cli, "configure_logging", lambda *_: None)
@@ -69,7 +69,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("kind", MANIFESTS)
-def test_kubernetes_takes_the_manifests(kind: str) -> None:
+def test_kubernetes_manifests_are_valid(kind: str) -> None:
     for version in ("1.31", "1.37"):
         kubernetes_validate.validate(MANIFESTS[kind], version, strict=True)
     spec = MANIFESTS[kind]["spec"]
@@ -77,16 +77,16 @@ def test_kubernetes_takes_the_manifests(kind: str) -> None:
     assert labels == MANIFESTS["StatefulSet"]["spec"]["template"]["metadata"]["labels"]
 
 
-def test_systemd_takes_the_unit_and_the_node_its_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_unit_and_node_settings_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unit = (DEPLOY / "kvstore.service").read_text()
-    (settings,) = blocks("systemd.md", "toml")
+    (settings,) = find_code_blocks("systemd.md", "toml")
     (tmp_path / "node.toml").write_text(settings)
     program, *words = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
-    assert program in page("systemd.md").replace("/bin/pip", "/bin/kvstore")
+    assert program in read_page("systemd.md").replace("/bin/pip", "/bin/kvstore")
     config = config_of(["kvstore", *words[:-1], str(tmp_path / "node.toml")], monkeypatch)
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
-        pytest.skip("systemd is not here to check the unit")
+        pytest.skip("systemd-analyze is not installed")
     (tmp_path / "kvstore.service").write_text(unit.replace(program, sys.executable))
     checked = subprocess.run(
         ["systemd-analyze", "verify", str(tmp_path / "kvstore.service")], capture_output=True, text=True, check=False
@@ -94,14 +94,14 @@ def test_systemd_takes_the_unit_and_the_node_its_settings(tmp_path: Path, monkey
     assert (checked.returncode, checked.stderr) == (0, "")
 
 
-def test_a_program_of_the_users_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    (container,) = map(yaml.safe_load, blocks("kubernetes.md", "yaml"))
-    (image,) = blocks("docker.md", "dockerfile")
+def test_container_examples_for_embedding_applications_are_consistent(monkeypatch: pytest.MonkeyPatch) -> None:
+    (container,) = map(yaml.safe_load, find_code_blocks("kubernetes.md", "yaml"))
+    (image,) = find_code_blocks("docker.md", "dockerfile")
     command = json.loads(re.findall(r"(?m)^CMD (.*)", image)[0])
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert ports["http"] == int(command[command.index("--port") + 1])
     in_kubernetes = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
-    in_docker = dict(re.findall(r"-e (\w+)=(\S+)", page("docker.md").replace("$name", "shop-1.shop")))
+    in_docker = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1.shop")))
     for variables in (in_docker, in_kubernetes):
         for name, value in variables.items():
             monkeypatch.setenv(name, value.replace("$(POD_NAME)", "shop-1"))
@@ -116,7 +116,7 @@ def test_a_program_of_the_users_own(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", ["docker.md", "kubernetes.md"])
-def test_every_variable_in_the_text_is_a_setting(name: str) -> None:
-    names = {found.lower() for found in re.findall(r"GOSSIPER_(\w+)", page(name))}
+def test_every_documented_environment_variable_is_a_setting(name: str) -> None:
+    names = {found.lower() for found in re.findall(r"GOSSIPER_(\w+)", read_page(name))}
     assert names
     assert names <= set(GossipConfig.__dataclass_fields__)

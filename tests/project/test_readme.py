@@ -16,15 +16,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from pages import ROOT, blocks, page
+from pages import ROOT, find_code_blocks, read_page
 
 from antientropy.cli.main import main as antientropy
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
-README = page("README.md")
-(PROGRAM,) = blocks("README.md")
+README = read_page("README.md")
+(PROGRAM,) = find_code_blocks("README.md")
 PROGRAMS = {"kvstore": kvstore, "nodetool": nodetool, "antientropy": antientropy}
 
 
@@ -90,14 +90,16 @@ def test_the_embedding_works(tmp_path: Path) -> None:
 
 def test_the_targets_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    papers = README + page("CONTRIBUTING.md") + page("start.md")
+    papers = README + read_page("CONTRIBUTING.md") + read_page("start.md")
     mentioned = set(re.findall(r"(?:`|^)make ([a-z-]+)", papers, re.MULTILINE))
     assert {"cluster", "demo", "docs", "test", "bench"} <= mentioned
     assert mentioned <= targets
 
 
 def test_the_paths_exist() -> None:
-    for row in re.findall(r"^\| (`.*?) \|", page("CONTRIBUTING.md").partition("## Where things are")[2], re.MULTILINE):
+    for row in re.findall(
+        r"^\| (`.*?) \|", read_page("CONTRIBUTING.md").partition("## Where things are")[2], re.MULTILINE
+    ):
         for path in re.findall(r"`([a-z]+/[^` ]*)`", row):
             assert (ROOT / path).exists(), path
 
@@ -130,7 +132,7 @@ def test_the_commands_work_in_their_order(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KVSTORE_NODE", cluster["clients"])
     shown = {}
-    for line in "".join(blocks(name, "console")).splitlines():
+    for line in "".join(find_code_blocks(name, "console")).splitlines():
         program, *words = shlex.split(line)
         if program == "python":
             subprocess.run([sys.executable, ROOT / words[0]], check=True)

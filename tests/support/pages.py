@@ -1,4 +1,4 @@
-"""The Markdown pages of the project, and the code in them."""
+"""Test helpers that read the project's Markdown pages and their code blocks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def page(name: str) -> str:
-    """The text of ``name``, in ``docs`` or, such as README.md, at the top."""
+def read_page(name: str) -> str:
+    """Return the text of the page ``name``, which is in ``docs`` or in the repository root."""
     path = ROOT / "docs" / name
     return (path if path.exists() else ROOT / name).read_text()
 
 
-def blocks(name: str, language: str = "python") -> list[str]:
-    """The code of a page in one language."""
-    return re.findall(rf"(?ms)^```{language}\n(.*?)^```", page(name))
+def find_code_blocks(name: str, language: str = "python") -> list[str]:
+    """Return the code blocks of the page ``name`` that are written in ``language``."""
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```", read_page(name))
 
 
-def example(name: str, with_text: str) -> str:
-    """The one example in Python that has this text."""
-    (found,) = (block for block in blocks(name) if with_text in block)
-    return found
+def find_example(name: str, with_text: str) -> str:
+    """Return the only Python code block of the page ``name`` that contains ``with_text``."""
+    (match,) = (block for block in find_code_blocks(name) if with_text in block)
+    return match

@@ -1,4 +1,4 @@
-"""Which keys move when members come and go, and that the example of the document is true."""
+"""Tests for how keys move between owners when membership changes, and for the documented example."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import cast
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from members import Members, cluster_of
-from pages import example
+from pages import find_example
 
 from gossiper.core.owners import Candidates
 
@@ -22,19 +22,19 @@ endpoints = st.lists(st.integers(0, 60).map("10.0.0.{}:7000".format), min_size=1
 
 @settings(max_examples=40, deadline=None)
 @given(endpoints, st.data())
-def test_only_the_keys_of_a_lost_member_move_and_each_to_the_next(members: list[str], data: st.DataObject) -> None:
-    """Read backwards: a new member takes only keys, and gives none to others."""
-    lost = data.draw(st.sampled_from(members))
-    left = [member for member in members if member != lost]
-    # Nodes may know the members in another order.
-    before, after = Candidates(data.draw(st.permutations(members))), Candidates(left)
+def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: st.DataObject) -> None:
+    """By symmetry, keys move only to a joining member, and never between existing members."""
+    lost_member = data.draw(st.sampled_from(members))
+    remaining_members = [member for member in members if member != lost_member]
+    # Different nodes may list the members in different orders.
+    before, after = Candidates(data.draw(st.permutations(members))), Candidates(remaining_members)
     for key in KEYS:
-        expected = tuple(member for member in before.find_owners(key, len(members)) if member != lost)
+        expected = tuple(member for member in before.find_owners(key, len(members)) if member != lost_member)
         assert after.find_owners(key, len(members)) == expected
         assert after.find_owners(key, 1) == expected[:1]
 
 
-def test_the_shares_are_alike() -> None:
+def test_keys_are_evenly_distributed() -> None:
     candidates = Candidates(f"10.0.0.{number}:7000" for number in range(10))
     shares = Counter(candidates.find_owners(f"user:{number}", 1) for number in range(20_000))
     assert len(shares) == 10
@@ -43,15 +43,15 @@ def test_the_shares_are_alike() -> None:
 
 
 @cluster_of(3, states=(("role", "reports"),))
-async def test_the_example_of_the_document(cluster: Members) -> None:
-    names: dict[str, object] = {}
-    exec(example("in-a-web-service.md", "write_report"), names)
-    write_report = cast("Callable[..., bool]", names["write_report"])
+async def test_documented_example_runs_on_one_owner(cluster: Members) -> None:
+    namespace: dict[str, object] = {}
+    exec(find_example("in-a-web-service.md", "write_report"), namespace)
+    write_report = cast("Callable[..., bool]", namespace["write_report"])
     await cluster.still_agree(5)
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE reports (name TEXT PRIMARY KEY, runs INTEGER, epoch INTEGER)")
         database.execute("INSERT INTO reports VALUES ('daily', 0, 0)")
         assert sorted(write_report(member, database) for member in cluster.nodes) == [False, False, True]
-        database.execute("UPDATE reports SET epoch = epoch + 60000000")  # somebody has taken over meanwhile
+        database.execute("UPDATE reports SET epoch = epoch + 60000000")  # Simulate a takeover by a new owner.
         assert not any(write_report(member, database) for member in cluster.nodes)
         assert database.execute("SELECT runs FROM reports").fetchone() == (1,)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from browser import browser, needs_chromium
+from browser import needs_chromium, open_in_browser
 from playwright.sync_api import expect
 
 
@@ -32,7 +32,7 @@ def local_cluster() -> Iterator[str]:
 @needs_chromium
 @pytest.mark.timeout(240)
 def test_every_button_works_by_keyboard_on_a_phone_screen() -> None:
-    with local_cluster() as address, browser(address, viewport={"width": 390, "height": 844}) as page:
+    with local_cluster() as address, open_in_browser(address, viewport={"width": 390, "height": 844}) as page:
         counts = page.get_by_role("status")
 
         def press(action: str, node: str, expected_status: str) -> None:
