@@ -84,7 +84,12 @@ class EndpointView:
 
 @dataclass(frozen=True, slots=True)
 class EndpointJoined:
-    """A previously unknown endpoint was discovered. ``EndpointAlive`` follows once it replies to a probe."""
+    """A previously unknown endpoint was discovered. ``EndpointAlive`` follows once it replies to a probe.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        new: The first view of the endpoint.
+    """
 
     endpoint: str
     new: EndpointView
@@ -92,7 +97,13 @@ class EndpointJoined:
 
 @dataclass(frozen=True, slots=True)
 class EndpointAlive:
-    """An endpoint replied to a probe and is now considered alive."""
+    """An endpoint replied to a probe and is now considered alive.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before it replied.
+        new: The view of the endpoint after it was marked alive.
+    """
 
     endpoint: str
     old: EndpointView
@@ -101,15 +112,21 @@ class EndpointAlive:
 
 @dataclass(frozen=True, slots=True)
 class EndpointDead:
-    """An endpoint that was alive is now considered down."""
+    """An endpoint that was alive is now considered down.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before it was marked down.
+        new: The view of the endpoint after it was marked down.
+        reason: The cause, which is "convicted", "shutdown" or another status that ended the endpoint's membership.
+        observers: The monitors that agreed on the conviction. It is empty if this node decided alone.
+    """
 
     endpoint: str
     old: EndpointView
     new: EndpointView
     reason: str
-    """The cause, which is "convicted", "shutdown" or another status that ended the endpoint's membership."""
     observers: tuple[str, ...] = ()
-    """The monitors that agreed on the conviction. It is empty if this node decided alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +134,11 @@ class EndpointSuspected:
     """A monitor gets no reply from an endpoint.
 
     ``EndpointTrusted`` follows if the suspicion is refuted, or ``EndpointDead`` if enough monitors agree.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before it was suspected.
+        new: The view of the endpoint after it became suspected.
     """
 
     endpoint: str
@@ -126,7 +148,13 @@ class EndpointSuspected:
 
 @dataclass(frozen=True, slots=True)
 class EndpointTrusted:
-    """A suspected endpoint sent a newer heartbeat and is no longer suspected."""
+    """A suspected endpoint sent a newer heartbeat and is no longer suspected.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint while it was suspected.
+        new: The view of the endpoint after the suspicion was cleared.
+    """
 
     endpoint: str
     old: EndpointView
@@ -135,7 +163,13 @@ class EndpointTrusted:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRestarted:
-    """An endpoint started a new generation. ``EndpointAlive`` follows once it replies to a probe."""
+    """An endpoint started a new generation. ``EndpointAlive`` follows once it replies to a probe.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The last view of the previous generation.
+        new: The first view of the new generation.
+    """
 
     endpoint: str
     old: EndpointView
@@ -144,7 +178,14 @@ class EndpointRestarted:
 
 @dataclass(frozen=True, slots=True)
 class StateChanged:
-    """The application states of an endpoint changed. ``keys`` lists the changed keys, with STATUS first."""
+    """The application states of an endpoint changed.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before the change.
+        new: The view of the endpoint after the change.
+        keys: The keys that changed, with STATUS first.
+    """
 
     endpoint: str
     old: EndpointView
@@ -154,7 +195,13 @@ class StateChanged:
 
 @dataclass(frozen=True, slots=True)
 class EndpointLeft:
-    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows after three days."""
+    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows after three days.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before it left, or the same as ``new`` if there is no earlier view.
+        new: The view of the endpoint after it left.
+    """
 
     endpoint: str
     old: EndpointView
@@ -163,7 +210,14 @@ class EndpointLeft:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRemoved:
-    """An operator removed an endpoint. ``removed_by`` is the host id of the node that ran the removal."""
+    """An operator removed an endpoint.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The view of the endpoint before the removal, or the same as ``new`` if there is no earlier view.
+        new: The view of the endpoint after the removal.
+        removed_by: The host id of the node that ran the removal.
+    """
 
     endpoint: str
     old: EndpointView
@@ -173,10 +227,15 @@ class EndpointRemoved:
 
 @dataclass(frozen=True, slots=True)
 class EndpointReplaced:
-    """The node ``new``, at ``endpoint``, has replaced the node ``old``, which is now forgotten.
+    """A node has replaced another node, which is now forgotten.
 
     This happens when a host id moves to a new address, when an address gets a new host id, or when a new node replaces
     a dead one.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the new node.
+        old: The last view of the node that was replaced.
+        new: The view of the node that replaced it.
     """
 
     endpoint: str
@@ -188,7 +247,10 @@ class EndpointReplaced:
 class EndpointForgotten:
     """An endpoint was dropped from the local view.
 
-    ``reason`` is "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long.
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint.
+        old: The last view of the endpoint.
+        reason: Either "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long.
     """
 
     endpoint: str
@@ -198,7 +260,12 @@ class EndpointForgotten:
 
 @dataclass(frozen=True, slots=True)
 class LocalStopped:
-    """The local node had to stop, for example because another node has its host id. No further events follow."""
+    """The local node had to stop, for example because another node has its host id. No further events follow.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the local node.
+        reason: A human-readable description of why the node stopped.
+    """
 
     endpoint: str
     reason: str
@@ -206,7 +273,11 @@ class LocalStopped:
 
 @dataclass(frozen=True, slots=True)
 class EventsMissed:
-    """The subscriber fell behind, and ``count`` events were dropped. Call ``members()`` to get the current state."""
+    """The subscriber fell behind, and events were dropped. Call ``members()`` to get the current state.
+
+    Attributes:
+        count: The number of events that were dropped.
+    """
 
     count: int
 

@@ -110,51 +110,66 @@ class Explanation:
 
     Ages are in seconds before the explanation was created. An age of None means that the event never happened or that
     its time is unknown. Use :func:`format_explanation` to get a human-readable report.
+
+    Attributes:
+        endpoint: The ``host:port`` address of the endpoint that the verdict is about.
+        observer: The ``host:port`` address of the node that reached the verdict.
+        time_seconds: The Unix time at which the explanation was created, according to the observer's clock.
+        liveness: The verdict, or None if the observer does not know the endpoint.
+        reason: The reason for the verdict.
+        since_seconds: The time since the verdict last changed.
+        gossip_off_seconds: The time since gossip was disabled on the observer, which froze its view, or None if gossip
+            is enabled.
+        generation: The endpoint's latest known generation, or 0 if it is unknown.
+        heartbeat: The endpoint's latest known heartbeat, or 0 if it is unknown.
+        status: The first field of the endpoint's STATUS, or an empty string if it is unknown.
+        host_id: The endpoint's host id, or None if it is unknown.
+        removed_by: The endpoint of the node on which an operator ran the removal, or its host id if the endpoint is
+            unknown.
+        direct_age_seconds: The time since the endpoint last replied to a probe from the observer.
+        heard_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
+        heard_made_age_seconds: The time since the endpoint generated that heartbeat.
+        heard_from: The node that delivered that heartbeat.
+        level: The endpoint's phi value and its threshold, or None if they are not available.
+        health: The local health of the observer, or None if it is not available.
+        monitors: The live nodes that monitor the endpoint. It is empty if failure detection uses only heartbeats.
+        monitors_needed: The number of monitors that must agree on a conviction.
+        suspected_by: The monitors that currently suspect the endpoint.
+        convicted_by: The monitors that agreed on the current conviction.
+        echos: The results of recent probes, oldest first.
+        changes: The recent changes of the verdict, oldest first.
+        asked: The result of probing the endpoint for this explanation, or None if it was not probed.
+        opinions: Each live peer's view of the endpoint, including placeholders for peers that did not answer.
+        not_serving: The reason that the endpoint's application gave for not serving, or None if it is serving.
     """
 
     endpoint: str
     observer: str
     time_seconds: float
-    """The Unix time at which the explanation was created, according to the observer's clock."""
     liveness: Liveness | None
-    """The verdict, or None if the observer does not know the endpoint."""
     reason: Reason
     since_seconds: float | None = None
     gossip_off_seconds: float | None = None
-    """The time since gossip was disabled on the observer, which froze its view, or None if gossip is enabled."""
 
     generation: int = 0
     heartbeat: int = 0
     status: str = ""
     host_id: str | None = None
     removed_by: str | None = None
-    """The endpoint of the node on which an operator ran the removal, or its host id if the endpoint is unknown."""
     direct_age_seconds: float | None = None
-    """The time since the endpoint last replied to a probe from the observer."""
     heard_age_seconds: float | None = None
-    """The time since the endpoint's latest heartbeat arrived at the observer."""
     heard_made_age_seconds: float | None = None
-    """The time since the endpoint generated that heartbeat."""
     heard_from: str | None = None
-    """The node that delivered that heartbeat."""
 
     level: SuspicionLevel | None = None
     health: ObserverHealth | None = None
     monitors: tuple[str, ...] = ()
-    """The live nodes that monitor the endpoint. It is empty if failure detection uses only heartbeats."""
     monitors_needed: int = 0
-    """The number of monitors that must agree on a conviction."""
     suspected_by: tuple[str, ...] = ()
     convicted_by: tuple[str, ...] = ()
-    """The monitors that agreed on the current conviction."""
     echos: tuple[HistoryEntry, ...] = ()
-    """The results of recent probes, oldest first."""
     changes: tuple[HistoryEntry, ...] = ()
-    """The recent changes of the verdict, oldest first."""
 
     asked: ProbeResult | None = None
-    """The result of probing the endpoint for this explanation, or None if it was not probed."""
     opinions: tuple[Opinion, ...] = ()
-    """Each live peer's view of the endpoint, including placeholders for peers that did not answer."""
     not_serving: str | None = None
-    """The reason that the endpoint's application gave for not serving, or None if it is serving."""
