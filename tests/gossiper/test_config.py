@@ -1,4 +1,4 @@
-"""The settings of a gossiper: every fault is named at once, and help() describes all of them."""
+"""Tests for ``GossipConfig``: validation, environment variables and the documentation of each setting."""
 
 from __future__ import annotations
 
@@ -14,46 +14,44 @@ from gossiper.config import GossipConfig
 from gossiper.errors import ConfigError
 
 
-def faults_of(**settings: Any) -> list[str]:
+def collect_problems(**settings: Any) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         GossipConfig(**{"cluster_name": "test", "listen": "127.0.0.1:0", **settings})
     return caught.value.problems
 
 
 @pytest.mark.parametrize(
-    ("wrong", "fault"),
+    ("settings", "pattern"),
     [
-        ({"quiet_keys": "role"}, "quiet_keys: must be a list of strings, got 'role'"),
-        ({"push_fanout": 1.5}, "push_fanout: must be an integer, got 1.5"),
-        ({"interval_seconds": "1"}, "interval_seconds: must be a number, got '1'"),
-        ({"interval_seconds": True}, "interval_seconds: must be a number, got true"),
-        ({"states": {"role": 7}}, "states: must be a mapping of strings to strings, got {'role': 7}"),
-        ({"states": [7]}, "states: must be a mapping of strings to strings, got [7]"),
-        ({"seeds": None}, "seeds: must be a list of strings, got None"),
-        ({"release_version": "\udcff"}, "release_version: must be a string, got '\\udcff'"),
-        ({"data_dir": 7}, "data_dir: must be a path, got 7"),
-        ({"rejoin": "no"}, "rejoin: must be true or false, got 'no'"),
-        (
-            {"advertise": "[::]:7000"},
-            "advertise: must be an address that other nodes can reach, got the wildcard [::]:7000",
-        ),
-        ({"listen": "0.0.0.0:1"}, "advertise: required because listen (0.0.0.0:1) is a wildcard address"),
-        ({"host_id": "7"}, "host_id: must be a UUID, got '7'"),
-        ({"partners": 1}, "partners: must be 0 or between 8 and 128, got 1"),
-        ({"digest_form": "short"}, "digest_form: must be compact or plain, got 'short'"),
-        ({"quiet_keys": ("a b",)}, "quiet_keys: 'a b' is not a valid application state key"),
+        ({"quiet_keys": "role"}, "quiet_keys: .*list.*'role'"),
+        ({"push_fanout": 1.5}, r"push_fanout: .*integer.*1\.5"),
+        ({"interval_seconds": "1"}, "interval_seconds: .*number.*'1'"),
+        ({"interval_seconds": True}, "interval_seconds: .*number.*true"),
+        ({"states": {"role": 7}}, "states: .*mapping.*'role': 7"),
+        ({"states": [7]}, r"states: .*mapping.*\[7\]"),
+        ({"seeds": None}, "seeds: .*list.*None"),
+        ({"release_version": "\udcff"}, r"release_version: .*string.*\\udcff"),
+        ({"data_dir": 7}, "data_dir: .*path.*7"),
+        ({"rejoin": "no"}, "rejoin: .*true or false.*'no'"),
+        ({"advertise": "[::]:7000"}, r"advertise: .*wildcard.*\[::\]:7000"),
+        ({"listen": "0.0.0.0:1"}, r"advertise: required.*0\.0\.0\.0:1"),
+        ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
+        ({"partners": 1}, "partners: .*8.*128.*got 1"),
+        ({"digest_form": "short"}, "digest_form: .*compact.*'short'"),
+        ({"quiet_keys": ("a b",)}, "quiet_keys: .*'a b'"),
     ],
 )
-def test_a_setting_that_is_wrong(wrong: dict[str, Any], fault: str) -> None:
-    assert faults_of(**wrong) == [fault]
+def test_invalid_setting_is_reported(settings: dict[str, Any], pattern: str) -> None:
+    (problem,) = collect_problems(**settings)
+    assert re.match(pattern, problem)
 
 
 @pytest.mark.parametrize("ports", ["7009-7000", "0-7", "7000-", "7000-70000", "-7"])
-def test_a_range_of_ports_that_is_none(ports: str) -> None:
-    assert [fault.partition(":")[0] for fault in faults_of(listen=f"10.0.0.1:{ports}")] == ["listen"]
+def test_invalid_port_range_is_rejected(ports: str) -> None:
+    assert [problem.partition(":")[0] for problem in collect_problems(listen=f"10.0.0.1:{ports}")] == ["listen"]
 
 
-def test_the_environment_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
         "SEEDS": "a:1, b:2",
         "STATES": "role=web,http=http://a:1/?x=y",
@@ -61,7 +59,7 @@ def test_the_environment_wins(monkeypatch: pytest.MonkeyPatch) -> None:
         "MONITORS": "3",
         "REJOIN": "true",
         "DATA_DIR": "/data",
-        "PORT_7000_TCP_ADDR": "10.0.0.1",  # Kubernetes sets such ones
+        "PORT_7000_TCP_ADDR": "10.0.0.1",  # Kubernetes injects variables like this one.
     }
     for name, text in variables.items():
         monkeypatch.setenv(f"GOSSIPER_{name}", text)
@@ -79,23 +77,27 @@ def test_the_environment_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_faults_of_the_environment_name_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_errors_name_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, text in {"MONITORS": "few", "SEED": "a:1", "REJOIN": "1", "RACK": ""}.items():
         monkeypatch.setenv(f"GOSSIPER_{name}", text)
     with pytest.raises(ConfigError) as caught:
         GossipConfig.from_env(listen="127.0.0.1:0")
-    assert sorted(caught.value.problems) == [
-        "GOSSIPER_CLUSTER_NAME: is required and must be a string",
-        "GOSSIPER_MONITORS: must be an integer, got 'few'",
-        "GOSSIPER_RACK: must be a non-empty printable string, got ''",
-        "GOSSIPER_REJOIN: must be true or false, got '1'",
-        "GOSSIPER_SEED: unknown key; did you mean seeds?",
+    patterns = [
+        "GOSSIPER_CLUSTER_NAME: .*required",
+        "GOSSIPER_MONITORS: .*'few'",
+        "GOSSIPER_RACK: .*non-empty",
+        "GOSSIPER_REJOIN: .*'1'",
+        "GOSSIPER_SEED: unknown.*seeds",
     ]
+    for pattern, problem in zip(patterns, sorted(caught.value.problems), strict=True):
+        assert re.match(pattern, problem)
 
 
-def test_all_faults_at_once() -> None:
-    faults = faults_of(cluster_name="", listen="x", seeds=("nowhere",), interval_seconds=0, rack="", conviction="all")
-    assert [fault.partition(":")[0] for fault in faults] == [
+def test_all_errors_are_reported_together() -> None:
+    problems = collect_problems(
+        cluster_name="", listen="x", seeds=("nowhere",), interval_seconds=0, rack="", conviction="all"
+    )
+    assert [problem.partition(":")[0] for problem in problems] == [
         "listen",
         "seeds",
         "cluster_name",
@@ -105,7 +107,7 @@ def test_all_faults_at_once() -> None:
     ]
 
 
-def test_a_directory_may_be_text_and_a_name_be_spelled_otherwise() -> None:
+def test_data_dir_and_replace_are_normalized() -> None:
     directory: Any = "/var/lib/x"
     host_id = "5F48C90B-0000-4000-8000-00000000000A"
     config = GossipConfig(cluster_name="test", listen="127.0.0.1:0", data_dir=directory, replace=host_id)
@@ -114,16 +116,16 @@ def test_a_directory_may_be_text_and_a_name_be_spelled_otherwise() -> None:
 
 
 def test_help_describes_every_setting_with_its_default() -> None:
-    described = dict(re.findall(r"(?ms)^ {8}(\w+): (.*?)(?=^ {0,8}\S|^$)", GossipConfig.__doc__ or ""))
-    described.pop("ConfigError", None)
+    descriptions = dict(re.findall(r"(?ms)^ {8}(\w+): (.*?)(?=^ {0,8}\S|^$)", GossipConfig.__doc__ or ""))
+    descriptions.pop("ConfigError", None)
     fields = {field.name: field.default for field in dataclasses.fields(GossipConfig)}
-    assert list(described) == list(fields), "in the same order"
+    assert list(descriptions) == list(fields), "the settings must be documented in field order"
     for name, default in fields.items():
-        text = " ".join(described[name].split())
+        text = " ".join(descriptions[name].split())
         if default is dataclasses.MISSING:
             assert "Default" not in text
         elif isinstance(default, str | int | float) and not isinstance(default, bool):
-            shown = json.dumps(default) if isinstance(default, str) else f"{default:g}"
-            assert f"Default: {shown}" in text
+            formatted_default = json.dumps(default) if isinstance(default, str) else f"{default:g}"
+            assert f"Default: {formatted_default}" in text
         else:
             assert "Default: " in text

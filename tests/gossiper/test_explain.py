@@ -72,24 +72,24 @@ def kill_node(cluster: Cluster) -> None:
 
 
 def stop_node(cluster: Cluster) -> None:
-    cluster.do(C, ShutdownRequested())
+    cluster.dispatch(C, ShutdownRequested())
     cluster.run(3)
 
 
 def decommission_node(cluster: Cluster) -> None:
-    cluster.do(C, LeaveRequested())
+    cluster.dispatch(C, LeaveRequested())
     cluster.run(3)
 
 
 def remove_node(cluster: Cluster) -> None:
     crash_node(cluster)
-    cluster.do(B, RemoveRequested(f"host-{C}"))
+    cluster.dispatch(B, RemoveRequested(f"host-{C}"))
     cluster.run(3)
 
 
 def assassinate_node(cluster: Cluster) -> None:
     crash_node(cluster)
-    cluster.do(B, AssassinateRequested(C, force=True))
+    cluster.dispatch(B, AssassinateRequested(C, force=True))
     cluster.run(3)
 
 
@@ -106,12 +106,12 @@ def replace_node(cluster: Cluster) -> None:
 
 
 def cut_link_to_observer(cluster: Cluster) -> None:
-    cluster.cut |= {(A, C), (C, A)}
+    cluster.cut_links |= {(A, C), (C, A)}
     cluster.run(20)
 
 
 @pytest.mark.parametrize(
-    ("inject", "reason", "pattern", "may_be_removed"),
+    ("inject", "reason", "pattern", "is_removable"),
     [
         (lambda _: None, Reason.ANSWERS, r"is UP: .*replied.* 0\.\d s ago.*", False),
         (
@@ -178,7 +178,7 @@ def test_crash_is_explained_from_first_silence_to_conviction() -> None:
 
 def test_broken_link_to_a_healthy_node_is_explained() -> None:
     cluster = make_settled_cluster()
-    cluster.cut.add((C, A))
+    cluster.cut_links.add((C, A))
     cluster.run(20)
     explanation = explain_endpoint(cluster)
     assert explanation.direct_age_seconds is not None
@@ -192,7 +192,7 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
 
 def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_heartbeat() -> None:
     cluster = make_settled_cluster(majority=True)
-    cluster.cut |= {(other, A) for other in cluster.engines}
+    cluster.cut_links |= {(other, A) for other in cluster.engines}
     cluster.run(36)
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.SUSPECT, "on the smaller side of a partition no node is convicted"
@@ -201,7 +201,7 @@ def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_heartbeat() -> None
     assert explanation.health is not None
     assert explanation.health.patience_factor > 1
     assert "4 of 4" in parse_rows(explanation)["This node"]
-    cluster.cut = {(C, A)}
+    cluster.cut_links = {(C, A)}
     cluster.run(3)
     refutations = [change for change in explain_endpoint(cluster).changes if change.what == "trusted"]
     assert refutations[0].peers[0] in {B, D, E}
@@ -231,7 +231,7 @@ def test_paused_observer_reports_its_pause() -> None:
     cluster.run(30)
     cluster.engines[A] = paused_engine
     cluster.timers += timers
-    cluster.do(A, TimerDue())
+    cluster.dispatch(A, TimerDue())
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.ALIVE
     assert re.search(r"paused .*\b(29|30) s.*just now", parse_rows(explanation)["This node"])
@@ -247,7 +247,7 @@ def test_delayed_heartbeat_does_not_revive_a_node() -> None:
         C, crashed_engine.generation, 1000, crashed_engine.heartbeat + 1, crashed_engine.local.states_version, 0
     )
     sender = Sender("test", 1, B, cluster.engines[B].generation)
-    cluster.do(A, RequestReceived(GossipDigestAck2(sender, (state,))))
+    cluster.dispatch(A, RequestReceived(GossipDigestAck2(sender, (state,))))
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.DOWN
     assert re.fullmatch(rf"just now from {B}, 1[3-6] s late", parse_rows(explanation)["Last heartbeat"])
@@ -257,9 +257,9 @@ def test_flapping_endpoint_has_a_history() -> None:
     cluster = make_settled_cluster()
     links = {(C, other) for other in cluster.engines} | {(other, C) for other in cluster.engines}
     for _ in range(3):
-        cluster.cut |= links
+        cluster.cut_links |= links
         cluster.run(8)
-        cluster.cut.clear()
+        cluster.cut_links.clear()
         cluster.run(8)
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.ALIVE
@@ -270,9 +270,9 @@ def test_flapping_endpoint_has_a_history() -> None:
 
 def test_link_that_stays_broken_after_a_partition_is_explained() -> None:
     cluster = make_settled_cluster()
-    cluster.cut = {link for other in cluster.engines for link in ((C, other), (other, C))}
+    cluster.cut_links = {link for other in cluster.engines for link in ((C, other), (other, C))}
     cluster.run(8)
-    cluster.cut = {(A, C), (C, A)}
+    cluster.cut_links = {(A, C), (C, A)}
     cluster.run(8)
     assert explain_endpoint(cluster, observer=B).liveness is Liveness.ALIVE
     assert re.search(r"is DOWN: .*not reply.*heartbeats", get_verdict(explain_endpoint(cluster)))
@@ -288,7 +288,7 @@ def test_without_monitors_this_node_convicts_alone() -> None:
 
 def test_endpoints_that_never_replied_are_explained() -> None:
     cluster = Cluster(2, monitor_policy=MonitorPolicy())
-    cluster.lost.add(EchoRequest)
+    cluster.dropped_request_types.add(EchoRequest)
     cluster.run(3)
     assert explain_endpoint(cluster, B).reason is Reason.UNCONFIRMED
     assert "is not confirmed" in get_verdict(explain_endpoint(cluster, B))
@@ -319,7 +319,7 @@ def test_local_node_is_explained_with_gossip_enabled_and_disabled() -> None:
     opinions = (Opinion(B, Liveness.ALIVE, 5, 7), Opinion(D, Liveness.DOWN, 5, 7))
     assert re.match(f"{A} is this node.*UP", get_verdict(explain_endpoint(cluster, A)))
     assert re.search("1 of 2 .*DOWN", get_verdict(replace(explain_endpoint(cluster, A), opinions=opinions)))
-    cluster.do(A, ShutdownRequested())
+    cluster.dispatch(A, ShutdownRequested())
     cluster.run(10)
     assert re.match(f"{A} is this node.*disabled", get_verdict(explain_endpoint(cluster, A)))
     assert re.match(f"{C} was UP 10 s ago.*disabled", get_verdict(explain_endpoint(cluster)))

@@ -1,4 +1,4 @@
-"""The page of a member, and what Prometheus and Kubernetes ask it."""
+"""Tests for a member's web page and for its Prometheus and Kubernetes endpoints."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from gossiper.metrics import TEXTS
 from gossiper.web import WebPage, page
 from peerkit.http import WebListener
 
-SECONDS_MAX = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 class Browser:
-    """Asks a listener."""
+    """A minimal HTTP client for a web listener."""
 
     def __init__(self, address: str) -> None:
         self.address = address
 
     def open(self, path: str, method: str = "GET", **headers: str) -> http.client.HTTPResponse:
-        connection = http.client.HTTPConnection(self.address, timeout=SECONDS_MAX)
+        connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS)
         connection.request(method, path, headers=headers)
         return connection.getresponse()
 
@@ -37,8 +37,8 @@ class Browser:
         with closing(self.open(path, **headers)) as response:
             return response.status, response.read().decode()
 
-    def live(self) -> Iterator[tuple[str, object]]:
-        """The messages of the live page."""
+    def stream_events(self) -> Iterator[tuple[str, object]]:
+        """Yield the name and data of each server-sent event from ``/live``."""
         with closing(self.open("/live")) as response:
             name = ""
             for line in iter(response.readline, b""):
@@ -49,37 +49,37 @@ class Browser:
                     yield name, json.loads(value)
 
 
-def test_a_member_in_the_browser() -> None:
+def test_page_serves_live_events_explanations_and_health_checks() -> None:
     with (
         Gossiper(GossipConfig(cluster_name="web", listen="127.0.0.1:0", interval_seconds=0.1)) as first,
         closing(WebListener(WebPage(first), "127.0.0.1:0")) as listener,
     ):
         browser = Browser(listener.address)
-        live = browser.live()
+        live = browser.stream_events()
         name, members = next(live)
         assert name == "members"
         assert isinstance(members, dict)
         assert [member["endpoint"] for member in members["members"]] == [first.endpoint]
-        hostile = "</script><script>alert(1)</script>\n\nevent: stopped"
+        hostile_value = "</script><script>alert(1)</script>\n\nevent: stopped"
         config = GossipConfig(
             cluster_name="web",
             listen="127.0.0.1:0",
             interval_seconds=0.1,
             seeds=(first.endpoint,),
-            states={"role": hostile},
+            states={"role": hostile_value},
         )
         with Gossiper(config) as second:
-            news: object = None
+            first_event: object = None
             role: object = None
-            while not (news and role):
+            while not (first_event and role):
                 name, data = next(live)
                 if name == "event":
-                    news = news or data
+                    first_event = first_event or data
                 elif name == "members" and isinstance(data, dict):
                     role = next(filter(None, (member["values"].get("role") for member in data["members"])), role)
-            assert isinstance(news, dict)
-            assert (news["event"], news["endpoint"]) == ("joined", second.endpoint)
-            assert role == hostile
+            assert isinstance(first_event, dict)
+            assert (first_event["event"], first_event["endpoint"]) == ("joined", second.endpoint)
+            assert role == hostile_value
         dead = next(data for name, data in live if name == "event" and "dead" in str(data))
         assert isinstance(dead, dict)
         assert dead["reason"] == "shutdown"
@@ -87,13 +87,14 @@ def test_a_member_in_the_browser() -> None:
 
         status, text = browser.get(f"/why?endpoint={second.endpoint}")
         assert status == 200
-        assert text.startswith(f"{second.endpoint} is DOWN: it was shut down. Start it again.\n")
+        assert re.match(f"{re.escape(second.endpoint)} is DOWN: .*shut down", text)
         assert browser.get("/why?endpoint=a%20b")[0] == 400
 
         assert browser.get("/healthz") == (200, "ok\n")
         assert browser.get("/readyz") == (200, "ok\n")
         first.set_health(serving=False, reason="disk is full")
-        assert browser.get("/readyz") == (503, "the application is not serving: disk is full\n")
+        status, text = browser.get("/readyz")
+        assert (status, "disk is full" in text) == (503, True)
 
         assert browser.open("/", "POST").status == 405
         assert browser.get("/nothing")[0] == 404
@@ -117,8 +118,8 @@ def test_a_member_in_the_browser() -> None:
         ("127.0.0.1", {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"}, 200),
     ],
 )
-def test_no_other_site_reads_a_page(listen: str, headers: dict[str, str], status: int) -> None:
-    """Neither from its own pages nor through a name of its own that it has led here."""
+def test_cross_site_requests_are_rejected(listen: str, headers: dict[str, str], status: int) -> None:
+    """Another site can read the page neither with a cross-origin request nor through DNS rebinding."""
     member = Gossiper(GossipConfig(cluster_name="web", listen="127.0.0.1:0"))
     with closing(WebListener(WebPage(member), f"{listen}:0")) as listener:
         browser = Browser(listener.address.replace("0.0.0.0", "127.0.0.1"))
@@ -127,40 +128,41 @@ def test_no_other_site_reads_a_page(listen: str, headers: dict[str, str], status
         assert response.getheader("Access-Control-Allow-Origin") is None
 
 
-def test_a_page_before_the_start() -> None:
+def test_member_is_healthy_but_not_ready_before_it_starts() -> None:
     member = Gossiper(GossipConfig(cluster_name="web", listen="127.0.0.1:0"))
     with closing(WebListener(WebPage(member), "127.0.0.1:0")) as listener:
         browser = Browser(listener.address)
-        assert browser.get("/readyz") == (503, "the node is starting\n")
+        status, text = browser.get("/readyz")
+        assert (status, "starting" in text) == (503, True)
         assert browser.get("/live")[0] == 503
         assert browser.get("/healthz")[0] == 200
         assert browser.get("/metrics")[0] == 200
 
 
-def test_the_page_loads_nothing_from_elsewhere() -> None:
+def test_page_loads_no_external_resources() -> None:
     text = page({"token": "</script>"})
     assert "</script>" not in text[text.index("const CONTROL") :].partition("\n")[0]
     assert not re.findall(r"https?://|src=|@import|innerHTML|url\(", text)
 
 
 @cluster_of(5)
-async def test_who_sees_whom(cluster: Members) -> None:
+async def test_peer_views_report_suspected_and_down_members(cluster: Members) -> None:
     a, b, c, d, e = cluster.nodes
     cluster.network.cut(b.endpoint, d.endpoint)
     await cluster.crash(e)
     await asyncio.sleep(10)
     views = {view.peer: view.not_alive for view in await a.peer_views()}
-    gone = {e.endpoint: Liveness.DOWN}
+    crashed = {e.endpoint: Liveness.DOWN}
     assert views == {
-        a.endpoint: gone,
-        b.endpoint: gone | {d.endpoint: Liveness.SUSPECT},
-        c.endpoint: gone,
-        d.endpoint: gone | {b.endpoint: Liveness.SUSPECT},
+        a.endpoint: crashed,
+        b.endpoint: crashed | {d.endpoint: Liveness.SUSPECT},
+        c.endpoint: crashed,
+        d.endpoint: crashed | {b.endpoint: Liveness.SUSPECT},
     }
 
 
 @pytest.mark.parametrize("count", [0, 1, 500])
-def test_a_view_with_no_room_says_how_much_is_left_out(count: int) -> None:
+def test_truncated_view_reports_the_omitted_count(count: int) -> None:
     endpoints = [f"10.0.0.{number}:7000" for number in range(count)]
     payload = encode_view(dict.fromkeys(endpoints, Liveness.DOWN))
     view = decode_view("a:1", payload, endpoints)

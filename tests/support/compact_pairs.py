@@ -92,10 +92,10 @@ def make_state(
     )
 
 
-def push_states(node: GossipEngine, states: Iterable[EndpointState], now: Now = NOW, *, at_once: int = 1) -> None:
-    """Push ``states`` to ``node`` from a third party, ``at_once`` per message, and mark all endpoints as confirmed."""
+def push_states(node: GossipEngine, states: Iterable[EndpointState], now: Now = NOW, *, batch_size: int = 1) -> None:
+    """Push ``states`` to ``node`` from a third party, ``batch_size`` per message, and confirm all endpoints."""
     sender, table = Sender("c", 1, "10.9.9.9:7000", 1), node.state.table
-    for batch in batched(states, at_once):
+    for batch in batched(states, batch_size):
         node.handle(RequestReceived(GossipDigestAck2(sender, batch)), now)
         table.is_confirmed[table.used_slots()] = True
 
@@ -121,18 +121,18 @@ def introduce(one: GossipEngine, other: GossipEngine, now: Now = NOW) -> None:
 
 
 def make_pair(
-    size: int, *, interval_ms: int = 1000, ages: Callable[[int], int | None] = lambda _: None
+    size: int, *, interval_ms: int = 1000, heartbeat_of: Callable[[int], int | None] = lambda _: None
 ) -> tuple[GossipEngine, GossipEngine]:
     """Build two engines that know each other and the same ``size`` other endpoints.
 
-    ``ages`` maps an endpoint's number to its heartbeat, or to None for the heartbeat that its age implies.
+    ``heartbeat_of`` maps an endpoint's number to its heartbeat, or to None for the heartbeat that its age implies.
     """
     nodes = make_engine(A, interval_ms=interval_ms), make_engine(B, interval_ms=interval_ms)
     for node in nodes:
         push_states(
             node,
-            [make_state(number, heartbeat=ages(number)) for number in range(size)],
-            at_once=500 if size > 999 else 1,
+            [make_state(number, heartbeat=heartbeat_of(number)) for number in range(size)],
+            batch_size=500 if size > 999 else 1,
         )
     introduce(*nodes)
     return nodes
@@ -175,13 +175,13 @@ def run_exchange(
     now: Now = NOW,
     *,
     syn: GossipDigestSyn | None = None,
-    between: Callable[[GossipDigestAck], GossipDigestAck | None] = lambda ack: ack,
+    ack_hook: Callable[[GossipDigestAck], GossipDigestAck | None] = lambda ack: ack,
     other_now: Now | None = None,
     later: Now | None = None,
 ) -> ExchangeResult:
     """Run a complete exchange from ``one`` to ``other`` through the codec, including all follow-up messages.
 
-    ``between`` modifies each ACK in transit, or drops it by returning None. ``syn`` replaces the initiator's first SYN.
+    ``ack_hook`` modifies each ACK, or drops it by returning None. ``syn`` replaces the initiator's first SYN.
     ``other_now`` is the responder's time, and ``later`` is the initiator's time when the replies arrive.
     """
     result = ExchangeResult()
@@ -200,7 +200,7 @@ def run_exchange(
         reply_data = codec.encode(next(effect.reply for effect in effects if isinstance(effect, SendReply)))
         reply = codec.decode_reply_to(request, reply_data)
         if isinstance(reply, GossipDigestAck):
-            changed = between(reply)
+            changed = ack_hook(reply)
             if changed is None:
                 continue
             reply = changed
@@ -210,10 +210,8 @@ def run_exchange(
         _record_counts(result, effects)
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.request, GossipDigestSyn | GossipDigestAck2):
-                is_follow_up_push = isinstance(effect.request, GossipDigestAck2) and isinstance(
-                    request, GossipDigestAck2
-                )
-                if effect.peer == peer and not is_follow_up_push:
+                is_push = isinstance(effect.request, GossipDigestAck2) and isinstance(request, GossipDigestAck2)
+                if effect.peer == peer and not is_push:
                     pending.append(effect.request)
     raise AssertionError("the exchange did not finish within 8 requests")
 

@@ -1,4 +1,4 @@
-"""What applications do to the process that a member shares with them: over gRPC, on loopback."""
+"""Tests for a member embedded in an application's process: event loops, threads, forks and shared gRPC services."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ from gossiper_tools.kvstore.devcluster.children import wait_until
 from peerkit.rpc.channels import open_channel
 
 
-def config(*seeds: str, data_dir: Path | None = None) -> GossipConfig:
-    """A member that is suspected after little more than a second."""
+def make_config(*seeds: str, data_dir: Path | None = None) -> GossipConfig:
+    """Return the configuration of a member that is suspected after just over one second of silence."""
     return GossipConfig(
         cluster_name="test",
         listen="127.0.0.1:0",
@@ -54,64 +54,66 @@ def config(*seeds: str, data_dir: Path | None = None) -> GossipConfig:
 
 
 @pytest.fixture
-def other() -> Iterator[Gossiper]:
-    """Another member, which watches."""
-    with Gossiper(config()) as g:
-        yield g
+def observer() -> Iterator[Gossiper]:
+    """Start a second member that observes the member under test."""
+    with Gossiper(make_config()) as node:
+        yield node
 
 
-def health(observer: Gossiper, endpoint: str) -> str:
+def get_health(observer: Gossiper, endpoint: str) -> str:
     view = observer.member(endpoint)
     return "" if view is None else view.get("HEALTH") or ""
 
 
-def meet(*members: AsyncGossiper | Gossiper) -> None:
-    wait_until(lambda: all(a.is_alive(b.endpoint) for a in members for b in members), "all see all", 30)
+def wait_until_all_alive(*members: AsyncGossiper | Gossiper) -> None:
+    wait_until(
+        lambda: all(a.is_alive(b.endpoint) for a in members for b in members), "all members see each other as alive", 30
+    )
 
 
 @pytest.mark.parametrize("services", [(), (lambda _server: None,)], ids=["alone", "with services"])
-async def test_who_blocks_its_event_loop_is_up_and_does_not_serve(other: Gossiper, services: Any) -> None:
-    async with AsyncGossiper(config(other.endpoint), services=services) as g:
-        meet(other, g)
-        events = other.events()
-        # As a handler does that calls time.sleep or computes: nothing of this loop runs meanwhile.
-        wait_until(lambda: "blocked for 2 s" in health(other, g.endpoint), "told", 30)
-        assert [view.serving for view in other.members() if view.endpoint == g.endpoint] == [False]
-        assert "Not serving     : its event loop" in format_explanation(other.explain(g.endpoint))
+async def test_member_with_a_blocked_event_loop_is_up_but_not_serving(observer: Gossiper, services: Any) -> None:
+    async with AsyncGossiper(make_config(observer.endpoint), services=services) as node:
+        wait_until_all_alive(observer, node)
+        events = observer.events()
+        # Block this event loop, like a handler that calls time.sleep or runs a long computation.
+        wait_until(lambda: "blocked for 2 s" in get_health(observer, node.endpoint), "the blocked loop is reported", 30)
+        assert [view.serving for view in observer.members() if view.endpoint == node.endpoint] == [False]
+        assert re.search("Not serving +: .*event loop", format_explanation(observer.explain(node.endpoint)))
         async with asyncio.timeout(30):
-            while health(other, g.endpoint) != "serving":
+            while get_health(observer, node.endpoint) != "serving":
                 await asyncio.sleep(0.05)
-        other.stop()
+        observer.stop()
         assert not [event async for event in events if isinstance(event, EndpointSuspected | EndpointDead)]
 
 
-async def test_a_full_thread_pool_of_the_application_delays_nothing(other: Gossiper, tmp_path: Path) -> None:
+async def test_saturated_default_executor_does_not_delay_the_member(observer: Gossiper, tmp_path: Path) -> None:
     release = threading.Event()
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     jobs = [asyncio.create_task(asyncio.to_thread(release.wait)) for _ in range(3)]
     await asyncio.sleep(0)
     try:
-        async with asyncio.timeout(30), AsyncGossiper(config(other.endpoint, data_dir=tmp_path)) as g:
-            meet(other, g)
-            assert await g.publish({"a": "1"}) > 0
+        async with asyncio.timeout(30), AsyncGossiper(make_config(observer.endpoint, data_dir=tmp_path)) as node:
+            wait_until_all_alive(observer, node)
+            assert await node.publish({"a": "1"}) > 0
     finally:
         release.set()
         await asyncio.gather(*jobs)
 
 
-def test_under_uvloop(other: Gossiper) -> None:
+def test_member_works_under_uvloop(observer: Gossiper) -> None:
     async def application() -> list[str | None]:
-        async with AsyncGossiper(config(other.endpoint)) as g:
-            meet(other, g)
-            read = asyncio.create_task(anext(g.watch("answer")))
+        async with AsyncGossiper(make_config(observer.endpoint)) as node:
+            wait_until_all_alive(observer, node)
+            read = asyncio.create_task(anext(node.watch("answer")))
             await asyncio.sleep(0)
-            other.publish({"answer": "42"})
+            observer.publish({"answer": "42"})
             async with asyncio.timeout(30):
                 value = await read
-            timers = await g._loop.run(loop_name)
-            return [value.value, timers]
+            protocol_loop_module = await node._loop.run(get_loop_module)
+            return [value.value, protocol_loop_module]
 
-    async def loop_name() -> str:
+    async def get_loop_module() -> str:
         return type(asyncio.get_running_loop()).__module__
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -121,41 +123,41 @@ def test_under_uvloop(other: Gossiper) -> None:
 # -- threads -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_for_threads(other: Gossiper) -> None:
-    with Gossiper(config(other.endpoint)) as g:
+def test_blocking_api_works_across_threads(observer: Gossiper) -> None:
+    with Gossiper(make_config(observer.endpoint)) as node:
         seen: list[str] = []
-        # Events end with the member, and so does the thread.
-        reader = threading.Thread(target=lambda: seen.extend(type(event).__name__ for event in g.events()))
+        # The event iterator ends when the member stops, which ends the thread.
+        reader = threading.Thread(target=lambda: seen.extend(type(event).__name__ for event in node.events()))
         reader.start()
-        meet(other, g)
+        wait_until_all_alive(observer, node)
         with pytest.raises(PublishError, match="gossiper itself"):
-            g.publish({"STATUS": "NORMAL"})
-        version = other.publish({"role": "worker"})
-        watched = next(g.watch("role"))
-        assert (watched.endpoint, watched.value) == (other.endpoint, "worker")
-        assert g.wait_settled(timeout_seconds=30)
-        view = g.member(other.endpoint)
+            node.publish({"STATUS": "NORMAL"})
+        version = observer.publish({"role": "worker"})
+        update = next(node.watch("role"))
+        assert (update.endpoint, update.value) == (observer.endpoint, "worker")
+        assert node.wait_settled(timeout_seconds=30)
+        view = node.member(observer.endpoint)
         assert view is not None
         assert view.states["role"].version == version
-        assert sorted(answer.peer for answer in g.query("who", timeout_seconds=0.2)) == []
-        assert g.explain(other.endpoint).liveness == "alive"
+        assert sorted(reply.peer for reply in node.query("who", timeout_seconds=0.2)) == []
+        assert node.explain(observer.endpoint).liveness == "alive"
     reader.join(30)
     assert not reader.is_alive()
     assert seen[:2] == ["EndpointJoined", "EndpointAlive"]
     with pytest.raises(NotRunningError):
-        g.publish({"a": "1"})
+        node.publish({"a": "1"})
 
 
-def test_members_are_read_in_all_threads_while_they_change(other: Gossiper) -> None:
-    """No reader sees half a change: the two values of one call have one version."""
+def test_concurrent_readers_see_atomic_updates(observer: Gossiper) -> None:
+    """No reader sees a partial update, because values that are published together share one version."""
     done = threading.Event()
-    halves: list[EndpointView] = []
+    partial_views: list[EndpointView] = []
 
     def read() -> None:
         while not done.is_set():
-            halves.extend(view for view in other.members() if view.get("a") != view.get("b"))
+            partial_views.extend(view for view in observer.members() if view.get("a") != view.get("b"))
 
-    with Gossiper(config(other.endpoint)) as g, ExitStack() as stack:
+    with Gossiper(make_config(observer.endpoint)) as node, ExitStack() as stack:
         readers = [threading.Thread(target=read) for _ in range(3)]
         for reader in readers:
             stack.callback(reader.join)
@@ -163,28 +165,30 @@ def test_members_are_read_in_all_threads_while_they_change(other: Gossiper) -> N
         for reader in readers:
             reader.start()
         for number in range(30):
-            g.publish({"a": str(number), "b": str(number)})
-        wait_until(lambda: any(view.get("a") == "29" for view in other.members()), "the last value arrives", 30)
-    assert halves == []
+            node.publish({"a": str(number), "b": str(number)})
+        wait_until(lambda: any(view.get("a") == "29" for view in observer.members()), "the last value arrives", 30)
+    assert partial_views == []
 
 
-def test_an_application_that_said_it_lives_and_says_so_no_more(other: Gossiper) -> None:
-    with Gossiper(config(other.endpoint)) as g:
-        g.alive(within_seconds=0.5)
-        wait_until(lambda: "unresponsive" in health(other, g.endpoint), "told", 30)
-        g.alive()
-        wait_until(lambda: health(other, g.endpoint) == "serving", "withdrawn", 30)
+def test_missed_application_keepalive_is_reported_as_unresponsive(observer: Gossiper) -> None:
+    with Gossiper(make_config(observer.endpoint)) as node:
+        node.alive(within_seconds=0.5)
+        wait_until(
+            lambda: "unresponsive" in get_health(observer, node.endpoint), "the missed keepalive is reported", 30
+        )
+        node.alive()
+        wait_until(lambda: get_health(observer, node.endpoint) == "serving", "the member is serving again", 30)
 
 
-async def test_a_plain_for_does_not_block_an_event_loop() -> None:
-    async with AsyncGossiper(config()) as g:
+async def test_blocking_iteration_inside_an_event_loop_is_rejected() -> None:
+    async with AsyncGossiper(make_config()) as node:
         with pytest.raises(LifecycleError, match="async for"):
-            next(g.events())
+            next(node.events())
 
 
 # -- forks -------------------------------------------------------------------------------------------------------------
 
-FORKS = """
+FORK_PROGRAM = """
 import os, sys
 from gossiper import Gossiper, GossipConfig, LifecycleError
 
@@ -202,7 +206,7 @@ def in_child(work):
             os._exit(1)
         os._exit(0)
 
-def refused():
+def assert_calls_are_rejected():
     unhealthy = lambda: g.set_health(serving=False)
     for call in (g.members, g.stop, lambda: g.publish({"a": "1"}), g.events, unhealthy, member().start):
         try:
@@ -217,39 +221,41 @@ def start():
     with g:
         assert g.is_alive(g.endpoint)
 
-in_child(start)  # gunicorn --preload: made before the fork, started after it
+in_child(start)  # As with gunicorn --preload: created before the fork and started after it.
 with g:
-    in_child(refused)
+    in_child(assert_calls_are_rejected)
     assert g.publish({"a": "1"}) > 0
 """
 
 
-def test_a_member_is_started_after_a_fork() -> None:
-    ran = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, timeout=60, check=False)
-    assert (ran.returncode, ran.stderr) == (0, "")
+def test_member_can_start_after_a_fork_but_cannot_be_inherited_while_running() -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", FORK_PROGRAM], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_green_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With them the start would hang for ever."""
+def test_green_threads_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With green threads, ``start`` would hang forever."""
     monkeypatch.setattr("gossiper.member.protocol_loop._loops", {})
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: 0)
     with pytest.raises(LifecycleError, match="gthread"):
-        Gossiper(config()).start()
+        Gossiper(make_config()).start()
 
 
-# -- services of the application ---------------------------------------------------------------------------------------
+# -- application services ----------------------------------------------------------------------------------------------
 
 
-async def test_services_work_in_the_event_loop_of_the_application() -> None:
+async def test_services_run_in_the_application_event_loop() -> None:
     loops = set()
 
-    async def one(request: bytes, context: Any) -> bytes:
+    async def handle_unary(request: bytes, context: Any) -> bytes:
         loops.add(asyncio.get_running_loop())
         if request == b"no":
-            await context.abort(grpc.StatusCode.NOT_FOUND, "there is none")
+            await context.abort(grpc.StatusCode.NOT_FOUND, "item not found")
         return request * 2
 
-    async def many(requests: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
+    async def handle_stream(requests: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
         loops.add(asyncio.get_running_loop())
         async for request in requests:
             yield request
@@ -257,98 +263,101 @@ async def test_services_work_in_the_event_loop_of_the_application() -> None:
 
     def register(server: grpc.aio.Server) -> None:
         methods: dict[str, Any] = {
-            "One": grpc.unary_unary_rpc_method_handler(one),
-            "Many": grpc.stream_stream_rpc_method_handler(many),
+            "One": grpc.unary_unary_rpc_method_handler(handle_unary),
+            "Many": grpc.stream_stream_rpc_method_handler(handle_stream),
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
-    async with AsyncGossiper(config(), services=[register]) as g, open_channel(g.endpoint) as channel:
+    async with AsyncGossiper(make_config(), services=[register]) as node, open_channel(node.endpoint) as channel:
         call: Any = channel.unary_unary("/shop.Shop/One")
         assert await call(b"a", timeout=30) == b"aa"
-        with pytest.raises(grpc.aio.AioRpcError, match="there is none"):
+        with pytest.raises(grpc.aio.AioRpcError, match="item not found"):
             await call(b"no", timeout=30)
         stream: Any = cast("Any", channel).stream_stream("/shop.Shop/Many")(iter([b"a", b"b"]))
-        assert [answer async for answer in stream] == [b"a", b"a", b"b", b"b"]
+        assert [reply async for reply in stream] == [b"a", b"a", b"b", b"b"]
         assert loops == {asyncio.get_running_loop()}
 
 
-async def test_a_message_that_the_application_refuses_is_freed_at_once() -> None:
-    """As that of gossip: else strangers would fill the memory before the garbage collector runs."""
+async def test_message_rejected_by_the_application_is_freed_immediately() -> None:
+    """As with gossip messages, unknown peers could otherwise exhaust memory before the garbage collector runs."""
 
-    async def refuse(_request: bytes, context: Any) -> bytes:
+    async def reject(_request: bytes, context: Any) -> bytes:
         return cast("bytes", await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no"))
 
     def register(server: grpc.aio.Server) -> None:
-        methods: dict[str, Any] = {"Refuse": grpc.unary_unary_rpc_method_handler(refuse)}
+        methods: dict[str, Any] = {"Refuse": grpc.unary_unary_rpc_method_handler(reject)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
     data = b"\xff" * 1_234_567
-    async with AsyncGossiper(config(), services=[register]) as g, grpc.aio.insecure_channel(g.endpoint) as channel:
+    async with (
+        AsyncGossiper(make_config(), services=[register]) as node,
+        grpc.aio.insecure_channel(node.endpoint) as channel,
+    ):
         call: Any = channel.unary_unary("/shop.Shop/Refuse")
         gc.collect()
         gc.disable()
         try:
             with pytest.raises(grpc.aio.AioRpcError, match="no"):
                 await call(data, timeout=30)
-            async with asyncio.timeout(30):  # the server may still be through with it in its thread
+            async with asyncio.timeout(30):  # The server thread may still be finishing the call.
                 while any(
-                    type(part) is bytes and part == data and part is not data
-                    for thing in gc.get_objects()
-                    for part in gc.get_referents(thing)
+                    type(referent) is bytes and referent == data and referent is not data
+                    for referrer in gc.get_objects()
+                    for referent in gc.get_referents(referrer)
                 ):
                     await asyncio.sleep(0.05)
         finally:
             gc.enable()
 
 
-async def test_the_application_may_use_a_call_that_its_client_has_given_up() -> None:
-    """gRPC has freed it by then, and a busy event loop learns that later. Whoever reads freed memory crashes."""
+async def test_application_can_safely_use_a_cancelled_call() -> None:
+    """A busy event loop learns of the cancellation after gRPC has freed the call, so a direct access would crash."""
     outcomes: list[str] = []
-    begun, given_up, done = threading.Event(), threading.Event(), asyncio.Event()
+    call_started, call_cancelled, done = threading.Event(), threading.Event(), asyncio.Event()
 
-    async def busy(request: bytes, context: Any) -> bytes:
-        begun.set()
-        given_up.wait(30)
-        wait_until(lambda: context.ended, "the server knows", 30)
-        for _ in range(10):  # until it is through with the call
-            g._loop.call(lambda: None)
+    async def handle_slowly(request: bytes, context: Any) -> bytes:
+        call_started.set()
+        call_cancelled.wait(30)
+        wait_until(lambda: context.ended, "the server sees the cancellation", 30)
+        for _ in range(10):  # Let the protocol loop finish the call.
+            node._loop.call(lambda: None)
         assert context.peer().startswith("ipv4:127.0.0.1:")
-        for use in (context.read, lambda: context.write(b"late"), lambda: context.abort(grpc.StatusCode.ABORTED)):
+        for operation in (context.read, lambda: context.write(b"late"), lambda: context.abort(grpc.StatusCode.ABORTED)):
             try:
-                await use()
+                await operation()
             except asyncio.CancelledError:
                 outcomes.append("cancelled")
         done.set()
         return request
 
     def register(server: grpc.aio.Server) -> None:
-        methods: dict[str, Any] = {"Busy": grpc.unary_unary_rpc_method_handler(busy)}
+        methods: dict[str, Any] = {"Busy": grpc.unary_unary_rpc_method_handler(handle_slowly)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
-    def give_up() -> None:
-        with grpc.insecure_channel(g.endpoint) as channel:
+    def start_and_cancel_call() -> None:
+        with grpc.insecure_channel(node.endpoint) as channel:
             call: Any = channel.unary_unary("/shop.Shop/Busy")
-            answer = call.future(b"a")
-            begun.wait(30)
-            answer.cancel()
-        given_up.set()
+            reply = call.future(b"a")
+            call_started.wait(30)
+            reply.cancel()
+        call_cancelled.set()
 
-    async with AsyncGossiper(config(), services=[register]) as g:
-        await asyncio.to_thread(give_up)
+    async with AsyncGossiper(make_config(), services=[register]) as node:
+        await asyncio.to_thread(start_and_cancel_call)
         async with asyncio.timeout(30):
             await done.wait()
     assert outcomes == ["cancelled"] * 3
 
 
-# -- what members look like elsewhere ----------------------------------------------------------------------------------
+# -- serialization, documentation and exit -----------------------------------------------------------------------------
 
 
-def test_members_and_events_fit_into_sets_json_pickle_and_copies(other: Gossiper) -> None:
-    (member,) = other.members()
+def test_members_and_events_can_be_hashed_serialized_and_copied(observer: Gossiper) -> None:
+    (member,) = observer.members()
     for value in (member, EndpointAlive(member.endpoint, member, member)):
         assert {value, pickle.loads(pickle.dumps(value)), copy.deepcopy(value)} == {value}
-        assert json.loads(json.dumps(dataclasses.asdict(value)))["endpoint"] == other.endpoint
-    assert repr(member) == f"<{other.endpoint} alive NORMAL>"
+        assert json.loads(json.dumps(dataclasses.asdict(value)))["endpoint"] == observer.endpoint
+    assert repr(member) == f"<{observer.endpoint} alive NORMAL>"
     with pytest.raises(TypeError, match="publish"):
         cast("Any", member.states)["role"] = None
 
@@ -356,15 +365,15 @@ def test_members_and_events_fit_into_sets_json_pickle_and_copies(other: Gossiper
 @pytest.mark.parametrize(
     "send",
     [
-        lambda g, text: g.publish({"a": text}),
-        lambda g, text: g.broadcast(text),
-        lambda g, text: g.query(text),
-        lambda g, text: g.set_health(serving=False, reason=text),
+        lambda node, text: node.publish({"a": text}),
+        lambda node, text: node.broadcast(text),
+        lambda node, text: node.query(text),
+        lambda node, text: node.set_health(serving=False, reason=text),
     ],
 )
-def test_text_that_cannot_be_sent_is_refused(other: Gossiper, send: Callable[[Gossiper, str], object]) -> None:
+def test_unencodable_string_is_rejected(observer: Gossiper, send: Callable[[Gossiper, str], object]) -> None:
     with pytest.raises(PublishError, match="surrogate"):
-        send(other, "caf\udce9")
+        send(observer, "caf\udce9")
 
 
 def test_help_shows_every_setting() -> None:
@@ -372,27 +381,27 @@ def test_help_shows_every_setting() -> None:
     assert [field.name for field in dataclasses.fields(GossipConfig) if f" {field.name}: " not in text] == []
 
 
-def test_the_document_of_web_services_names_what_exists() -> None:
+def test_web_service_guide_uses_only_existing_api() -> None:
     text = (Path(__file__).resolve().parents[3] / "docs/in-a-web-service.md").read_text()
-    for called in re.findall(r"\bg\.(\w+)", text) + re.findall(r"`(\w+)\(\)`", text):
-        assert hasattr(Gossiper, called), called
+    for method_name in re.findall(r"\bg\.(\w+)", text) + re.findall(r"`(\w+)\(\)`", text):
+        assert hasattr(Gossiper, method_name), method_name
     for attribute in re.findall(r"`member\.(\w+)", text):
         assert hasattr(EndpointView, attribute), attribute
     for block in re.findall(r"(?s)```python\n(.*?)```", text):
         compile(block, "docs/in-a-web-service.md", "exec")
 
 
-def test_a_member_that_nobody_stopped_says_goodbye_at_the_end(other: Gossiper) -> None:
+def test_running_member_announces_its_shutdown_at_interpreter_exit(observer: Gossiper) -> None:
     program = f"""
 import sys
 from gossiper import EndpointAlive, Gossiper, GossipConfig
-g = Gossiper(GossipConfig.local(seeds=("{other.endpoint}",)))
+g = Gossiper(GossipConfig.local(seeds=("{observer.endpoint}",)))
 g.start()
-next(event for event in g.events() if isinstance(event, EndpointAlive) and event.endpoint == "{other.endpoint}")
+next(event for event in g.events() if isinstance(event, EndpointAlive) and event.endpoint == "{observer.endpoint}")
 sys.stdin.read()
 """
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as process:
-        events = other.events()
+        events = observer.events()
         next(event for event in events if isinstance(event, EndpointAlive))
         process.communicate(timeout=60)
         dead = next(event for event in events if isinstance(event, EndpointDead))

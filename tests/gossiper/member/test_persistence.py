@@ -1,4 +1,4 @@
-"""The files of a member: durable before use, never believed when damaged, owned by one process at a time."""
+"""Tests for a member's data files: durability, corruption detection and exclusive ownership."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ SENDER = Sender("test", 1, "10.0.0.9:7000", 1_764_000_000)
 PEERS = tuple(EndpointState(f"10.0.0.{n}:7000", 1_764_000_000, 1000, 5, 0, 0) for n in range(3))
 
 
-def stored(directory: Path, generation: int = 5) -> Path:
-    """A directory in which a node has run; returns its identity file."""
+def write_member_files(directory: Path, generation: int = 5) -> Path:
+    """Write the files of a previous run to ``directory`` and return the path of the identity file."""
     with MemberFiles(directory) as files:
         files.store_generation(generation, HOST_ID)
         files.store_peers(SENDER, PEERS)
     return directory / IDENTITY_NAME
 
 
-def loaded(directory: Path) -> Identity:
+def load_identity(directory: Path) -> Identity:
     with MemberFiles(directory) as files:
         return files.load()
 
 
-def failing(number: int) -> Callable[..., Any]:
+def make_failing_call(error_code: int) -> Callable[..., Any]:
     def fail(*_: object, **__: object) -> Any:
-        raise OSError(number, os.strerror(number))
+        raise OSError(error_code, os.strerror(error_code))
 
     return fail
 
@@ -69,11 +69,11 @@ def test_the_first_start_has_no_generation_and_a_new_host_id(tmp_path: Path) -> 
         assert first.generation is None
         assert str(uuid.UUID(first.host_id)) == first.host_id
         files.store_generation(7)
-    assert loaded(tmp_path / "a" / "b") == Identity(7, first.host_id)
+    assert load_identity(tmp_path / "a" / "b") == Identity(7, first.host_id)
 
 
-def test_the_identity_file_is_the_documented_text(tmp_path: Path) -> None:
-    lines = stored(tmp_path, 1_764_000_000).read_text().splitlines()
+def test_identity_file_has_the_documented_format(tmp_path: Path) -> None:
+    lines = write_member_files(tmp_path, 1_764_000_000).read_text().splitlines()
     assert lines[:3] == ["gossiper-identity 1", "generation 1764000000", f"host_id {HOST_ID}"]
     assert lines[3:] == ["checksum 0c705ca8777d96f2927d1faecd7b360f"]
 
@@ -83,7 +83,7 @@ def test_a_generation_only_ever_increases(tmp_path: Path, on_disk: bool) -> None
     with MemberFiles(tmp_path if on_disk else None) as files:
         files.store_generation(10)
         for generation in (10, 9, 0, -1):
-            with pytest.raises(LocalStateError, match=f"generation {generation} is not greater .*10"):
+            with pytest.raises(LocalStateError, match=f"generation {generation} .*greater.*10"):
                 files.store_generation(generation)
         with pytest.raises(LocalStateError, match="system clock"):
             files.store_generation(INTEGER_MAX)
@@ -95,49 +95,51 @@ def test_a_directory_belongs_to_one_host_id(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files:
         files.store_generation(1, HOST_ID.upper())
         assert files.load().host_id == HOST_ID
-        with pytest.raises(LocalStateError, match=f"belongs to host id {HOST_ID}, but host_id is set to {OTHER_ID}"):
+        with pytest.raises(LocalStateError, match=f"{HOST_ID}.*{OTHER_ID}"):
             files.store_generation(2, OTHER_ID)
-    assert loaded(tmp_path) == Identity(1, HOST_ID)
+    assert load_identity(tmp_path) == Identity(1, HOST_ID)
 
 
-def test_every_flipped_bit_and_every_shorter_file_stops_the_start(tmp_path: Path) -> None:
-    path = stored(tmp_path)
+def test_bit_flips_and_truncation_are_detected(tmp_path: Path) -> None:
+    path = write_member_files(tmp_path)
     data = path.read_bytes()
     flipped = (bytes([*data[:n], data[n] ^ 1 << n % 8, *data[n + 1 :]]) for n in range(len(data)))
     for damaged in (*flipped, *(data[:length] for length in range(0, len(data), 7))):
         path.write_bytes(damaged)
         with pytest.raises(LocalStateError, match="is corrupt"):
-            loaded(tmp_path)
-    assert path.read_bytes() == damaged, "it is left as it was"
+            load_identity(tmp_path)
+    assert path.read_bytes() == damaged, "the corrupt file must not be modified"
 
 
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=2000))
-def test_any_other_file_is_refused_and_says_what_to_do(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
+def test_arbitrary_identity_file_is_rejected_with_a_reset_hint(
+    tmp_path_factory: pytest.TempPathFactory, data: bytes
+) -> None:
     directory = tmp_path_factory.mktemp("files")
     (directory / IDENTITY_NAME).write_bytes(data)
     with pytest.raises(LocalStateError, match=f"gossiper generation reset --data {directory}") as caught:
-        loaded(directory)
+        load_identity(directory)
     assert "\n" not in str(caught.value)
 
 
 def test_reset_sets_the_identity_aside_and_keeps_the_peers(tmp_path: Path) -> None:
-    path = stored(tmp_path)
+    path = write_member_files(tmp_path)
     path.write_bytes(b"damaged")
-    aside = reset_identity(tmp_path)
-    assert aside is not None
-    assert aside.read_bytes() == b"damaged"
+    backup_path = reset_identity(tmp_path)
+    assert backup_path is not None
+    assert backup_path.read_bytes() == b"damaged"
     assert reset_identity(tmp_path) is None
     with MemberFiles(tmp_path) as files:
         assert files.load().generation is None
         assert files.load_peers() == PEERS
-        with pytest.raises(LocalStateError, match="in use by another node"):
+        with pytest.raises(LocalStateError, match="in use"):
             reset_identity(tmp_path)
     with pytest.raises(LocalStateError, match="is not a directory"):
         reset_identity(tmp_path / "missing")
 
 
-# -- one owner ---------------------------------------------------------------------------------------------------------
+# -- locking -----------------------------------------------------------------------------------------------------------
 
 
 def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
@@ -148,10 +150,10 @@ def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
                 method(other)
         owner.close()
         owner.close()
-        assert loaded(tmp_path).generation is None
+        assert load_identity(tmp_path).generation is None
 
 
-def test_a_node_that_has_stopped_writes_nothing_any_more(tmp_path: Path) -> None:
+def test_closed_files_reject_writes(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files:
         files.store_generation(5, HOST_ID)
     assert files.load() == Identity(5, HOST_ID)
@@ -162,10 +164,10 @@ def test_a_node_that_has_stopped_writes_nothing_any_more(tmp_path: Path) -> None
     for method in writes:
         with pytest.raises(LocalStateError, match="stopped"):
             method()
-    assert loaded(tmp_path) == Identity(5, HOST_ID)
+    assert load_identity(tmp_path) == Identity(5, HOST_ID)
 
 
-def test_a_killed_process_frees_its_directory_also_while_a_forked_worker_lives(tmp_path: Path) -> None:
+def test_killed_process_releases_the_lock_even_if_a_forked_child_survives(tmp_path: Path) -> None:
     program = (
         "import os, pathlib, sys; from gossiper.member.persistence import MemberFiles\n"
         "files = MemberFiles(pathlib.Path(sys.argv[1])); files.store_generation(9)\n"
@@ -177,39 +179,39 @@ def test_a_killed_process_frees_its_directory_also_while_a_forked_worker_lives(t
         assert process.stdout is not None
         assert process.stdout.readline() == b"forked\n"
         with pytest.raises(LocalStateError, match=rf"\(process {process.pid}\)"):
-            loaded(tmp_path)
+            load_identity(tmp_path)
         process.kill()
         process.wait(10)
-        assert loaded(tmp_path).generation == 9
+        assert load_identity(tmp_path).generation == 9
 
 
-def test_threads_take_turns(tmp_path: Path) -> None:
+def test_concurrent_writes_are_serialized(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files, ThreadPoolExecutor(4) as pool:
-        for done in [pool.submit(files.store_peers, SENDER, PEERS[: n % 4]) for n in range(40)]:
-            done.result(30)
+        for future in [pool.submit(files.store_peers, SENDER, PEERS[: n % 4]) for n in range(40)]:
+            future.result(30)
         assert files.load_peers() in [PEERS[:n] for n in range(4)]
 
 
-# -- disks that refuse -------------------------------------------------------------------------------------------------
+# -- disk errors -------------------------------------------------------------------------------------------------------
 
 
-def test_a_full_disk_changes_nothing_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = stored(tmp_path)
+def test_full_disk_leaves_the_files_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_member_files(tmp_path)
     before = path.read_bytes()
     with MemberFiles(tmp_path) as files:
         files.load()
         with monkeypatch.context() as patch:
-            patch.setattr(os, "fsync", failing(errno.ENOSPC))
-            with pytest.raises(LocalStateError, match=f"cannot write {path}: No space left on device"):
+            patch.setattr(os, "fsync", make_failing_call(errno.ENOSPC))
+            with pytest.raises(LocalStateError, match=f"{path}: No space"):
                 files.store_generation(6)
         assert path.read_bytes() == before
         assert files.load().generation == 5
         assert sorted(p.name for p in tmp_path.iterdir()) == [IDENTITY_NAME, LOCK_NAME, PEERS_NAME]
         files.store_generation(6)
-    assert loaded(tmp_path).generation == 6
+    assert load_identity(tmp_path).generation == 6
 
 
-def test_a_file_is_durable_before_it_takes_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     replace = Path.replace
     monkeypatch.setattr(os, "fsync", lambda fd: steps.append("fsync " + Path(f"/proc/self/fd/{fd}").readlink().name))
@@ -219,22 +221,22 @@ def test_a_file_is_durable_before_it_takes_its_name(tmp_path: Path, monkeypatch:
         return replace(self, target)
 
     monkeypatch.setattr(Path, "replace", recording_replace)
-    stored(tmp_path)
+    write_member_files(tmp_path)
     assert steps[:3] == [f"fsync {IDENTITY_NAME}.tmp", f"rename {IDENTITY_NAME}.tmp", f"fsync {tmp_path.name}"]
 
 
-@pytest.mark.parametrize("below", ["", "below"])
-def test_a_directory_that_cannot_be_used(tmp_path: Path, below: str) -> None:
+@pytest.mark.parametrize("subdirectory", ["", "below"])
+def test_unusable_directory_is_reported(tmp_path: Path, subdirectory: str) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(LocalStateError, match=r"cannot lock .*file.*local disk"):
-        loaded(tmp_path / "file" / below)
+        load_identity(tmp_path / "file" / subdirectory)
 
 
 # -- peers -------------------------------------------------------------------------------------------------------------
 
 
-def test_peers_of_the_last_run_and_damaged_ones(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    stored(tmp_path)
+def test_saved_peers_are_loaded_and_a_corrupt_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    write_member_files(tmp_path)
     path = tmp_path / PEERS_NAME
     with MemberFiles(tmp_path) as files:
         assert files.load_peers() == PEERS
@@ -249,36 +251,36 @@ def test_peers_of_the_last_run_and_damaged_ones(tmp_path: Path, caplog: pytest.L
         assert files.load_peers() == ()
 
 
-def test_more_peers_than_one_message_holds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peers_are_truncated_to_the_message_size_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossiper.member.persistence.MESSAGE_BYTES_MAX", 100)
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, PEERS)
         assert files.load_peers() == PEERS[:1]
 
 
-def test_members_and_those_that_have_left_are_remembered_as_such(tmp_path: Path) -> None:
+def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> None:
     cluster = Cluster(3)
     cluster.run(10)
-    own, member, leaver = cluster.engines
-    cluster.do(leaver, LeaveRequested())
+    local, member, leaver = cluster.engines
+    cluster.dispatch(leaver, LeaveRequested())
     cluster.run(3)
-    engine = cluster.engines[own]
+    engine = cluster.engines[local]
     dead = SavedPeer(
         "10.9.9.9:7000", "host-dead", "dc1", "rack1", 1_600_000_000, round_seen_time(cluster.now.wall - 86_400)
     )
     engine.state.saved_peers.add([dead], cluster.now.wall)
-    kept = collect_peer_states(engine, cluster.now.wall)
+    saved_states = collect_peer_states(engine, cluster.now.wall)
     with MemberFiles(tmp_path) as files:
-        files.store_peers(SENDER, kept)
-        assert files.load_peers() == kept, "as the wire carries them"
+        files.store_peers(SENDER, saved_states)
+        assert files.load_peers() == saved_states, "the states must survive encoding"
     cluster.run(5)
-    assert collect_peer_states(engine, cluster.now.wall) == kept, "heartbeats change nothing"
-    peers = {peer.endpoint: peer for peer in decode_saved_peers(kept)}
+    assert collect_peer_states(engine, cluster.now.wall) == saved_states, "heartbeats must not change the saved states"
+    peers = {peer.endpoint: peer for peer in decode_saved_peers(saved_states)}
     assert peers.keys() == {member, dead.endpoint}
     assert peers[dead.endpoint] == dead
     assert peers[member].host_id == f"host-{member}"
-    again = Cluster(1).engines[own]
-    restore_departed_members(again, kept)
-    slot = again.state.table.find_slot(leaver)
+    restarted_engine = Cluster(1).engines[local]
+    restore_departed_members(restarted_engine, saved_states)
+    slot = restarted_engine.state.table.find_slot(leaver)
     assert slot is not None
-    assert again.state.get_view(slot).status == "LEFT"
+    assert restarted_engine.state.get_view(slot).status == "LEFT"

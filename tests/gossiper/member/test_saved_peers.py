@@ -41,7 +41,7 @@ def make_restarted_cluster(*saved: SavedPeer, seconds: int = 0) -> Cluster:
     for name in (A, B):
         cluster.add(name, known_peers={A: "", B: ""}, saved_peers=saved or (make_saved_peer(),))
     cluster.run(5 + seconds)
-    assert cluster.view(A)[B][1] == "alive"
+    assert cluster.get_view(A)[B][1] == "alive"
     return cluster
 
 
@@ -113,9 +113,9 @@ def test_saved_peer_reserves_neither_its_address_nor_its_host_id() -> None:
 
 def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
     cluster = make_restarted_cluster(seconds=1)
-    cluster.cut |= {(A, C), (C, A)}
+    cluster.cut_links |= {(A, C), (C, A)}
     cluster.add(C, seeds=(B,), host_id=HOST_C)
-    cluster.do(B, RequestReceived(GossipDigestAck2(Sender("test", 1, C, int(WALL)), ())))
+    cluster.dispatch(B, RequestReceived(GossipDigestAck2(Sender("test", 1, C, int(WALL)), ())))
     cluster.run(8)
     with pytest.raises(JoinError, match="sending heartbeats"):
         run_shadow_round(cluster, replace=HOST_C)
@@ -126,25 +126,25 @@ def test_saved_peer_can_be_assassinated(force: bool) -> None:
     cluster = make_restarted_cluster()
     if not force:
         with pytest.raises(LifecycleError, match="only known from disk"):
-            cluster.do(A, AssassinateRequested(C))
+            cluster.dispatch(A, AssassinateRequested(C))
         cluster.run(STALL_INTERVALS)
-    cluster.do(A, AssassinateRequested(C, force))
-    generation, _, values = cluster.view(B)[C]
+    cluster.dispatch(A, AssassinateRequested(C, force))
+    generation, _, values = cluster.get_view(B)[C]
     assert (generation, values["HOST_ID"]) == (GENERATION_C + 1, HOST_C)
     assert values["STATUS"].startswith("LEFT,")
 
 
 def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -> None:
     cluster = make_restarted_cluster(seconds=STALL_INTERVALS)
-    cluster.do(A, RemoveRequested(HOST_C))
+    cluster.dispatch(A, RemoveRequested(HOST_C))
     cluster.time += GONE_EXPIRE_SECONDS - 3600
     late_node = cluster.add(D, seeds=(A,), saved_peers=(make_saved_peer(),))
     assert late_node.state.saved_peers.all() == [make_saved_peer()]
     cluster.run(6)
-    assert cluster.view(D)[C][2]["STATUS"].startswith("removed,")
+    assert cluster.get_view(D)[C][2]["STATUS"].startswith("removed,")
     assert late_node.state.saved_peers.all() == []
     with pytest.raises(LifecycleError, match="gone already"):
-        cluster.do(D, RemoveRequested(HOST_C))
+        cluster.dispatch(D, RemoveRequested(HOST_C))
 
 
 def test_saved_peer_expires_while_the_node_runs() -> None:
@@ -152,7 +152,7 @@ def test_saved_peer_expires_while_the_node_runs() -> None:
     cluster.time += GONE_EXPIRE_SECONDS - 10
     assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == [C]
     cluster.time += 20
-    cluster.do(A, RoundDue())
+    cluster.dispatch(A, RoundDue())
     assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == []
 
 
@@ -161,7 +161,7 @@ def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> 
     cluster.add(D, host_id=HOST_C)
     cluster.run(6)
     for name in (A, B):
-        assert C not in cluster.view(name)
+        assert C not in cluster.get_view(name)
         assert len(cluster.engines[name].state.saved_peers) == 0
 
 

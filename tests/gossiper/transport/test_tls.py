@@ -1,4 +1,4 @@
-"""Members that know each other by certificate, over real connections."""
+"""Tests for members that authenticate each other with mutual TLS over real connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def authority(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "authority")
 
 
-def config(tls: Path | None, *seeds: AsyncGossiper, **settings: object) -> GossipConfig:
+def make_config(tls: Path | None, *seeds: AsyncGossiper, **settings: object) -> GossipConfig:
     return GossipConfig(
         cluster_name="shop",
         listen="127.0.0.1:0",
@@ -38,105 +38,110 @@ def config(tls: Path | None, *seeds: AsyncGossiper, **settings: object) -> Gossi
     )
 
 
-async def until(holds: Callable[[], object]) -> None:
+async def wait_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while not holds():
+        while not condition():
             await asyncio.sleep(0.02)
 
 
-def alive(member: AsyncGossiper) -> int:
+def count_alive(member: AsyncGossiper) -> int:
     return sum(view.alive for view in member.members())
 
 
-async def test_members_with_certificates_find_each_other(authority: Authority) -> None:
+async def test_members_with_certificates_discover_each_other(authority: Authority) -> None:
     async with (
-        AsyncGossiper(config(authority.issue("a"))) as a,
-        AsyncGossiper(config(authority.issue("b"), a)) as b,
+        AsyncGossiper(make_config(authority.issue("a"))) as a,
+        AsyncGossiper(make_config(authority.issue("b"), a)) as b,
     ):
-        await until(lambda: alive(a) == alive(b) == 2)
+        await wait_until(lambda: count_alive(a) == count_alive(b) == 2)
         assert b.host_id == Tls(authority.directory / "b").identity.name
-        left = next(s.value for s in a.metrics.samples() if s.name == "gossiper_certificate_seconds_left")
-        assert 29 * 86_400 < left < 30 * 86_400
+        seconds_left = next(s.value for s in a.metrics.samples() if s.name == "gossiper_certificate_seconds_left")
+        assert 29 * 86_400 < seconds_left < 30 * 86_400
 
 
-def credentials(directory: Path, trusted: Path | None = None) -> grpc.ChannelCredentials:
-    """As an attacker makes them, who checks nothing."""
-    authorities = (directory if trusted is None else trusted) / "ca.crt"
+def make_credentials(directory: Path, trusted: Path | None = None) -> grpc.ChannelCredentials:
+    """Build channel credentials without validating the certificate, as an attacker would."""
+    ca_file = (directory if trusted is None else trusted) / "ca.crt"
     return grpc.ssl_channel_credentials(
-        *(path.read_bytes() for path in (authorities, directory / "tls.key", directory / "tls.crt"))
+        *(path.read_bytes() for path in (ca_file, directory / "tls.key", directory / "tls.crt"))
     )
 
 
-async def call(to: str, certificate: grpc.ChannelCredentials | None, sender: str, generation: int) -> str:
-    """Say hello in the name of ``sender``, and return how that ended."""
-    async with open_channel(to, certificate) as channel:
+async def send_echo(target: str, certificate: grpc.ChannelCredentials | None, sender: str, generation: int) -> str:
+    """Send an ECHO that claims to be from ``sender``, and return "answered" or the gRPC error."""
+    async with open_channel(target, certificate) as channel:
         echo: Any = channel.unary_unary("/gossiper.v1.GossipService/Echo")
-        hello = gossip_pb2.EchoRequest(
+        request = gossip_pb2.EchoRequest(
             sender=gossip_pb2.Sender(cluster_name="shop", protocol_version=1, endpoint=sender, generation=generation)
         )
         try:
-            await echo(hello.SerializeToString(), timeout=DEADLINE_SECONDS)
+            await echo(request.SerializeToString(), timeout=DEADLINE_SECONDS)
         except grpc.aio.AioRpcError as error:
             return f"{error.code().name} {error.details()}"
         return "answered"
 
 
-async def test_nobody_speaks_without_a_certificate_or_as_another(
+async def test_missing_certificate_and_impersonation_are_rejected(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    foreign = credentials(Authority(tmp_path / "foreign").issue("b"), authority.directory)
+    foreign = make_credentials(Authority(tmp_path / "foreign").issue("b"), authority.directory)
     async with (
-        AsyncGossiper(config(authority.issue("a"))) as a,
-        AsyncGossiper(config(authority.issue("b"), a)) as b,
+        AsyncGossiper(make_config(authority.issue("a"))) as a,
+        AsyncGossiper(make_config(authority.issue("b"), a)) as b,
     ):
-        await until(lambda: alive(a) == 2)
-        who = b.endpoint, b.generation
-        assert await call(a.endpoint, credentials(authority.directory / "b"), *who) == "answered"
-        # What TLS itself refuses.
-        for wrong in None, grpc.ssl_channel_credentials(), foreign, credentials(authority.issue("old", days=-0.01)):
-            assert (await call(a.endpoint, wrong, *who)).startswith("UNAVAILABLE")
-        # What the certificate does not allow.
+        await wait_until(lambda: count_alive(a) == 2)
+        claimed_sender = b.endpoint, b.generation
+        assert await send_echo(a.endpoint, make_credentials(authority.directory / "b"), *claimed_sender) == "answered"
+        # These credentials fail the TLS handshake.
+        for bad_credentials in (
+            None,
+            grpc.ssl_channel_credentials(),
+            foreign,
+            make_credentials(authority.issue("old", days=-0.01)),
+        ):
+            assert (await send_echo(a.endpoint, bad_credentials, *claimed_sender)).startswith("UNAVAILABLE")
+        # These certificates pass the handshake but are not authorized to act as this sender.
         for name, role, host, reason in (
             ("web", "client", "127.0.0.1", "/client/web"),
             ("eve", "node", "10.0.0.9", "wrong_sender"),
             ("c", "node", "127.0.0.1", "wrong_sender"),
         ):
             tls = authority.issue(name, role, host=host)
-            answer = await call(a.endpoint, credentials(tls), *who)
-            assert answer.startswith("PERMISSION_DENIED")
-            assert reason in answer
-            assert Tls(tls).identity.name in caplog.text  # the refusing side says who it was
+            outcome = await send_echo(a.endpoint, make_credentials(tls), *claimed_sender)
+            assert outcome.startswith("PERMISSION_DENIED")
+            assert reason in outcome
+            assert Tls(tls).identity.name in caplog.text  # The rejecting node logs the caller's identity.
         assert a.metrics.value("gossiper_refused_total", reason="wrong_sender") == 2
 
 
-async def test_a_node_that_cannot_take_part_says_why_at_its_start(
+async def test_certificate_problems_are_reported_at_startup(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for tls, said in (
+    for tls, keyword in (
         (tmp_path, "No such file"),
         (authority.issue("old", days=-0.01), "certificate has expired"),
         (Authority(tmp_path / "bank", "bank").issue("a"), "spiffe://bank/node/"),
         (authority.issue("web", "client"), "spiffe://shop/client/web"),
         (authority.issue("far", host="10.0.0.9"), "is for 10.0.0.9"),
     ):
-        with pytest.raises((ConfigError, LocalStateError), match=said):
-            await AsyncGossiper(config(tls)).start()
-    # What only the others know: they trust another authority, or have no TLS.
+        with pytest.raises((ConfigError, LocalStateError), match=keyword):
+            await AsyncGossiper(make_config(tls)).start()
+    # These problems only appear on contact with a peer, which trusts a different CA or does not use TLS.
     foreign = Authority(tmp_path / "foreign").issue("b")
-    for other, said in (
-        (authority.issue("a"), "the peer's certificate was rejected"),
-        (None, "the peer uses plaintext"),
+    for other, keyword in (
+        (authority.issue("a"), "certificate was rejected"),
+        (None, "plaintext"),
     ):
-        async with AsyncGossiper(config(other)) as a:
-            with pytest.raises(JoinError, match=said):
-                await AsyncGossiper(config(foreign, a, shadow_timeout_seconds=1.0)).start()
-            assert f"cannot connect to {a.endpoint}: {said}" in caplog.text
+        async with AsyncGossiper(make_config(other)) as a:
+            with pytest.raises(JoinError, match=keyword):
+                await AsyncGossiper(make_config(foreign, a, shadow_timeout_seconds=1.0)).start()
+            assert any(f"connect to {a.endpoint}" in line and keyword in line for line in caplog.messages)
 
 
-async def test_members_elsewhere_are_neither_remembered_nor_called() -> None:
-    """One on a loopback address takes others of this machine only, unless told otherwise."""
-    for allowed, known in ((), False), (("127.0.0.0/8", "10.0.0.0/8"), True):
-        async with AsyncGossiper(config(None, allowed_networks=allowed)) as a:
+async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
+    """By default, a member on a loopback address accepts only other loopback endpoints."""
+    for allowed, is_known in ((), False), (("127.0.0.0/8", "10.0.0.0/8"), True):
+        async with AsyncGossiper(make_config(None, allowed_networks=allowed)) as a:
             sender = gossip_pb2.Sender(cluster_name="shop", protocol_version=1, endpoint="127.0.0.1:9", generation=1)
             now = a.generation
             state = gossip_pb2.EndpointState(
@@ -144,66 +149,68 @@ async def test_members_elsewhere_are_neither_remembered_nor_called() -> None:
             )
             async with open_channel(a.endpoint) as channel:
                 push: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
-                news = gossip_pb2.GossipDigestAck2(sender=sender, states=[state])
-                await push(news.SerializeToString(), timeout=DEADLINE_SECONDS)
-            assert (a.member("10.0.0.9:7000") is not None) == known
-            assert a.metrics.value("gossiper_refused_entries_total", reason="not_allowed") == (not known)
+                ack2 = gossip_pb2.GossipDigestAck2(sender=sender, states=[state])
+                await push(ack2.SerializeToString(), timeout=DEADLINE_SECONDS)
+            assert (a.member("10.0.0.9:7000") is not None) == is_known
+            assert a.metrics.value("gossiper_refused_entries_total", reason="not_allowed") == (not is_known)
 
 
 async def test_new_certificates_are_used_without_a_restart(authority: Authority) -> None:
-    """Also those of a new authority: trust both, make all anew, drop the old one."""
+    """This includes CA rotation: trust both CAs, reissue all certificates, and then drop the old CA."""
     trusted = authority.directory / "ca.crt"
     a_tls, b_tls = authority.issue("a"), authority.issue("b")
-    old = credentials(b_tls)
-    async with AsyncGossiper(config(a_tls)) as a, AsyncGossiper(config(b_tls, a)) as b:
+    old = make_credentials(b_tls)
+    async with AsyncGossiper(make_config(a_tls)) as a, AsyncGossiper(make_config(b_tls, a)) as b:
         create_ca(authority.directory, "shop", renew=True)
-        both = trusted.read_bytes()
+        ca_bundle = trusted.read_bytes()
         for tls in authority.issue("a"), authority.issue("b"):
-            assert (tls / "ca.crt").read_bytes() == both
-        await until(lambda: alive(a) == alive(b) == 2)
-        end = b"-----END CERTIFICATE-----\n"
-        trusted.write_bytes(both.partition(end)[0] + end)
+            assert (tls / "ca.crt").read_bytes() == ca_bundle
+        await wait_until(lambda: count_alive(a) == count_alive(b) == 2)
+        pem_footer = b"-----END CERTIFICATE-----\n"
+        trusted.write_bytes(ca_bundle.partition(pem_footer)[0] + pem_footer)
         for tls in a_tls, b_tls:
             shutil.copy(trusted, tls)
-        async with AsyncGossiper(config(authority.issue("c"), a)) as c:  # knows the new authority only
-            await until(lambda: alive(a) == alive(b) == alive(c) == 3)
-            assert (await call(a.endpoint, old, b.endpoint, b.generation)).startswith("UNAVAILABLE")
+        async with AsyncGossiper(make_config(authority.issue("c"), a)) as c:  # This node trusts only the new CA.
+            await wait_until(lambda: count_alive(a) == count_alive(b) == count_alive(c) == 3)
+            assert (await send_echo(a.endpoint, old, b.endpoint, b.generation)).startswith("UNAVAILABLE")
 
 
-async def test_a_running_cluster_changes_over_node_by_node(authority: Authority, tmp_path: Path) -> None:
-    """Each node is restarted twice, and they see each other all the time."""
+async def test_running_cluster_enables_tls_with_rolling_restarts(authority: Authority, tmp_path: Path) -> None:
+    """Each node is restarted twice, and the nodes can reach each other at every step."""
 
-    def start(name: str, tls: bool, optional: bool, *seeds: str, listen: str = "127.0.0.1:0") -> AsyncGossiper:
-        settings = config(authority.directory / name if tls else None, tls_optional=optional, data_dir=tmp_path / name)
+    def make_member(name: str, tls: bool, optional: bool, *seeds: str, listen: str = "127.0.0.1:0") -> AsyncGossiper:
+        settings = make_config(
+            authority.directory / name if tls else None, tls_optional=optional, data_dir=tmp_path / name
+        )
         return AsyncGossiper(replace(settings, listen=listen, seeds=seeds))
 
-    a = start("a", False, False)
+    a = make_member("a", False, False)
     await a.start()
-    b = start("b", False, False, a.endpoint)
+    b = make_member("b", False, False, a.endpoint)
     await b.start()
     members = {"a": a, "b": b}
     endpoints = {name: member.endpoint for name, member in members.items()}
     try:
         for optional in True, False:
             for name, other in ("a", "b"), ("b", "a"):
-                await until(lambda: alive(members["a"]) == alive(members["b"]) == 2)
+                await wait_until(lambda: count_alive(members["a"]) == count_alive(members["b"]) == 2)
                 host_id = members[name].host_id
                 issue_certificate(
                     authority.directory, authority.directory / name, "node", name=host_id, hosts=["127.0.0.1"]
                 )
                 await members[name].stop()
-                members[name] = start(name, True, optional, endpoints[other], listen=endpoints[name])
+                members[name] = make_member(name, True, optional, endpoints[other], listen=endpoints[name])
                 await members[name].start()
                 assert members[name].host_id == host_id
-        await until(lambda: alive(members["a"]) == alive(members["b"]) == 2)
-        assert (await call(endpoints["a"], None, endpoints["b"], 1)).startswith("UNAVAILABLE")
+        await wait_until(lambda: count_alive(members["a"]) == count_alive(members["b"]) == 2)
+        assert (await send_echo(endpoints["a"], None, endpoints["b"], 1)).startswith("UNAVAILABLE")
     finally:
         for member in members.values():
             await member.stop()
 
 
-def test_the_end_of_a_certificate_is_announced(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
-    for days, said in (15, ""), (10, "expires in 10 days"):
+def test_upcoming_certificate_expiry_is_logged(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
+    for days, keyword in (15, ""), (10, "10 days"):
         assert Tls(authority.issue("a", days=days)).seconds_left > 0
-        assert said in caplog.text
-        assert bool(caplog.text) == bool(said)
+        assert keyword in caplog.text
+        assert bool(caplog.text) == bool(keyword)

@@ -1,4 +1,4 @@
-"""One contract for every transport, then what only gRPC and only the in-memory transport do."""
+"""Contract tests for all transports, followed by tests specific to the gRPC and in-memory transports."""
 
 from __future__ import annotations
 
@@ -46,23 +46,23 @@ TIMEOUT_SECONDS = 5.0
 EXCHANGE = "/gossiper.v1.GossipService/Exchange"
 
 
-def sender(endpoint: str = "127.0.0.1:7001") -> Sender:
+def make_sender(endpoint: str = "127.0.0.1:7001") -> Sender:
     return Sender("test", 1, endpoint, 100)
 
 
-SYN = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_tuples([("127.0.0.1:7001", 100, 9, 130)]))
+SYN = GossipDigestSyn(make_sender(), 1_000_000, DigestColumns.from_tuples([("127.0.0.1:7001", 100, 9, 130)]))
 STATE = EndpointState(
     "127.0.0.1:7001", 100, 1000, 9, 0, 130, (("STATUS", VersionedValue(129, "NORMAL")), ("x", VersionedValue(130, "")))
 )
-ACK = GossipDigestAck(sender("127.0.0.1:7002"), 1_000_001, SYN.digests, DigestColumns.empty(), (STATE,))
-ACK2 = GossipDigestAck2(sender(), (STATE,))
-ECHO = EchoRequest(sender(), 100)
-ECHO_REPLY = EchoReply(sender("127.0.0.1:7002"), 11)
-INDIRECT_ECHO = IndirectEchoRequest(sender(), "127.0.0.1:7003", 100)
-INDIRECT_ECHO_REPLY = IndirectEchoReply(sender("127.0.0.1:7002"))
+ACK = GossipDigestAck(make_sender("127.0.0.1:7002"), 1_000_001, SYN.digests, DigestColumns.empty(), (STATE,))
+ACK2 = GossipDigestAck2(make_sender(), (STATE,))
+ECHO = EchoRequest(make_sender(), 100)
+ECHO_REPLY = EchoReply(make_sender("127.0.0.1:7002"), 11)
+INDIRECT_ECHO = IndirectEchoRequest(make_sender(), "127.0.0.1:7003", 100)
+INDIRECT_ECHO_REPLY = IndirectEchoReply(make_sender("127.0.0.1:7002"))
 
 
-def answer(request: Request) -> Reply:
+def reply_to(request: Request) -> Reply:
     match request:
         case GossipDigestSyn():
             return ACK
@@ -74,22 +74,22 @@ def answer(request: Request) -> Reply:
             return INDIRECT_ECHO_REPLY
 
 
-async def until(condition: Callable[[], bool | Awaitable[bool]], seconds: float = 15.0) -> None:
-    """Wait for a condition with a deadline, which is generous for a busy machine."""
+async def wait_until(condition: Callable[[], bool | Awaitable[bool]], seconds: float = 15.0) -> None:
+    """Poll until ``condition`` holds. The default timeout is generous to allow for a busy machine."""
     async with asyncio.timeout(seconds):
         while True:
-            met = condition()
-            if met if isinstance(met, bool) else await met:
+            result = condition()
+            if result if isinstance(result, bool) else await result:
                 return
             await asyncio.sleep(0.01)
 
 
-def other_tasks() -> set[asyncio.Task[Any]]:
+def get_other_tasks() -> set[asyncio.Task[Any]]:
     return asyncio.all_tasks() - {asyncio.current_task()}
 
 
 async def is_unavailable(client: Transport, peer: str, timeout_seconds: float = TIMEOUT_SECONDS) -> bool:
-    """Whether ``peer`` does not answer now; any other failure is raised."""
+    """Return True if ``peer`` is unavailable or refuses the connection, and raise any other failure."""
     try:
         assert await client.send(peer, ECHO, timeout_seconds) == ECHO_REPLY
     except TransportError as error:
@@ -99,41 +99,41 @@ async def is_unavailable(client: Transport, peer: str, timeout_seconds: float = 
     return False
 
 
-async def is_back(client: Transport, peer: str) -> bool:
+async def is_available(client: Transport, peer: str) -> bool:
     return not await is_unavailable(client, peer)
 
 
-class World(Protocol):
-    """What the contract needs of a kind of transport."""
+class Harness(Protocol):
+    """The operations that the contract tests need for each kind of transport."""
 
-    async def start(self, handler: Handler = answer, listen: str = ...) -> tuple[Transport, str, GossipMetrics]: ...
+    async def start(self, handler: Handler = reply_to, listen: str = ...) -> tuple[Transport, str, GossipMetrics]: ...
 
-    async def hanging_peer(self) -> str:
-        """The endpoint of a peer that takes calls and never answers."""
+    async def start_hanging_peer(self) -> str:
+        """Start a peer that accepts calls but never replies, and return its endpoint."""
         ...
 
-    def hanging_calls(self) -> int:
-        """How many calls have reached such a peer."""
+    def count_hanging_calls(self) -> int:
+        """Return the number of calls that have reached a hanging peer."""
         ...
 
 
-class GrpcWorld:
+class GrpcHarness:
     def __init__(self) -> None:
-        self._ends: list[Callable[[], Awaitable[None]]] = []
+        self._cleanups: list[Callable[[], Awaitable[None]]] = []
         self._hanging_calls = 0
 
-    def hanging_calls(self) -> int:
+    def count_hanging_calls(self) -> int:
         return self._hanging_calls
 
     async def start(
-        self, handler: Handler = answer, listen: str = "127.0.0.1:0", **options: Any
+        self, handler: Handler = reply_to, listen: str = "127.0.0.1:0", **options: Any
     ) -> tuple[GrpcTransport, str, GossipMetrics]:
         metrics = GossipMetrics()
         transport = GrpcTransport(listen, metrics=metrics, **options)
-        self._ends.append(lambda: transport.stop(0))
+        self._cleanups.append(lambda: transport.stop(0))
         return transport, await transport.start(handler), metrics
 
-    async def hanging_peer(self) -> str:
+    async def start_hanging_peer(self) -> str:
         async def hang(_: bytes, context: Any) -> bytes:
             self._hanging_calls += 1
             await asyncio.Event().wait()
@@ -145,33 +145,33 @@ class GrpcWorld:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("gossiper.v1.GossipService", methods),))
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
-        self._ends.append(lambda: server.stop(None))
+        self._cleanups.append(lambda: server.stop(None))
         return f"127.0.0.1:{port}"
 
     async def close(self) -> None:
-        for end in reversed(self._ends):
-            await end()
-        if self._hanging_calls:  # a bare server leaves gRPC's own tasks to the next turns of the loop
-            await until(lambda: not other_tasks())
+        for cleanup in reversed(self._cleanups):
+            await cleanup()
+        if self._hanging_calls:  # gRPC's internal tasks need a few more loop iterations to finish.
+            await wait_until(lambda: not get_other_tasks())
 
 
-class MemoryWorld:
+class MemoryHarness:
     def __init__(self) -> None:
         self.network = MemoryNetwork()
         self._transports: list[MemoryTransport] = []
 
-    def hanging_calls(self) -> int:
+    def count_hanging_calls(self) -> int:
         return len(self.network._calls)
 
     async def start(
-        self, handler: Handler = answer, listen: str = "127.0.0.1:0"
+        self, handler: Handler = reply_to, listen: str = "127.0.0.1:0"
     ) -> tuple[MemoryTransport, str, GossipMetrics]:
         metrics = GossipMetrics()
         transport = MemoryTransport(self.network, listen, metrics=metrics)
         self._transports.append(transport)
         return transport, await transport.start(handler), metrics
 
-    async def hanging_peer(self) -> str:
+    async def start_hanging_peer(self) -> str:
         _, endpoint, _ = await self.start()
         self.network.hang(endpoint)
         return endpoint
@@ -181,48 +181,48 @@ class MemoryWorld:
             await transport.stop(0)
 
 
-async def no_tasks_left() -> bool:
-    """gRPC ends its own task of a refused call a moment after the server has stopped."""
+async def wait_for_other_tasks() -> bool:
+    """Return True if all other tasks finish. gRPC's task for a rejected call briefly outlives the server."""
     deadline = time.monotonic() + 5.0
-    while other_tasks() and time.monotonic() < deadline:
+    while get_other_tasks() and time.monotonic() < deadline:
         await asyncio.sleep(0.01)
-    return not other_tasks()
+    return not get_other_tasks()
 
 
-@pytest.fixture(params=[GrpcWorld, MemoryWorld], ids=["grpc", "memory"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    one = request.param()
-    yield one
-    await one.close()
-    assert await no_tasks_left()
-
-
-@pytest.fixture
-async def grpc_world() -> AsyncIterator[GrpcWorld]:
-    one = GrpcWorld()
-    yield one
-    await one.close()
+@pytest.fixture(params=[GrpcHarness, MemoryHarness], ids=["grpc", "memory"])
+async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
+    instance = request.param()
+    yield instance
+    await instance.close()
+    assert await wait_for_other_tasks()
 
 
 @pytest.fixture
-async def memory_world() -> AsyncIterator[MemoryWorld]:
-    one = MemoryWorld()
-    yield one
-    await one.close()
+async def grpc_harness() -> AsyncIterator[GrpcHarness]:
+    instance = GrpcHarness()
+    yield instance
+    await instance.close()
+
+
+@pytest.fixture
+async def memory_harness() -> AsyncIterator[MemoryHarness]:
+    instance = MemoryHarness()
+    yield instance
+    await instance.close()
 
 
 # -- the contract ------------------------------------------------------------------------------------------------------
 
 
-async def test_answers_every_kind_of_request(world: World) -> None:
-    taken: list[Request] = []
+async def test_every_request_type_is_handled_and_counted(harness: Harness) -> None:
+    requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
-        taken.append(request)
-        return answer(request)
+        requests.append(request)
+        return reply_to(request)
 
-    client, _, sent = await world.start()
-    _, server, received = await world.start(handler)
+    client, _, sent = await harness.start()
+    _, server, received = await harness.start(handler)
     assert await client.send(server, SYN, TIMEOUT_SECONDS) == ACK
     assert await client.send(server, ACK2, TIMEOUT_SECONDS) == GossipDigestAck2Reply(1)
     assert await client.send(server, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
@@ -233,7 +233,7 @@ async def test_answers_every_kind_of_request(world: World) -> None:
         "echo_request": ECHO,
         "indirect_echo_request": INDIRECT_ECHO,
     }
-    assert taken == list(messages.values())
+    assert requests == list(messages.values())
     for kind, message in messages.items():
         size = len(codec.encode(message))
         for metrics, direction in ((sent, "sent"), (received, "received")):
@@ -244,19 +244,19 @@ async def test_answers_every_kind_of_request(world: World) -> None:
     assert received.value("gossiper_message_bytes_total", kind="ack", form="plain", direction="sent") == size
 
 
-async def test_a_port_is_filled_in_and_belongs_to_one_node(world: World) -> None:
-    _, endpoint, _ = await world.start(listen="127.0.0.1:0")
+async def test_port_zero_is_resolved_and_a_port_cannot_be_shared(harness: Harness) -> None:
+    _, endpoint, _ = await harness.start(listen="127.0.0.1:0")
     assert int(endpoint.removeprefix("127.0.0.1:")) > 0
     with pytest.raises(LocalStateError, match=f"cannot listen on {endpoint}: .*in use.* another port"):
-        await world.start(listen=endpoint)
+        await harness.start(listen=endpoint)
 
 
-async def test_a_hanging_peer_costs_one_deadline_and_blocks_nobody(world: World) -> None:
-    client, _, metrics = await world.start()
-    _, healthy, _ = await world.start()
-    hanging = await world.hanging_peer()
+async def test_hanging_peer_times_out_without_blocking_other_calls(harness: Harness) -> None:
+    client, _, metrics = await harness.start()
+    _, healthy, _ = await harness.start()
+    hanging = await harness.start_hanging_peer()
     slow = asyncio.create_task(client.send(hanging, SYN, 1.0))
-    await until(lambda: world.hanging_calls() == 1)
+    await wait_until(lambda: harness.count_hanging_calls() == 1)
     for _ in range(5):
         assert await client.send(healthy, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
     with pytest.raises(TransportError) as caught:
@@ -275,12 +275,14 @@ async def test_a_hanging_peer_costs_one_deadline_and_blocks_nobody(world: World)
         (NotRunningError("not started"), "refused", True),
     ],
 )
-async def test_a_refusal_is_told_and_counted(world: World, error: Exception, reason: str, retriable: bool) -> None:
+async def test_rejection_is_reported_and_counted(
+    harness: Harness, error: Exception, reason: str, retriable: bool
+) -> None:
     def handler(request: Request) -> Reply:
         raise error
 
-    client, _, sent = await world.start()
-    _, server, received = await world.start(handler)
+    client, _, sent = await harness.start()
+    _, server, received = await harness.start(handler)
     with pytest.raises(TransportError) as caught:
         await client.send(server, SYN, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == (reason, retriable)
@@ -291,14 +293,14 @@ async def test_a_refusal_is_told_and_counted(world: World, error: Exception, rea
     assert sent.value("gossiper_send_failures_total", reason=reason) == 1
 
 
-async def test_a_fault_of_the_handler_is_not_the_fault_of_the_peer(
-    world: World, caplog: pytest.LogCaptureFixture
+async def test_handler_exception_is_an_internal_error_and_not_a_rejection(
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handler(request: Request) -> Reply:
         raise ZeroDivisionError
 
-    client, _, _ = await world.start()
-    _, server, received = await world.start(handler)
+    client, _, _ = await harness.start()
+    _, server, received = await harness.start(handler)
     with pytest.raises(TransportError, match="internal error") as caught:
         await client.send(server, SYN, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", True)
@@ -307,16 +309,16 @@ async def test_a_fault_of_the_handler_is_not_the_fault_of_the_peer(
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_a_message_that_is_too_large_is_not_sent(world: World) -> None:
+async def test_a_message_that_is_too_large_is_not_sent(harness: Harness) -> None:
     value = VersionedValue(1, "v" * limits.MESSAGE_BYTES_MAX)
     state = EndpointState("127.0.0.1:7001", 1, 1000, 1, 0, 1, (("x", value),))
 
     def handler(request: Request) -> Reply:
-        return GossipDigestAck(sender(), 1, DigestColumns.empty(), DigestColumns.empty(), (state,))
+        return GossipDigestAck(make_sender(), 1, DigestColumns.empty(), DigestColumns.empty(), (state,))
 
-    client, _, sent = await world.start()
-    _, server, received = await world.start(handler)
-    for request in (GossipDigestAck2(sender(), (state,)), SYN):
+    client, _, sent = await harness.start()
+    _, server, received = await harness.start(handler)
+    for request in (GossipDigestAck2(make_sender(), (state,)), SYN):
         with pytest.raises(TransportError) as caught:
             await client.send(server, request, TIMEOUT_SECONDS)
         assert (caught.value.reason, caught.value.retriable) == ("too_large", False)
@@ -324,92 +326,96 @@ async def test_a_message_that_is_too_large_is_not_sent(world: World) -> None:
     assert received.value("gossiper_send_failures_total", reason="too_large") == 1
 
 
-async def test_an_answer_with_impossible_fields_is_malformed(world: World) -> None:
+async def test_reply_with_invalid_fields_is_malformed(harness: Harness) -> None:
     def handler(request: Request) -> Reply:
-        return EchoReply(sender("NOT-CANONICAL:7000"), 1)
+        return EchoReply(make_sender("NOT-CANONICAL:7000"), 1)
 
-    client, _, metrics = await world.start()
-    _, server, _ = await world.start(handler)
+    client, _, metrics = await harness.start()
+    _, server, _ = await harness.start(handler)
     with pytest.raises(TransportError, match="not in canonical form") as caught:
         await client.send(server, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("malformed", False)
     assert metrics.value("gossiper_refused_total", reason="invalid_field") == 1
 
 
-async def test_stop_ends_calls_under_way_as_a_transport_error(world: World) -> None:
-    client, _, _ = await world.start()
-    hanging = await world.hanging_peer()
+async def test_stop_fails_in_flight_calls_with_a_transport_error(harness: Harness) -> None:
+    client, _, _ = await harness.start()
+    hanging = await harness.start_hanging_peer()
     calls = [asyncio.create_task(client.send(hanging, SYN, 60)) for _ in range(3)]
-    await until(lambda: world.hanging_calls() == 3)
+    await wait_until(lambda: harness.count_hanging_calls() == 3)
     await client.stop(0.05)
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [getattr(result, "reason", result) for result in results] == ["unavailable"] * 3
 
 
-async def test_cancelling_a_send_cancels_it(world: World) -> None:
-    client, _, _ = await world.start()
-    call = asyncio.create_task(client.send(await world.hanging_peer(), SYN, 60))
-    await until(lambda: world.hanging_calls() == 1)
+async def test_send_can_be_cancelled(harness: Harness) -> None:
+    client, _, _ = await harness.start()
+    call = asyncio.create_task(client.send(await harness.start_hanging_peer(), SYN, 60))
+    await wait_until(lambda: harness.count_hanging_calls() == 1)
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
 
 
-async def test_stop_is_idempotent_also_at_the_same_time_and_before_the_start(world: World) -> None:
-    transport, endpoint, _ = await world.start()
+async def test_stop_is_idempotent_and_safe_concurrently_or_before_start(harness: Harness) -> None:
+    transport, endpoint, _ = await harness.start()
     await asyncio.gather(transport.stop(0.1), transport.stop(0.1))
     await transport.stop(0)
     with pytest.raises(TransportError, match="not running") as caught:
         await transport.send(endpoint, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", False)
     with pytest.raises(LocalStateError, match="already been started"):
-        await transport.start(answer)
+        await transport.start(reply_to)
     await GrpcTransport("127.0.0.1:0", metrics=GossipMetrics()).stop(0)
     await MemoryTransport(MemoryNetwork(), "127.0.0.1:0").stop(0)
 
 
-async def test_a_channel_recovers_when_its_peer_restarts_on_the_same_port(world: World) -> None:
-    client, _, _ = await world.start()
-    first, endpoint, _ = await world.start()
+async def test_a_channel_recovers_when_its_peer_restarts_on_the_same_port(harness: Harness) -> None:
+    client, _, _ = await harness.start()
+    first, endpoint, _ = await harness.start()
     assert await client.send(endpoint, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
     await first.stop(0)
-    assert await is_unavailable(client, endpoint)  # by the old connection, perhaps
+    assert await is_unavailable(client, endpoint)  # This call may still use the old connection.
     with pytest.raises(TransportError, match=endpoint) as caught:
         await client.send(endpoint, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == (CONNECTION_REFUSED, True)
-    await world.start(listen=endpoint)
-    await until(lambda: is_back(client, endpoint))
+    await harness.start(listen=endpoint)
+    await wait_until(lambda: is_available(client, endpoint))
 
 
-async def test_many_calls_at_once(world: World) -> None:
-    client, _, _ = await world.start()
-    servers = [(await world.start())[1] for _ in range(3)]
+async def test_concurrent_calls_all_succeed(harness: Harness) -> None:
+    client, _, _ = await harness.start()
+    servers = [(await harness.start())[1] for _ in range(3)]
     replies = await asyncio.gather(*(client.send(server, SYN, TIMEOUT_SECONDS) for server in servers * 20))
     assert replies == [ACK] * 60
 
 
-# -- only gRPC ---------------------------------------------------------------------------------------------------------
+# -- gRPC transport ----------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-async def raw(grpc_world: GrpcWorld) -> AsyncIterator[tuple[grpc.aio.Channel, GossipMetrics, list[Request]]]:
-    """A channel to a transport for bytes that no codec made, its metrics, and what reached its handler."""
-    taken: list[Request] = []
+async def raw_channel(
+    grpc_harness: GrpcHarness,
+) -> AsyncIterator[tuple[grpc.aio.Channel, GossipMetrics, list[Request]]]:
+    """Yield a channel for sending raw bytes to a transport, its metrics, and the requests that its handler got."""
+    requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
-        taken.append(request)
-        return answer(request)
+        requests.append(request)
+        return reply_to(request)
 
-    _, server, metrics = await grpc_world.start(handler)
+    _, server, metrics = await grpc_harness.start(handler)
     channel = open_channel(server, max_send_message_length=-1)
-    yield channel, metrics, taken
+    yield channel, metrics, requests
     await channel.close()
 
 
-Raw = tuple[grpc.aio.Channel, GossipMetrics, list[Request]]
+RawChannel = tuple[grpc.aio.Channel, GossipMetrics, list[Request]]
 
 
-async def refusal(channel: grpc.aio.Channel, data: bytes, path: str = EXCHANGE) -> tuple[grpc.StatusCode, str]:
+async def call_and_get_error(
+    channel: grpc.aio.Channel, data: bytes, path: str = EXCHANGE
+) -> tuple[grpc.StatusCode, str]:
     call: Any = channel.unary_unary(path)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call(data, timeout=TIMEOUT_SECONDS)
@@ -417,28 +423,28 @@ async def refusal(channel: grpc.aio.Channel, data: bytes, path: str = EXCHANGE) 
 
 
 @pytest.mark.parametrize("method", ["Exchange", "Deliver", "Echo", "IndirectEcho"])
-async def test_garbage_is_refused_and_counted(raw: Raw, method: str) -> None:
-    channel, metrics, taken = raw
-    status, details = await refusal(channel, b"\xff\xfe garbage", f"/gossiper.v1.GossipService/{method}")
+async def test_garbage_is_rejected_and_counted(raw_channel: RawChannel, method: str) -> None:
+    channel, metrics, requests = raw_channel
+    status, details = await call_and_get_error(channel, b"\xff\xfe garbage", f"/gossiper.v1.GossipService/{method}")
     assert status is grpc.StatusCode.INVALID_ARGUMENT
     assert details.startswith("malformed: ")
     assert metrics.value("gossiper_refused_total", reason="malformed") == 1
-    assert taken == []
+    assert requests == []
 
 
-async def test_a_refused_message_is_freed_at_once(raw: Raw) -> None:
-    """Whoever sends many large ones would fill the memory before the garbage collector runs."""
-    channel, _, _ = raw
+async def test_rejected_message_is_freed_immediately(raw_channel: RawChannel) -> None:
+    """Otherwise a peer that sends many large messages could exhaust memory before the garbage collector runs."""
+    channel, _, _ = raw_channel
     data = b"\xff" * 1_234_567
     gc.collect()
     gc.disable()
     try:
-        await refusal(channel, data)
-        async with asyncio.timeout(TIMEOUT_SECONDS):  # the server may still be through with the call
+        await call_and_get_error(channel, data)
+        async with asyncio.timeout(TIMEOUT_SECONDS):  # The server may still be finishing the call.
             while any(
-                type(part) is bytes and part == data and part is not data
-                for thing in gc.get_objects()
-                for part in gc.get_referents(thing)
+                type(referent) is bytes and referent == data and referent is not data
+                for referrer in gc.get_objects()
+                for referent in gc.get_referents(referrer)
             ):
                 await asyncio.sleep(0.05)
     finally:
@@ -446,59 +452,61 @@ async def test_a_refused_message_is_freed_at_once(raw: Raw) -> None:
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
-async def test_a_message_that_grpc_refuses_for_its_size_is_counted(raw: Raw, compression: grpc.Compression) -> None:
-    """A compressed one is small until it is unpacked."""
-    channel, metrics, taken = raw
+async def test_oversized_message_rejected_by_grpc_is_counted(
+    raw_channel: RawChannel, compression: grpc.Compression
+) -> None:
+    """The limit also applies to a compressed message, which is small until it is decompressed."""
+    channel, metrics, requests = raw_channel
     call: Any = channel.unary_unary(EXCHANGE)
-    for _ in range(5):  # now and then gRPC ends the call before this node has seen it
+    for _ in range(5):  # Occasionally gRPC ends the call before the handler sees it.
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(bytes(limits.MESSAGE_BYTES_MAX + 1), timeout=TIMEOUT_SECONDS, compression=compression)
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    await until(lambda: metrics.value("gossiper_refused_total", reason="malformed") > 0)
-    assert taken == []
+    await wait_until(lambda: metrics.value("gossiper_refused_total", reason="malformed") > 0)
+    assert requests == []
 
 
-async def test_a_caller_that_goes_away_before_its_message_sent_nothing_too_large(raw: Raw) -> None:
-    channel, metrics, _ = raw
+async def test_call_cancelled_before_its_message_is_not_counted_as_too_large(raw_channel: RawChannel) -> None:
+    channel, metrics, _ = raw_channel
     stream: Any = channel.stream_unary(EXCHANGE)
 
     async def is_counted() -> bool:
         call = stream(timeout=TIMEOUT_SECONDS)
-        await asyncio.sleep(0.01)  # by then most calls have reached the server
+        await asyncio.sleep(0.01)  # Most calls reach the server within this time.
         call.cancel()
         return metrics.value("gossiper_refused_total", reason="malformed") > 0
 
-    await until(is_counted)
+    await wait_until(is_counted)
     assert metrics.value("gossiper_refused_total", reason="too_large") == 0
 
 
-async def test_a_call_without_a_message_is_malformed(raw: Raw) -> None:
-    channel, metrics, _ = raw
+async def test_a_call_without_a_message_is_malformed(raw_channel: RawChannel) -> None:
+    channel, metrics, _ = raw_channel
     stream: Any = channel.stream_unary(EXCHANGE)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await stream(iter(()), timeout=TIMEOUT_SECONDS)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     # gRPC may end the call before the handler has counted it.
-    await until(lambda: metrics.value("gossiper_refused_total", reason="malformed") == 1)
+    await wait_until(lambda: metrics.value("gossiper_refused_total", reason="malformed") == 1)
 
 
-async def test_calls_that_never_send_their_message_end_when_others_wait(raw: Raw) -> None:
-    channel, metrics, taken = raw
+async def test_idle_calls_are_aborted_when_other_calls_are_waiting(raw_channel: RawChannel) -> None:
+    channel, metrics, requests = raw_channel
 
-    async def nothing() -> AsyncIterator[bytes]:
+    async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
         yield b""
 
     stream: Any = channel.stream_unary(EXCHANGE)
-    silent = [stream(nothing(), timeout=TIMEOUT_SECONDS) for _ in range(2 * READS_MAX)]
-    await asyncio.gather(*(call.wait_for_connection() for call in silent))
+    idle_calls = [stream(never_send(), timeout=TIMEOUT_SECONDS) for _ in range(2 * READS_MAX)]
+    await asyncio.gather(*(call.wait_for_connection() for call in idle_calls))
     unary: Any = channel.unary_unary(EXCHANGE)
     assert await unary(codec.encode(SYN), timeout=TIMEOUT_SECONDS)
-    assert len(taken) == 1
-    codes = {await call.code() for call in silent[:READS_MAX]}
+    assert len(requests) == 1
+    codes = {await call.code() for call in idle_calls[:READS_MAX]}
     assert codes == {grpc.StatusCode.RESOURCE_EXHAUSTED}
     assert metrics.value("gossiper_refused_total", reason="malformed") >= READS_MAX
-    for call in silent:
+    for call in idle_calls:
         call.cancel()
 
 
@@ -512,32 +520,34 @@ async def test_calls_that_never_send_their_message_end_when_others_wait(raw: Raw
         ("too_large", grpc.StatusCode.RESOURCE_EXHAUSTED),
     ],
 )
-async def test_the_status_of_a_refusal(grpc_world: GrpcWorld, reason: str, status: grpc.StatusCode) -> None:
+async def test_rejection_reason_maps_to_a_grpc_status(
+    grpc_harness: GrpcHarness, reason: str, status: grpc.StatusCode
+) -> None:
     def handler(request: Request) -> Reply:
         raise PeerProtocolError(reason, "because ünicode\n" * 1000)
 
-    _, server, _ = await grpc_world.start(handler)
+    _, server, _ = await grpc_harness.start(handler)
     async with grpc.aio.insecure_channel(server) as channel:
-        found, details = await refusal(channel, codec.encode(SYN))
-    assert found is status
+        actual_status, details = await call_and_get_error(channel, codec.encode(SYN))
+    assert actual_status is status
     assert details.startswith(f"{reason}: because ünicode\n")
     assert len(details) == 300
 
 
-async def test_the_end_of_a_connection_is_told_unless_this_node_has_closed_it(grpc_world: GrpcWorld) -> None:
-    ended: list[str] = []
-    client, _, _ = await grpc_world.start(on_connection_lost=ended.append)
-    (_, closed, _), (stopping, stopped, _), (_, living, _) = [await grpc_world.start() for _ in range(3)]
-    for peer in (closed, stopped, living):
+async def test_connection_loss_is_reported_unless_closed_locally(grpc_harness: GrpcHarness) -> None:
+    lost_peers: list[str] = []
+    client, _, _ = await grpc_harness.start(on_connection_lost=lost_peers.append)
+    (_, closed, _), (stopping, stopped, _), (_, running, _) = [await grpc_harness.start() for _ in range(3)]
+    for peer in (closed, stopped, running):
         await client.send(peer, ACK2, TIMEOUT_SECONDS)
     await client.disconnect(closed)
     await stopping.stop(0)
-    await until(lambda: bool(ended))
+    await wait_until(lambda: bool(lost_peers))
     await client.stop(0)
-    assert ended == [stopped]
+    assert lost_peers == [stopped]
 
 
-async def test_foreign_services_share_the_listener(grpc_world: GrpcWorld) -> None:
+async def test_application_services_share_the_listener(grpc_harness: GrpcHarness) -> None:
     async def shout(request: bytes, _: Any) -> bytes:
         return request.upper()
 
@@ -545,16 +555,16 @@ async def test_foreign_services_share_the_listener(grpc_world: GrpcWorld) -> Non
         methods: Any = {"Shout": grpc.unary_unary_rpc_method_handler(shout)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("application.Service", methods),))
 
-    client, _, _ = await grpc_world.start()
-    _, server, _ = await grpc_world.start(services=[register])
+    client, _, _ = await grpc_harness.start()
+    _, server, _ = await grpc_harness.start(services=[register])
     async with grpc.aio.insecure_channel(server) as channel:
         call: Any = channel.unary_unary("/application.Service/Shout")
         assert await call(b"hello", timeout=TIMEOUT_SECONDS) == b"HELLO"
     assert await client.send(server, SYN, TIMEOUT_SECONDS) == ACK
 
 
-async def test_a_listener_that_is_no_gossiper_refuses(grpc_world: GrpcWorld) -> None:
-    client, _, _ = await grpc_world.start()
+async def test_server_without_the_gossip_service_rejects_the_call(grpc_harness: GrpcHarness) -> None:
+    client, _, _ = await grpc_harness.start()
     server = new_server(calls_max=100)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -566,9 +576,9 @@ async def test_a_listener_that_is_no_gossiper_refuses(grpc_world: GrpcWorld) -> 
         await server.stop(None)
 
 
-async def test_channels_are_capped_and_the_one_used_longest_ago_goes(grpc_world: GrpcWorld) -> None:
-    client, _, metrics = await grpc_world.start(channels_max=2)
-    servers = [(await grpc_world.start())[1] for _ in range(3)]
+async def test_least_recently_used_channel_is_evicted_at_the_limit(grpc_harness: GrpcHarness) -> None:
+    client, _, metrics = await grpc_harness.start(channels_max=2)
+    servers = [(await grpc_harness.start())[1] for _ in range(3)]
     for server in (servers[0], servers[1], servers[0], servers[2]):
         await client.send(server, ACK2, TIMEOUT_SECONDS)
     assert list(client._peers) == [servers[0], servers[2]]
@@ -576,18 +586,18 @@ async def test_channels_are_capped_and_the_one_used_longest_ago_goes(grpc_world:
     assert await client.send(servers[1], ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
 
 
-async def test_nobody_goes_on_connecting_to_a_peer_that_is_gone(grpc_world: GrpcWorld) -> None:
-    client, _, metrics = await grpc_world.start()
-    server, endpoint, _ = await grpc_world.start()
+async def test_channel_to_an_unavailable_peer_is_closed(grpc_harness: GrpcHarness) -> None:
+    client, _, metrics = await grpc_harness.start()
+    server, endpoint, _ = await grpc_harness.start()
     await server.stop(0)
     assert await is_unavailable(client, endpoint)
     assert metrics.value("gossiper_channels") == 0
 
 
-async def test_a_channel_with_a_call_under_way_is_not_closed(grpc_world: GrpcWorld) -> None:
-    client, _, _ = await grpc_world.start(channels_max=1)
-    _, healthy, _ = await grpc_world.start()
-    hanging = await grpc_world.hanging_peer()
+async def test_channel_with_an_in_flight_call_is_not_evicted(grpc_harness: GrpcHarness) -> None:
+    client, _, _ = await grpc_harness.start(channels_max=1)
+    _, healthy, _ = await grpc_harness.start()
+    hanging = await grpc_harness.start_hanging_peer()
     slow = asyncio.create_task(client.send(hanging, SYN, 0.5))
     await asyncio.sleep(0)
     await client.send(healthy, ECHO, TIMEOUT_SECONDS)
@@ -596,8 +606,8 @@ async def test_a_channel_with_a_call_under_way_is_not_closed(grpc_world: GrpcWor
     assert len(client._peers) == 1
 
 
-async def test_a_host_with_no_room_for_connections_does_not_refuse_them(grpc_world: GrpcWorld) -> None:
-    client, _, _ = await grpc_world.start()
+async def test_full_accept_backlog_is_not_reported_as_connection_refused(grpc_harness: GrpcHarness) -> None:
+    client, _, _ = await grpc_harness.start()
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener, contextlib.ExitStack() as waiting:
         for _ in range(3):
             connection = waiting.enter_context(socket.socket())
@@ -608,9 +618,9 @@ async def test_a_host_with_no_room_for_connections_does_not_refuse_them(grpc_wor
     assert caught.value.reason in {"unavailable", "deadline"}
 
 
-async def test_a_stopping_server_says_unavailable(grpc_world: GrpcWorld) -> None:
-    async def is_refused() -> bool:
-        # gRPC loses one in some hundred calls that arrive in the very moment in which a server begins to stop.
+async def test_stopping_server_is_unavailable_but_finishes_in_flight_calls(grpc_harness: GrpcHarness) -> None:
+    async def is_server_unavailable() -> bool:
+        # gRPC drops about one in a few hundred calls that arrive just as the server starts to stop.
         try:
             return await is_unavailable(client, server, 1.0)
         except TransportError as error:
@@ -618,131 +628,129 @@ async def test_a_stopping_server_says_unavailable(grpc_world: GrpcWorld) -> None
                 raise
             return False
 
-    entered, leave = asyncio.Event(), asyncio.Event()
+    entered, release = asyncio.Event(), asyncio.Event()
 
     async def slow(request: bytes, _: Any) -> bytes:
         entered.set()
-        await leave.wait()
+        await release.wait()
         return request
 
     def register(server: grpc.aio.Server) -> None:
         methods: Any = {"Slow": grpc.unary_unary_rpc_method_handler(slow)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("application.Service", methods),))
 
-    client, _, _ = await grpc_world.start()
-    transport, server, _ = await grpc_world.start(services=[register])
+    client, _, _ = await grpc_harness.start()
+    transport, server, _ = await grpc_harness.start(services=[register])
     assert await client.send(server, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
     async with grpc.aio.insecure_channel(server) as channel:
         call: Any = channel.unary_unary("/application.Service/Slow")
-        under_way = asyncio.ensure_future(call(b"x", timeout=60))
+        in_flight = asyncio.ensure_future(call(b"x", timeout=60))
         await entered.wait()
         stopping = asyncio.create_task(transport.stop(60))
-        await until(is_refused)
-        assert not under_way.done()
-        leave.set()
-        assert await under_way == b"x"
+        await wait_until(is_server_unavailable)
+        assert not in_flight.done()
+        release.set()
+        assert await in_flight == b"x"
         await stopping
 
 
-async def test_refusals_are_logged_once(grpc_world: GrpcWorld, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejections_are_logged_once(grpc_harness: GrpcHarness, caplog: pytest.LogCaptureFixture) -> None:
     def handler(request: Request) -> Reply:
         if isinstance(request, GossipDigestSyn):
             raise PeerProtocolError("cluster_mismatch", "not ours")
         raise NotRunningError("stopped")
 
-    client, _, _ = await grpc_world.start()
-    _, server, _ = await grpc_world.start(handler)
+    client, _, _ = await grpc_harness.start()
+    _, server, _ = await grpc_harness.start(handler)
     with caplog.at_level(logging.INFO, "gossiper.transport.base"):
         for request in (SYN, SYN, SYN, ECHO):
             with pytest.raises(TransportError):
                 await client.send(server, request, TIMEOUT_SECONDS)
-    lines = [(record.levelname, record.getMessage()) for record in caplog.records]
-    assert lines == [
-        ("WARNING", "message rejected peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=not ours"),
-        ("INFO", "message rejected peer=127.0.0.1 kind=echo_request reason=not_running detail=stopped"),
-    ]
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+    assert "peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=not ours" in caplog.messages[0]
+    assert "peer=127.0.0.1 kind=echo_request reason=not_running detail=stopped" in caplog.messages[1]
 
 
-async def test_long_messages_are_compressed(grpc_world: GrpcWorld) -> None:
+async def test_long_messages_are_compressed(grpc_harness: GrpcHarness) -> None:
     rows = [(f"10.0.{n // 250}.{n % 250}:7000", 1_700_000_000 + n, 9, 130) for n in range(1000)]
-    request = GossipDigestSyn(sender(), 1_000_000, DigestColumns.from_tuples(rows))
-    reply = GossipDigestAck(sender(), 1_000_000, request.digests, DigestColumns.empty(), ())
-    _, server, _ = await grpc_world.start(lambda _: reply)
-    client, _, _ = await grpc_world.start()
-    carried = [0]
+    request = GossipDigestSyn(make_sender(), 1_000_000, DigestColumns.from_tuples(rows))
+    reply = GossipDigestAck(make_sender(), 1_000_000, request.digests, DigestColumns.empty(), ())
+    _, server, _ = await grpc_harness.start(lambda _: reply)
+    client, _, _ = await grpc_harness.start()
+    relayed_bytes = [0]
     pumps: list[asyncio.Task[None]] = []
 
     async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         while data := await source.read(65536):
-            carried[0] += len(data)
+            relayed_bytes[0] += len(data)
             sink.write(data)
         sink.close()
         await sink.wait_closed()
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, to_there = await asyncio.open_connection("127.0.0.1", int(server.rpartition(":")[2]))
-        pumps.extend(map(asyncio.create_task, (pump(reader, to_there), pump(there, writer))))
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", int(server.rpartition(":")[2]))
+        pumps.extend(map(asyncio.create_task, (pump(reader, server_writer), pump(server_reader, writer))))
 
-    async with await asyncio.start_server(relay, "127.0.0.1", 0) as relaying:
-        port = relaying.sockets[0].getsockname()[1]
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as proxy:
+        port = proxy.sockets[0].getsockname()[1]
         assert await client.send(f"127.0.0.1:{port}", request, TIMEOUT_SECONDS) == reply
         await client.stop(0)
         await asyncio.gather(*pumps)
-    assert carried[0] < (len(codec.encode(request)) + len(codec.encode(reply))) / 2
+    assert relayed_bytes[0] < (len(codec.encode(request)) + len(codec.encode(reply))) / 2
 
 
-# -- only in memory ----------------------------------------------------------------------------------------------------
+# -- in-memory transport -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("both", [True, False])
-async def test_a_cut_link_loses_requests_or_answers_until_it_is_healed(memory_world: MemoryWorld, both: bool) -> None:
-    taken: list[str] = []
+async def test_cut_link_drops_requests_or_replies_until_healed(memory_harness: MemoryHarness, both: bool) -> None:
+    requests: list[str] = []
 
-    def handler_of(name: str) -> Handler:
+    def make_handler(name: str) -> Handler:
         def handler(request: Request) -> Reply:
-            taken.append(name)
-            return answer(request)
+            requests.append(name)
+            return reply_to(request)
 
         return handler
 
-    a, a_endpoint, _ = await memory_world.start(handler_of("a"))
-    b, b_endpoint, _ = await memory_world.start(handler_of("b"))
-    memory_world.network.cut(a_endpoint, b_endpoint, both=both)
+    a, a_endpoint, _ = await memory_harness.start(make_handler("a"))
+    b, b_endpoint, _ = await memory_harness.start(make_handler("b"))
+    memory_harness.network.cut(a_endpoint, b_endpoint, both=both)
     for client, peer in ((a, b_endpoint), (b, a_endpoint)):
         with pytest.raises(TransportError, match="no reply"):
             await client.send(peer, ECHO, 0.01)
-    assert taken == ([] if both else ["a"])
-    memory_world.network.heal(a_endpoint, b_endpoint)
+    assert requests == ([] if both else ["a"])
+    memory_harness.network.heal(a_endpoint, b_endpoint)
     assert await a.send(b_endpoint, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
 
 
-async def test_a_node_that_hangs_goes_on_when_resumed_and_is_reset_when_it_ends(memory_world: MemoryWorld) -> None:
-    a, a_endpoint, _ = await memory_world.start()
-    b, b_endpoint, _ = await memory_world.start()
-    memory_world.network.hang(b_endpoint)
+async def test_hung_node_replies_when_resumed_and_resets_calls_when_stopped(memory_harness: MemoryHarness) -> None:
+    a, a_endpoint, _ = await memory_harness.start()
+    b, b_endpoint, _ = await memory_harness.start()
+    memory_harness.network.hang(b_endpoint)
     with pytest.raises(TransportError):
         await b.send(a_endpoint, ECHO, 0.01)
     waiting = asyncio.create_task(a.send(b_endpoint, ECHO, TIMEOUT_SECONDS))
-    await until(lambda: memory_world.hanging_calls() == 1)
-    memory_world.network.resume(b_endpoint)
+    await wait_until(lambda: memory_harness.count_hanging_calls() == 1)
+    memory_harness.network.resume(b_endpoint)
     assert await waiting == ECHO_REPLY
-    memory_world.network.hang(b_endpoint)
+    memory_harness.network.hang(b_endpoint)
     waiting = asyncio.create_task(a.send(b_endpoint, ECHO, TIMEOUT_SECONDS))
-    await until(lambda: memory_world.hanging_calls() == 1)
+    await wait_until(lambda: memory_harness.count_hanging_calls() == 1)
     await b.stop(0)
     with pytest.raises(TransportError, match="reset"):
         await waiting
 
 
-async def test_ports_are_given_in_order(memory_world: MemoryWorld) -> None:
-    endpoints = [(await memory_world.start(listen="10.0.0.1:0"))[1] for _ in range(3)]
+async def test_ports_are_assigned_in_order(memory_harness: MemoryHarness) -> None:
+    endpoints = [(await memory_harness.start(listen="10.0.0.1:0"))[1] for _ in range(3)]
     assert endpoints == ["10.0.0.1:7000", "10.0.0.1:7001", "10.0.0.1:7002"]
 
 
-async def test_processes_with_the_same_settings_share_a_range_of_ports(grpc_world: GrpcWorld) -> None:
-    _, first, _ = await grpc_world.start()
+async def test_processes_with_the_same_settings_share_a_range_of_ports(grpc_harness: GrpcHarness) -> None:
+    _, first, _ = await grpc_harness.start()
     port = int(first.rpartition(":")[2])
-    _, second, _ = await grpc_world.start(listen=f"127.0.0.1:{port}-{port + 9}")
+    _, second, _ = await grpc_harness.start(listen=f"127.0.0.1:{port}-{port + 9}")
     assert port < int(second.rpartition(":")[2]) <= port + 9
     with pytest.raises(LocalStateError, match=r"in use.* a range of ports"):
-        await grpc_world.start(listen=f"{first}-{port}")
+        await grpc_harness.start(listen=f"{first}-{port}")

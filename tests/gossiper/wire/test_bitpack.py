@@ -1,4 +1,4 @@
-"""Columns of symbols: what is packed is unpacked, and bytes that no column has are refused."""
+"""Tests for bit packing of symbol columns: columns round-trip and invalid encodings are rejected."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from numpy.typing import NDArray
 
 from gossiper.wire.bitpack import RICE_MAX, pack, unpack
 
-#: Columns of all kinds: any bytes, few symbols, one that stands nearly everywhere, frequencies that fall by half.
+#: Columns of arbitrary bytes, of few symbols, with one dominant symbol, and with geometrically falling frequencies.
 COLUMNS = st.one_of(
     st.binary(min_size=1, max_size=300),
     st.lists(st.sampled_from([0, 1, 2, 19]), min_size=1, max_size=400).map(bytes),
     st.lists(st.integers(0, 255), min_size=1, max_size=6).flatmap(
-        lambda rare: st.integers(1, 500).map(lambda often: bytes([*rare, *[19] * often]))
+        lambda rare_symbols: st.integers(1, 500).map(lambda repeats: bytes([*rare_symbols, *[19] * repeats]))
     ),
     st.lists(st.integers(0, 30).map(lambda n: n & -n if n else 31), min_size=1, max_size=400).map(bytes),
 ).map(lambda data: np.frombuffer(data, dtype=np.uint8))
@@ -23,7 +23,7 @@ COLUMNS = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(COLUMNS)
-def test_what_is_packed_is_unpacked(column: NDArray[np.uint8]) -> None:
+def test_columns_round_trip(column: NDArray[np.uint8]) -> None:
     alphabet, rice, bits = pack(column)
     unpacked = unpack(alphabet, rice, bits, len(column))
     assert unpacked.dtype == np.uint8
@@ -36,7 +36,9 @@ def test_what_is_packed_is_unpacked(column: NDArray[np.uint8]) -> None:
 @given(
     st.binary(max_size=20), st.integers(0, 2**32 - 1) | st.integers(0, 5), st.binary(max_size=60), st.integers(1, 99)
 )
-def test_any_bytes_are_a_column_of_that_length_or_refused(alphabet: bytes, rice: int, bits: bytes, count: int) -> None:
+def test_arbitrary_bytes_decode_to_the_requested_length_or_are_rejected(
+    alphabet: bytes, rice: int, bits: bytes, count: int
+) -> None:
     try:
         column = unpack(alphabet, rice, bits, count)
     except ValueError:
@@ -49,13 +51,13 @@ def test_a_column_of_one_symbol_has_no_bits() -> None:
     assert pack(np.full(100_000, 19, dtype=np.uint8)) == (b"\x13", 0, b"")
 
 
-def test_a_column_without_order_is_left_as_it_is() -> None:
+def test_incompressible_column_is_stored_raw() -> None:
     column = np.arange(256, dtype=np.uint8)
     assert pack(column) == (b"", 0, column.tobytes())
 
 
-def test_low_bits_are_planes_of_their_own() -> None:
-    """Eight symbols, equally frequent: all in unary would be 4.5 bits each."""
+def test_low_bits_are_stored_as_separate_planes() -> None:
+    """With eight equally frequent symbols, a purely unary code would need 4.5 bits per symbol."""
     column = np.tile(np.arange(8, dtype=np.uint8), 100)
     alphabet, rice, bits = pack(column)
     assert rice in {1, 2}
@@ -68,16 +70,16 @@ def test_low_bits_are_planes_of_their_own() -> None:
     assert np.array_equal(unpack(alphabet, rice, bits, 800), column)
 
 
-#: Five entries with the ranks 0, 1, 0, 2, 0 of three symbols: 1 01 1 001 1, in one byte.
-GOOD = (b"\x13\x14\x12", 0, bytes([0b10110011]), 5)
+#: Five entries with the ranks 0, 1, 0, 2, 0 in an alphabet of three symbols, encoded in one byte as 1 01 1 001 1.
+WORKED_EXAMPLE = (b"\x13\x14\x12", 0, bytes([0b10110011]), 5)
 
 
-def test_the_worked_example() -> None:
-    assert unpack(*GOOD).tolist() == [0x13, 0x14, 0x13, 0x12, 0x13]
+def test_worked_example_decodes() -> None:
+    assert unpack(*WORKED_EXAMPLE).tolist() == [0x13, 0x14, 0x13, 0x12, 0x13]
 
 
 @pytest.mark.parametrize(
-    ("alphabet", "rice", "bits", "count", "what"),
+    ("alphabet", "rice", "bits", "count", "pattern"),
     [
         (b"\x13\x13\x12", 0, bytes([0b10110011]), 5, "twice"),
         (bytes(range(256)) + b"\x00", 0, b"", 5, "twice"),
@@ -100,6 +102,6 @@ def test_the_worked_example() -> None:
         (b"", 1, bytes(5), 5, "rice=1"),
     ],
 )
-def test_bytes_that_are_no_column(alphabet: bytes, rice: int, bits: bytes, count: int, what: str) -> None:
-    with pytest.raises(ValueError, match=what):
+def test_invalid_encoding_is_rejected(alphabet: bytes, rice: int, bits: bytes, count: int, pattern: str) -> None:
+    with pytest.raises(ValueError, match=pattern):
         unpack(alphabet, rice, bits, count)

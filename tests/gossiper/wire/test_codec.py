@@ -1,4 +1,4 @@
-"""The codec: what it makes it reads back, and whatever no honest peer sends it refuses whole."""
+"""Tests for the gossip codec: valid messages round-trip and invalid ones are rejected in full."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ KNOWN_REASONS = {
     "invalid_heartbeat",
 }
 
-# -- strategies: every message that an honest peer can make ------------------------------------------------------------
+# -- strategies for valid messages -------------------------------------------------------------------------------------
 
 INTEGERS = st.integers(0, limits.INTEGER_MAX - 1)
-#: Ticks so that every version in them is below the limit.
+#: Ticks that are small enough for all their versions to be below the integer limit.
 TICKS = st.integers(1, limits.INTEGER_MAX // COUNTERS_PER_TICK - 1)
 PORTS = st.integers(1, 65535)
 ENDPOINTS = st.one_of(
@@ -81,10 +81,10 @@ ENDPOINTS = st.one_of(
 KEYS = st.one_of(
     st.sampled_from(["STATUS", "LOAD", "DC", "HOST_ID"]), st.from_regex(r"[a-z][a-zA-Z0-9._/-]{0,20}", fullmatch=True)
 )
-TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
+STRINGS = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
 SENDERS = st.builds(
     Sender,
-    TEXTS.filter(lambda text: 1 <= len(text.encode()) <= limits.CLUSTER_NAME_BYTES_MAX),
+    STRINGS.filter(lambda text: 1 <= len(text.encode()) <= limits.CLUSTER_NAME_BYTES_MAX),
     st.integers(1, 2**32 - 1),
     ENDPOINTS,
     INTEGERS,
@@ -109,9 +109,10 @@ def endpoint_states(draw: st.DrawFn, endpoint: str) -> EndpointState:
     reset = draw(st.booleans())
     states_version = draw(versions)
     from_version = 0 if reset else draw(st.integers(0, states_version))
-    newer = st.integers(from_version + 1, version_max)
+    newer_versions = st.integers(from_version + 1, version_max)
     values = st.one_of(
-        st.builds(VersionedValue, newer, TEXTS), st.builds(VersionedValue, newer, st.just(""), st.just(value=True))
+        st.builds(VersionedValue, newer_versions, STRINGS),
+        st.builds(VersionedValue, newer_versions, st.just(""), st.just(value=True)),
     )
     return EndpointState(
         endpoint=endpoint,
@@ -136,23 +137,23 @@ def suspicions() -> st.SearchStrategy[tuple[Suspicion, ...]]:
 
 
 def user_events() -> st.SearchStrategy[UserEvent | Query]:
-    names, payloads = TEXTS.filter(bool), st.binary(max_size=40)
+    names, payloads = STRINGS.filter(bool), st.binary(max_size=40)
     origin = {"generation": INTEGERS.filter(bool), "lamport_time": INTEGERS.filter(bool)}
-    terms: dict[str, Any] = {
+    query_fields: dict[str, Any] = {
         "timeout_ms": st.integers(1, limits.QUERY_TIMEOUT_MS_MAX),
         "endpoints": st.lists(ENDPOINTS, max_size=3).map(tuple),
-        "where": st.none() | st.tuples(KEYS, TEXTS),
+        "where": st.none() | st.tuples(KEYS, STRINGS),
     }
     return st.one_of(
         st.builds(UserEvent, ENDPOINTS, names, payloads, **origin),
-        st.builds(Query, ENDPOINTS, names, payloads, **terms, **origin),
-        st.builds(Query, ENDPOINTS, st.just(""), payloads, opinion_of=ENDPOINTS, **terms, **origin),
+        st.builds(Query, ENDPOINTS, names, payloads, **query_fields, **origin),
+        st.builds(Query, ENDPOINTS, st.just(""), payloads, opinion_of=ENDPOINTS, **query_fields, **origin),
     )
 
 
 @st.composite
 def rumours(draw: st.DrawFn) -> GossipDigestAck2:
-    """An ACK2 with all that it can hold."""
+    """Generate an ACK2 that uses all rumour fields."""
     sender = draw(SENDERS)
     silences = st.none() | st.integers(0, 10**9).map(lambda ms: ms / 1000)
     opinions = st.builds(
@@ -185,23 +186,23 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
 
 
 @st.composite
-def mutated(draw: st.DrawFn) -> tuple[type[Message], bytes]:
-    """Bytes of a message after a few random edits."""
+def mutated_messages(draw: st.DrawFn) -> tuple[type[Message], bytes]:
+    """Generate a message type and an encoded message of that type with a few random mutations."""
     message = draw(MESSAGES)
     data = bytearray(codec.encode(message))
     for _ in range(draw(st.integers(1, 4))):
-        at = draw(st.integers(0, len(data)))
+        position = draw(st.integers(0, len(data)))
         match draw(st.sampled_from(["set", "insert", "delete", "cut", "repeat"])):
-            case "set" if at < len(data):
-                data[at] = draw(st.integers(0, 255))
+            case "set" if position < len(data):
+                data[position] = draw(st.integers(0, 255))
             case "insert":
-                data[at:at] = draw(st.binary(min_size=1, max_size=4))
+                data[position:position] = draw(st.binary(min_size=1, max_size=4))
             case "delete":
-                del data[at : at + draw(st.integers(1, 8))]
+                del data[position : position + draw(st.integers(1, 8))]
             case "cut":
-                del data[at:]
+                del data[position:]
             case "repeat":
-                data += data[at:]
+                data += data[position:]
     return type(message), bytes(data)
 
 
@@ -210,7 +211,7 @@ def mutated(draw: st.DrawFn) -> tuple[type[Message], bytes]:
 
 @settings(max_examples=150, deadline=None)
 @given(MESSAGES)
-def test_what_is_encoded_is_decoded_and_the_bytes_are_always_the_same(message: Message) -> None:
+def test_messages_round_trip_with_a_deterministic_encoding(message: Message) -> None:
     data = codec.encode(message)
     decoded = DECODERS[type(message)](data)
     assert decoded == message
@@ -218,8 +219,8 @@ def test_what_is_encoded_is_decoded_and_the_bytes_are_always_the_same(message: M
 
 
 @settings(max_examples=300, deadline=None)
-@given(mutated())
-def test_mutated_bytes_are_valid_or_refused_for_a_known_reason(case: tuple[type[Message], bytes]) -> None:
+@given(mutated_messages())
+def test_mutated_bytes_are_valid_or_rejected_with_a_known_reason(case: tuple[type[Message], bytes]) -> None:
     kind, data = case
     try:
         message = DECODERS[kind](data)
@@ -233,7 +234,7 @@ def test_mutated_bytes_are_valid_or_refused_for_a_known_reason(case: tuple[type[
 # -- details -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_bytes_stay_the_same_between_releases() -> None:
+def test_encoding_is_stable_across_releases() -> None:
     assert (
         codec.encode(EchoRequest(SENDER, 100)).hex()
         == "0a190a0474657374100" + "11a0d31302e302e302e313a373030302064" + "1064"
@@ -241,19 +242,19 @@ def test_the_bytes_stay_the_same_between_releases() -> None:
 
 
 def test_unknown_fields_of_a_later_version_are_ignored() -> None:
-    later = codec.encode(SYN) + bytes.fromhex("8201") + b"\x03new"
-    assert codec.decode_syn(later) == SYN
+    extended = codec.encode(SYN) + bytes.fromhex("8201") + b"\x03new"
+    assert codec.decode_syn(extended) == SYN
 
 
-def test_a_number_that_protobuf_cannot_hold_is_an_error_of_the_caller() -> None:
+def test_encoding_a_negative_number_raises_value_error() -> None:
     with pytest.raises(ValueError, match="-1"):
         codec.encode(EchoRequest(SENDER, -1))
 
 
-# -- refusals ----------------------------------------------------------------------------------------------------------
+# -- rejected messages -------------------------------------------------------------------------------------------------
 
 
-def refused(reason: str, detail: str, message: Message | bytes, kind: type[Message] | None = None) -> None:
+def assert_rejected(reason: str, detail: str, message: Message | bytes, kind: type[Message] | None = None) -> None:
     data = message if isinstance(message, bytes) else codec.encode(message)
     with pytest.raises(PeerProtocolError, match=detail) as caught:
         DECODERS[kind or type(message)](data)  # type: ignore[index]  # bytes always come with their kind
@@ -261,22 +262,22 @@ def refused(reason: str, detail: str, message: Message | bytes, kind: type[Messa
 
 
 @pytest.mark.parametrize("kind", DECODERS)
-def test_what_is_not_protobuf_is_malformed(kind: type[Message]) -> None:
-    refused("malformed", f"9 bytes as {kind.__name__}", b"\xff\xfegarbage", kind)
+def test_invalid_protobuf_is_malformed(kind: type[Message]) -> None:
+    assert_rejected("malformed", f"9 bytes as {kind.__name__}", b"\xff\xfegarbage", kind)
 
 
-def test_what_is_too_large_or_has_no_sender() -> None:
-    refused("too_large", "the limit is", b"\xff" * (limits.MESSAGE_BYTES_MAX + 1), GossipDigestSyn)
+def test_oversized_message_and_missing_sender_are_rejected() -> None:
+    assert_rejected("too_large", "limit", b"\xff" * (limits.MESSAGE_BYTES_MAX + 1), GossipDigestSyn)
     for kind in DECODERS.keys() - {GossipDigestAck2Reply}:
-        refused("malformed", "no sender", b"", kind)
+        assert_rejected("malformed", "no sender", b"", kind)
 
 
-def test_rumours_that_go_in_circles_and_floods_of_suspicions_are_refused() -> None:
-    refused("invalid_field", "hops .* 65", dataclasses.replace(ACK2, hops=65))
-    many = (Suspicion(A, 1, 1, B),) * (limits.SUSPICIONS_PER_MESSAGE_MAX + 1)
-    refused("too_large", "257 suspicions", dataclasses.replace(ACK2, suspicions=many))
-    unnamed = dataclasses.replace(ACK2, suspicions=(Suspicion("10.0.0.1", 1, 1, B),))
-    refused("invalid_field", "endpoint '10.0.0.1'", unnamed)
+def test_excess_hops_and_invalid_suspicions_are_rejected() -> None:
+    assert_rejected("invalid_field", "hops .* 65", dataclasses.replace(ACK2, hops=65))
+    suspicions_over_limit = (Suspicion(A, 1, 1, B),) * (limits.SUSPICIONS_PER_MESSAGE_MAX + 1)
+    assert_rejected("too_large", "257 suspicions", dataclasses.replace(ACK2, suspicions=suspicions_over_limit))
+    without_port = dataclasses.replace(ACK2, suspicions=(Suspicion("10.0.0.1", 1, 1, B),))
+    assert_rejected("invalid_field", "endpoint '10.0.0.1'", without_port)
 
 
 EVENT = UserEvent(A, "deploy", b"v2", 100, 1)
@@ -289,10 +290,10 @@ OPINION = Opinion(A, Liveness.ALIVE)
     [
         (EVENT, {"endpoint": "10.0.0.1"}, "invalid_field", "endpoint '10.0.0.1'"),
         (EVENT, {"name": ""}, "invalid_field", "must have a name"),
-        (EVENT, {"name": "ü" * 129}, "too_large", "the name of a user event has 258 bytes"),
-        (EVENT, {"payload": bytes(1025)}, "too_large", "the payload of a user event has 1025 bytes"),
-        (EVENT, {"generation": 0}, "invalid_field", "nonzero generation and lamport_time"),
-        (EVENT, {"lamport_time": 0}, "invalid_field", "nonzero generation and lamport_time"),
+        (EVENT, {"name": "ü" * 129}, "too_large", "name .* 258 bytes"),
+        (EVENT, {"payload": bytes(1025)}, "too_large", "payload .* 1025 bytes"),
+        (EVENT, {"generation": 0}, "invalid_field", "nonzero generation"),
+        (EVENT, {"lamport_time": 0}, "invalid_field", "nonzero .*lamport_time"),
         (EVENT, {"lamport_time": limits.INTEGER_MAX}, "invalid_field", "lamport_time is"),
         (QUERY, {"timeout_ms": 0}, "invalid_field", "timeout_ms .* got 0"),
         (QUERY, {"timeout_ms": 60_001}, "invalid_field", "timeout_ms .* 60001"),
@@ -300,19 +301,19 @@ OPINION = Opinion(A, Liveness.ALIVE)
         (QUERY, {"endpoints": ("a b:1",)}, "invalid_field", "not a host name"),
         (QUERY, {"where": ("", "x")}, "invalid_field", "'' in a query"),
         (QUERY, {"where": ("no key", "x")}, "invalid_field", "'no key' in a query"),
-        (QUERY, {"where": ("k" * 257, "x")}, "too_large", "the key of a query has 257 bytes"),
-        (QUERY, {"where": ("role", "x" * 1025)}, "too_large", "the value of a query has 1025 bytes"),
-        (QUERY, {"name": ""}, "invalid_field", "either a name or opinion_of"),
-        (QUERY, {"opinion_of": B}, "invalid_field", "either a name or opinion_of"),
+        (QUERY, {"where": ("k" * 257, "x")}, "too_large", "key .* 257 bytes"),
+        (QUERY, {"where": ("role", "x" * 1025)}, "too_large", "value .* 1025 bytes"),
+        (QUERY, {"name": ""}, "invalid_field", "name or opinion_of"),
+        (QUERY, {"opinion_of": B}, "invalid_field", "name or opinion_of"),
         (QUERY, {"name": "", "opinion_of": "b"}, "invalid_field", "host:port"),
     ],
 )
-def test_an_impossible_user_event(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
-    refused(reason, detail, GossipDigestAck2(SENDER, (), 1, (), (EVENT, dataclasses.replace(event, **change))))
+def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
+    assert_rejected(reason, detail, GossipDigestAck2(SENDER, (), 1, (), (EVENT, dataclasses.replace(event, **change))))
 
 
 @pytest.mark.parametrize(
-    ("answer", "reason", "detail"),
+    ("reply", "reason", "detail"),
     [
         (QueryAnswer(A, bytes(1025)), "too_large", "reply has 1025 bytes"),
         (QueryAnswer(A, generation=limits.INTEGER_MAX), "invalid_generation", "generation of a query"),
@@ -320,36 +321,36 @@ def test_an_impossible_user_event(event: Any, change: dict[str, Any], reason: st
         (QueryAnswer(A, opinion=dataclasses.replace(OPINION, silence_seconds=1e13)), "invalid_field", "silence"),
     ],
 )
-def test_an_impossible_answer(answer: QueryAnswer, reason: str, detail: str) -> None:
-    refused(reason, detail, GossipDigestAck2(SENDER, (), answers=(answer,)))
+def test_invalid_query_reply_is_rejected(reply: QueryAnswer, reason: str, detail: str) -> None:
+    assert_rejected(reason, detail, GossipDigestAck2(SENDER, (), answers=(reply,)))
 
 
-def test_floods_of_user_events_and_those_outside_of_a_rumour() -> None:
-    many = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
-    refused("too_large", "257 user events", GossipDigestAck2(SENDER, (), 1, user_events=(EVENT,) * many))
-    refused("too_large", "257 query replies", GossipDigestAck2(SENDER, (), answers=(QueryAnswer(A),) * many))
-    refused("invalid_field", "rumours", GossipDigestAck2(SENDER, (), user_events=(EVENT,)))
+def test_too_many_user_events_and_events_outside_a_rumour_are_rejected() -> None:
+    count = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
+    assert_rejected("too_large", "257 user events", GossipDigestAck2(SENDER, (), 1, user_events=(EVENT,) * count))
+    assert_rejected("too_large", "257 query replies", GossipDigestAck2(SENDER, (), answers=(QueryAnswer(A),) * count))
+    assert_rejected("invalid_field", "rumours", GossipDigestAck2(SENDER, (), user_events=(EVENT,)))
 
 
-def test_text_that_is_not_utf8_is_malformed() -> None:
+def test_invalid_utf8_is_malformed() -> None:
     data = codec.encode(EchoRequest(SENDER, 1)).replace(b"test", b"te\xfft")
-    refused("malformed", "EchoRequest", data, EchoRequest)
+    assert_rejected("malformed", "EchoRequest", data, EchoRequest)
 
 
 @pytest.mark.parametrize(
     ("change", "reason", "detail"),
     [
         ({"cluster_name": ""}, "invalid_field", "cluster name"),
-        ({"cluster_name": "ü" * 65}, "invalid_field", "cluster name must have 1 to 128 bytes"),
+        ({"cluster_name": "ü" * 65}, "invalid_field", "cluster name .* 128"),
         ({"protocol_version": 0}, "protocol_version", "no protocol version"),
         ({"endpoint": ""}, "invalid_field", "endpoint"),
         ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation of the sender"),
     ],
 )
 @pytest.mark.parametrize("message", [SYN, EchoReply(SENDER, 1)])
-def test_an_impossible_sender(message: Any, change: dict[str, Any], reason: str, detail: str) -> None:
-    bad = dataclasses.replace(SENDER, **change)
-    refused(reason, detail, dataclasses.replace(message, sender=bad))
+def test_invalid_sender_is_rejected(message: Any, change: dict[str, Any], reason: str, detail: str) -> None:
+    invalid = dataclasses.replace(SENDER, **change)
+    assert_rejected(reason, detail, dataclasses.replace(message, sender=invalid))
 
 
 @pytest.mark.parametrize(
@@ -368,13 +369,15 @@ def test_an_impossible_sender(message: Any, change: dict[str, Any], reason: str,
         ("\n\x1b[31m:1", "endpoint"),
     ],
 )
-def test_an_endpoint_that_is_not_canonical(endpoint: str, detail: str) -> None:
+def test_non_canonical_endpoint_is_rejected(endpoint: str, detail: str) -> None:
     digests = DigestColumns.from_tuples([(A, 1, 1, 1), (endpoint, 1, 1, 1)])
-    refused("invalid_field", detail, dataclasses.replace(SYN, digests=digests))
-    refused("invalid_field", detail, dataclasses.replace(ACK, requests=digests))
-    refused("invalid_field", detail, dataclasses.replace(ACK, heartbeats=digests))
-    refused("invalid_field", detail, dataclasses.replace(ACK2, states=(dataclasses.replace(STATE, endpoint=endpoint),)))
-    refused("invalid_field", detail, EchoRequest(dataclasses.replace(SENDER, endpoint=endpoint), 1))
+    assert_rejected("invalid_field", detail, dataclasses.replace(SYN, digests=digests))
+    assert_rejected("invalid_field", detail, dataclasses.replace(ACK, requests=digests))
+    assert_rejected("invalid_field", detail, dataclasses.replace(ACK, heartbeats=digests))
+    assert_rejected(
+        "invalid_field", detail, dataclasses.replace(ACK2, states=(dataclasses.replace(STATE, endpoint=endpoint),))
+    )
+    assert_rejected("invalid_field", detail, EchoRequest(dataclasses.replace(SENDER, endpoint=endpoint), 1))
 
 
 @pytest.mark.parametrize(
@@ -384,24 +387,24 @@ def test_an_endpoint_that_is_not_canonical(endpoint: str, detail: str) -> None:
         ((B, limits.INTEGER_MAX, 1, 1), "invalid_generation", "generation"),
         ((B, 1, 2**64 - 1, 1), "invalid_heartbeat", f"heartbeat of {B}"),
         ((B, 1, 1, limits.INTEGER_MAX), "invalid_field", f"states_version of {B}"),
-        ((B, 1, 1, 32), "invalid_field", f"states_version 32 of {B} is later than its heartbeat 1"),
+        ((B, 1, 1, 32), "invalid_field", f"states_version 32 .*{B}.* heartbeat 1"),
         ((A, 1, 1, 1), "invalid_field", "occurs twice"),
     ],
 )
-def test_an_impossible_digest(row: tuple[str, int, int, int], reason: str, detail: str) -> None:
+def test_invalid_digest_is_rejected(row: tuple[str, int, int, int], reason: str, detail: str) -> None:
     rows = [gossip_pb2.GossipDigest(endpoint=A, generation=1, heartbeat=1, states_version=31)]
     rows.append(gossip_pb2.GossipDigest(endpoint=row[0], generation=row[1], heartbeat=row[2], states_version=row[3]))
     wire_sender = gossip_pb2.Sender(cluster_name="test", protocol_version=1, endpoint=A, generation=1)
     syn = gossip_pb2.GossipDigestSyn(sender=wire_sender, digests=rows)
-    refused(reason, detail, syn.SerializeToString(), GossipDigestSyn)
+    assert_rejected(reason, detail, syn.SerializeToString(), GossipDigestSyn)
     for ack in (
         gossip_pb2.GossipDigestAck(sender=wire_sender, requests=rows),
         gossip_pb2.GossipDigestAck(sender=wire_sender, heartbeats=rows),
     ):
-        refused(reason, detail, ack.SerializeToString(), GossipDigestAck)
+        assert_rejected(reason, detail, ack.SerializeToString(), GossipDigestAck)
 
 
-def values(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
+def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
     return {"values": items}
 
 
@@ -414,7 +417,7 @@ def values(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
         ({"interval_ms": 0}, "invalid_field", "interval_ms of 10.0.0.2:7000 .* got 0"),
         ({"interval_ms": limits.INTERVAL_MS_MIN - 1}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MAX + 1}, "invalid_field", "interval_ms"),
-        ({"states_version": 160}, "invalid_field", "states_version 160 of .* is later than its heartbeat 9"),
+        ({"states_version": 160}, "invalid_field", "states_version 160 .* heartbeat 9"),
         ({"gc_version": 160}, "invalid_field", "gc_version 160"),
         (
             {"heartbeat": limits.INTEGER_MAX - 1, "states_version": limits.INTEGER_MAX},
@@ -424,71 +427,79 @@ def values(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
         ({"from_version": 131}, "invalid_field", "from_version 131 of .* states_version 130"),
         ({"reset": True}, "invalid_field", "from_version 0, got 16"),
         (
-            values(("x", VersionedValue(16, "1"))),
+            make_values_change(("x", VersionedValue(16, "1"))),
             "invalid_field",
             "version of x .* got 16$",
         ),
         (
-            values(("x", VersionedValue(160, "1"))),
+            make_values_change(("x", VersionedValue(160, "1"))),
             "invalid_field",
             "version of x .* got 160",
         ),
-        (values(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "x of .* deleted"),
-        (values(("x", VersionedValue(17, "")), ("x", VersionedValue(18, ""))), "invalid_field", "key x of .* twice"),
-        (values(("", VersionedValue(17, ""))), "invalid_field", "invalid key"),
-        (values(("9x", VersionedValue(17, ""))), "invalid_field", "invalid key '9x'"),
-        (values(("ü", VersionedValue(17, ""))), "invalid_field", "invalid key"),
-        (values(("x" * (limits.KEY_BYTES_MAX + 1), VersionedValue(17, ""))), "too_large", r"key 'x+'\.\.\. of"),
+        (make_values_change(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "x of .* deleted"),
         (
-            values(("x", VersionedValue(17, "ü" * (limits.VALUE_BYTES_MAX // 2) + "v"))),
+            make_values_change(("x", VersionedValue(17, "")), ("x", VersionedValue(18, ""))),
+            "invalid_field",
+            "key x of .* twice",
+        ),
+        (make_values_change(("", VersionedValue(17, ""))), "invalid_field", "invalid key"),
+        (make_values_change(("9x", VersionedValue(17, ""))), "invalid_field", "invalid key '9x'"),
+        (make_values_change(("ü", VersionedValue(17, ""))), "invalid_field", "invalid key"),
+        (
+            make_values_change(("x" * (limits.KEY_BYTES_MAX + 1), VersionedValue(17, ""))),
+            "too_large",
+            r"key 'x+'\.\.\. of",
+        ),
+        (
+            make_values_change(("x", VersionedValue(17, "ü" * (limits.VALUE_BYTES_MAX // 2) + "v"))),
             "too_large",
             f"x of .* has {limits.VALUE_BYTES_MAX + 1} bytes",
         ),
         (
-            values(*((f"x{i}", VersionedValue(17, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX + 1))),
+            make_values_change(*((f"x{i}", VersionedValue(17, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX + 1))),
             "too_large",
             "257 values",
         ),
         (
-            values(*((f"x{i}", VersionedValue(17, "v" * limits.VALUE_BYTES_MAX)) for i in range(16))),
+            make_values_change(*((f"x{i}", VersionedValue(17, "v" * limits.VALUE_BYTES_MAX)) for i in range(16))),
             "too_large",
             "the states of .* have",
         ),
     ],
 )
-def test_an_impossible_state(change: dict[str, Any], reason: str, detail: str) -> None:
-    bad = dataclasses.replace(STATE, **change)
-    good = dataclasses.replace(STATE, endpoint=A)
-    refused(reason, detail, dataclasses.replace(ACK2, states=(good, bad)))
+def test_invalid_state_is_rejected(change: dict[str, Any], reason: str, detail: str) -> None:
+    invalid = dataclasses.replace(STATE, **change)
+    valid = dataclasses.replace(STATE, endpoint=A)
+    assert_rejected(reason, detail, dataclasses.replace(ACK2, states=(valid, invalid)))
 
 
-def test_the_greatest_of_everything_is_accepted() -> None:
-    greatest = limits.INTEGER_MAX - 1
-    heartbeat = greatest // COUNTERS_PER_TICK
-    items = [(f"x{i}" + "k" * 250, VersionedValue(greatest, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX - 1)]
-    items.append(("v" * limits.KEY_BYTES_MAX, VersionedValue(greatest, "v" * limits.VALUE_BYTES_MAX)))
+def test_maximum_values_are_accepted() -> None:
+    maximum = limits.INTEGER_MAX - 1
+    heartbeat = maximum // COUNTERS_PER_TICK
+    items = [(f"x{i}" + "k" * 250, VersionedValue(maximum, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX - 1)]
+    items.append(("v" * limits.KEY_BYTES_MAX, VersionedValue(maximum, "v" * limits.VALUE_BYTES_MAX)))
     state = EndpointState(
-        B, greatest, limits.INTERVAL_MS_MAX, heartbeat, 0, greatest, tuple(items), gc_version=greatest, reset=True
+        B, maximum, limits.INTERVAL_MS_MAX, heartbeat, 0, maximum, tuple(items), gc_version=maximum, reset=True
     )
     message = GossipDigestAck2(dataclasses.replace(SENDER, cluster_name="c" * 128), (state,))
     assert codec.decode_ack2(codec.encode(message)) == message
 
 
-def test_one_endpoint_twice_in_the_states() -> None:
-    refused("invalid_field", "an endpoint occurs twice in states", dataclasses.replace(ACK2, states=(STATE, STATE)))
+def test_duplicate_endpoint_in_states_is_rejected() -> None:
+    assert_rejected("invalid_field", "twice in states", dataclasses.replace(ACK2, states=(STATE, STATE)))
 
 
-def test_more_endpoints_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_digests_or_states_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENDPOINTS_MAX", 1)
-    refused("too_large", "2 digests", SYN)
+    assert_rejected("too_large", "2 digests", SYN)
     monkeypatch.setattr(limits, "STATES_PER_MESSAGE_MAX", 1)
-    two = (STATE, dataclasses.replace(STATE, endpoint=A))
-    refused("too_large", "2 states", dataclasses.replace(ACK2, states=two))
+    two_states = (STATE, dataclasses.replace(STATE, endpoint=A))
+    assert_rejected("too_large", "2 states", dataclasses.replace(ACK2, states=two_states))
 
 
-def test_impossible_single_numbers() -> None:
-    refused("invalid_field", "as_of_ms", dataclasses.replace(SYN, as_of_ms=limits.INTEGER_MAX))
-    refused("invalid_field", "as_of_ms", dataclasses.replace(ACK, as_of_ms=2**64 - 1))
-    refused("invalid_field", "100001", GossipDigestAck2Reply(limits.ENDPOINTS_MAX + 1))
-    refused("invalid_generation", "generation", EchoRequest(SENDER, limits.INTEGER_MAX))
-    refused("invalid_heartbeat", "heartbeat", EchoReply(SENDER, limits.INTEGER_MAX))
+def test_out_of_range_scalar_fields_are_rejected() -> None:
+    assert_rejected("invalid_field", "as_of_ms", dataclasses.replace(SYN, as_of_ms=limits.INTEGER_MAX))
+    assert_rejected("invalid_field", "as_of_ms", dataclasses.replace(ACK, as_of_ms=2**64 - 1))
+    assert_rejected("invalid_field", "100001", GossipDigestAck2Reply(limits.ENDPOINTS_MAX + 1))
+    assert_rejected("invalid_generation", "generation", EchoRequest(SENDER, limits.INTEGER_MAX))
+    assert_rejected("invalid_heartbeat", "heartbeat", EchoReply(SENDER, limits.INTEGER_MAX))

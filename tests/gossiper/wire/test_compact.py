@@ -1,4 +1,4 @@
-"""Compact digests as bytes: what honest nodes make is read back, everything else is refused whole."""
+"""Tests for the wire format of compact digests: valid messages round-trip and invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from gossiper.wire.compact import (
 
 AS_OF_MS = 1_700_000_000_000
 SENDER = Sender("test", 1, "10.0.0.1:7000", 100)
-NOTHING = np.zeros(0, dtype=np.int64)
+NO_VALUES = np.zeros(0, dtype=np.int64)
 NO_SYMBOLS = np.zeros(0, dtype=np.uint8)
 INTEGERS = st.integers(0, limits.INTEGER_MAX - 1)
 HASHES = st.integers(0, 2**64 - 1)
@@ -43,11 +43,11 @@ def int64(values: list[int]) -> Any:
     return np.array(values, dtype=np.int64)
 
 
-def equal(one: Any, other: Any) -> bool:
-    """Whether two messages are the same, columns included."""
+def are_equal(one: Any, other: Any) -> bool:
+    """Return True if two messages are equal, including their NumPy columns."""
     if dataclasses.is_dataclass(one) and not isinstance(one, type):
         return type(one) is type(other) and all(
-            equal(getattr(one, field.name), getattr(other, field.name))
+            are_equal(getattr(one, field.name), getattr(other, field.name))
             for field in dataclasses.fields(one)
             if field.compare
         )
@@ -56,12 +56,12 @@ def equal(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
-# -- every message that an honest peer can make ------------------------------------------------------------------------
+# -- strategies for valid messages -------------------------------------------------------------------------------------
 
 
 @st.composite
 def columns(draw: st.DrawFn, count: int) -> tuple[Any, Any]:
-    """Symbols of ``count`` entries and their escapes."""
+    """Generate the symbols of ``count`` entries and the matching escape values."""
     symbols = np.array(draw(st.lists(st.integers(0, 255) | st.just(19), min_size=count, max_size=count)), np.uint8)
     escaped = int((symbols == 0).sum())
     return symbols, int64(draw(st.lists(INTEGERS, min_size=escaped, max_size=escaped)))
@@ -69,7 +69,7 @@ def columns(draw: st.DrawFn, count: int) -> tuple[Any, Any]:
 
 @st.composite
 def indices(draw: st.DrawFn, count: int) -> tuple[Any, Any]:
-    """Some entries of ``count``, and a number for each."""
+    """Generate sorted indices below ``count`` and one integer for each."""
     index = sorted(draw(st.sets(st.integers(0, count - 1), max_size=8)))
     return int64(index), int64(draw(st.lists(INTEGERS, min_size=len(index), max_size=len(index))))
 
@@ -95,64 +95,64 @@ def compact_digests(draw: st.DrawFn) -> CompactDigests:
 
 
 @st.composite
-def answered(draw: st.DrawFn) -> tuple[CompactDigests, CompactAnswer]:
-    asked = draw(compact_digests())
-    index, versions = draw(indices(asked.count))
-    symbols, escapes = draw(st.just((NO_SYMBOLS, NOTHING)) | columns(asked.count))
-    behind = int64(draw(st.lists(INTEGERS, max_size=asked.count)))
-    return asked, CompactAnswer(symbols, escapes, index, versions, behind, draw(st.booleans()))
+def digests_with_replies(draw: st.DrawFn) -> tuple[CompactDigests, CompactAnswer]:
+    digests = draw(compact_digests())
+    index, versions = draw(indices(digests.count))
+    symbols, escapes = draw(st.just((NO_SYMBOLS, NO_VALUES)) | columns(digests.count))
+    behind = int64(draw(st.lists(INTEGERS, max_size=digests.count)))
+    return digests, CompactAnswer(symbols, escapes, index, versions, behind, draw(st.booleans()))
 
 
-def syn_of(compact: CompactDigests) -> GossipDigestSyn:
+def make_syn(compact: CompactDigests) -> GossipDigestSyn:
     return GossipDigestSyn(SENDER, AS_OF_MS, DigestColumns.from_tuples([("10.0.0.2:7000", 5, 3, 2)]), compact)
 
 
-def ack_of(answer: CompactAnswer) -> GossipDigestAck:
-    nothing = DigestColumns.empty()
-    return GossipDigestAck(SENDER, AS_OF_MS, nothing, nothing, (), 3, answer)
+def make_ack(reply: CompactAnswer) -> GossipDigestAck:
+    no_digests = DigestColumns.empty()
+    return GossipDigestAck(SENDER, AS_OF_MS, no_digests, no_digests, (), 3, reply)
 
 
 @settings(max_examples=150, deadline=None)
-@given(answered())
-def test_what_is_encoded_is_decoded(case: tuple[CompactDigests, CompactAnswer]) -> None:
-    asked, answer = case
-    data = codec.encode(syn_of(asked))
+@given(digests_with_replies())
+def test_compact_messages_round_trip(case: tuple[CompactDigests, CompactAnswer]) -> None:
+    digests, reply = case
+    data = codec.encode(make_syn(digests))
     syn = codec.decode_syn(data)
-    assert equal(syn, syn_of(asked))
+    assert are_equal(syn, make_syn(digests))
     assert codec.encode(syn) == data
-    data = codec.encode(ack_of(answer))
-    decoded = codec.decode_ack(data, asked)
-    assert equal(decoded, ack_of(answer))
+    data = codec.encode(make_ack(reply))
+    decoded = codec.decode_ack(data, digests)
+    assert are_equal(decoded, make_ack(reply))
     assert codec.encode(decoded) == data
 
 
 @st.composite
-def edited(draw: st.DrawFn, data: bytes) -> bytes:
-    """A few random edits."""
-    edit = bytearray(data)
+def mutations(draw: st.DrawFn, data: bytes) -> bytes:
+    """Generate a copy of ``data`` with a few random mutations."""
+    mutated = bytearray(data)
     for _ in range(draw(st.integers(1, 4))):
-        at = draw(st.integers(0, len(edit)))
+        position = draw(st.integers(0, len(mutated)))
         match draw(st.sampled_from(["set", "insert", "delete", "cut", "repeat"])):
-            case "set" if at < len(edit):
-                edit[at] = draw(st.integers(0, 255))
+            case "set" if position < len(mutated):
+                mutated[position] = draw(st.integers(0, 255))
             case "insert":
-                edit[at:at] = draw(st.binary(min_size=1, max_size=4))
+                mutated[position:position] = draw(st.binary(min_size=1, max_size=4))
             case "delete":
-                del edit[at : at + draw(st.integers(1, 8))]
+                del mutated[position : position + draw(st.integers(1, 8))]
             case "cut":
-                del edit[at:]
+                del mutated[position:]
             case "repeat":
-                edit += edit[at:]
-    return bytes(edit)
+                mutated += mutated[position:]
+    return bytes(mutated)
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_edited_bytes_are_valid_or_refused(data: st.DataObject) -> None:
-    asked, answer = data.draw(answered())
-    syn = data.draw(edited(codec.encode(syn_of(asked))))
-    ack = data.draw(edited(codec.encode(ack_of(answer))))
-    decoders: list[Callable[[], Message]] = [lambda: codec.decode_syn(syn), lambda: codec.decode_ack(ack, asked)]
+def test_mutated_bytes_are_valid_or_rejected(data: st.DataObject) -> None:
+    digests, reply = data.draw(digests_with_replies())
+    syn = data.draw(mutations(codec.encode(make_syn(digests))))
+    ack = data.draw(mutations(codec.encode(make_ack(reply))))
+    decoders: list[Callable[[], Message]] = [lambda: codec.decode_syn(syn), lambda: codec.decode_ack(ack, digests)]
     for decode in decoders:
         try:
             message = decode()
@@ -162,9 +162,9 @@ def test_edited_bytes_are_valid_or_refused(data: st.DataObject) -> None:
             codec.encode(message)
 
 
-# -- every check -------------------------------------------------------------------------------------------------------
+# -- validation --------------------------------------------------------------------------------------------------------
 
-GOOD = CompactDigests(
+VALID_DIGESTS = CompactDigests(
     cut_ms=AS_OF_MS - 20_000,
     count=20,
     roster_hash=bytes(range(16)),
@@ -177,7 +177,7 @@ GOOD = CompactDigests(
     recent_offsets=int64([1, 2, 2**62 - 1]),
     states_hash=9,
 )
-ANSWER = CompactAnswer(
+VALID_REPLY = CompactAnswer(
     np.array([1, 0, *[1] * 17, 3], dtype=np.uint8),
     int64([300]),
     int64([0, 19]),
@@ -185,12 +185,12 @@ ANSWER = CompactAnswer(
     int64([4]),
     differs=True,
 )
-Wire = gossip_pb2.CompactDigests
-WireAnswer = gossip_pb2.CompactAnswer
+WireDigests = gossip_pb2.CompactDigests
+WireReply = gossip_pb2.CompactAnswer
 
 
-def setting(**fields: Any) -> Callable[[Any], None]:
-    """A change of a protobuf message: fields set, or replaced when they are repeated."""
+def set_fields(**fields: Any) -> Callable[[Any], None]:
+    """Return a function that overwrites ``fields`` in a protobuf message."""
 
     def change(wire: Any) -> None:
         for name, value in fields.items():
@@ -203,90 +203,90 @@ def setting(**fields: Any) -> Callable[[Any], None]:
     return change
 
 
-def test_the_good_ones_are_good() -> None:
-    assert equal(decode_compact_digests(encode_compact_digests(GOOD, AS_OF_MS), AS_OF_MS), GOOD)
-    assert equal(decode_compact_reply(encode_compact_reply(ANSWER), GOOD), ANSWER)
+def test_valid_samples_round_trip() -> None:
+    assert are_equal(decode_compact_digests(encode_compact_digests(VALID_DIGESTS, AS_OF_MS), AS_OF_MS), VALID_DIGESTS)
+    assert are_equal(decode_compact_reply(encode_compact_reply(VALID_REPLY), VALID_DIGESTS), VALID_REPLY)
 
 
 @pytest.mark.parametrize(
-    ("change", "what"),
+    ("change", "pattern"),
     [
-        (setting(count=0), "roster .* got 0"),
-        (setting(count=limits.ENDPOINTS_MAX + 1), "roster .* got 100001"),
-        (setting(count=19), "compact column"),
-        (setting(roster_hash=bytes(15)), "roster hash .* 15"),
-        (setting(base=2**61), "base must"),
-        (setting(alphabet=b"\x13\x13"), "twice"),
-        (setting(alphabet=b""), "compact column"),
-        (setting(alphabet=b"", bits=b"", rice=0), "compact column"),
-        (setting(rice=9), "rice=9"),
-        (setting(bits=b"\x80"), "does not end"),
-        (setting(escapes=[7]), "2 escapes, got 1"),
-        (setting(escapes=[7, 2**62]), f"escapes .* {2**62}"),
-        (setting(recent_gaps=[0, 0]), "2 indices and 3"),
-        (setting(recent_offsets=[1, 2]), "3 indices and 2"),
-        (setting(recent_gaps=[0, 0, 18]), "index 20 "),
-        (setting(recent_gaps=[2**32 - 1, 2**32 - 1, 2**32 - 1]), "index 12884901887"),
-        (setting(recent_gaps=[0] * 21, recent_offsets=[1] * 21), "21 indices"),
-        (setting(recent_offsets=[1, 2, 2**62]), "states_versions must"),
-        (setting(cut_before_ms=2**32 - 1), None),
+        (set_fields(count=0), "roster .* got 0"),
+        (set_fields(count=limits.ENDPOINTS_MAX + 1), "roster .* got 100001"),
+        (set_fields(count=19), "compact column"),
+        (set_fields(roster_hash=bytes(15)), "roster hash .* 15"),
+        (set_fields(base=2**61), "base must"),
+        (set_fields(alphabet=b"\x13\x13"), "twice"),
+        (set_fields(alphabet=b""), "compact column"),
+        (set_fields(alphabet=b"", bits=b"", rice=0), "compact column"),
+        (set_fields(rice=9), "rice=9"),
+        (set_fields(bits=b"\x80"), "does not end"),
+        (set_fields(escapes=[7]), "2 escapes, got 1"),
+        (set_fields(escapes=[7, 2**62]), f"escapes .* {2**62}"),
+        (set_fields(recent_gaps=[0, 0]), "2 indices and 3"),
+        (set_fields(recent_offsets=[1, 2]), "3 indices and 2"),
+        (set_fields(recent_gaps=[0, 0, 18]), "index 20 "),
+        (set_fields(recent_gaps=[2**32 - 1, 2**32 - 1, 2**32 - 1]), "index 12884901887"),
+        (set_fields(recent_gaps=[0] * 21, recent_offsets=[1] * 21), "21 indices"),
+        (set_fields(recent_offsets=[1, 2, 2**62]), "states_versions must"),
+        (set_fields(cut_before_ms=2**32 - 1), None),
     ],
 )
-def test_columns_of_a_syn_that_no_honest_peer_sends(change: Callable[[Wire], None], what: str | None) -> None:
-    wire = encode_compact_digests(GOOD, AS_OF_MS)
+def test_invalid_syn_columns_are_rejected(change: Callable[[WireDigests], None], pattern: str | None) -> None:
+    wire = encode_compact_digests(VALID_DIGESTS, AS_OF_MS)
     change(wire)
-    if what is None:
+    if pattern is None:
         decode_compact_digests(wire, AS_OF_MS)
         return
-    with pytest.raises(PeerProtocolError, match=what) as caught:
+    with pytest.raises(PeerProtocolError, match=pattern) as caught:
         decode_compact_digests(wire, AS_OF_MS)
     assert caught.value.reason == "malformed"
 
 
-def test_a_cut_before_the_epoch() -> None:
+def test_cut_before_the_epoch_is_rejected() -> None:
     with pytest.raises(PeerProtocolError, match="cut_before_ms"):
-        decode_compact_digests(encode_compact_digests(GOOD, AS_OF_MS), 19_999)
+        decode_compact_digests(encode_compact_digests(VALID_DIGESTS, AS_OF_MS), 19_999)
 
 
 @pytest.mark.parametrize(
-    ("change", "what"),
+    ("change", "pattern"),
     [
-        (setting(bits=b"\xff" * 21), "compact column"),
-        (setting(alphabet=b""), "compact column"),
-        (setting(escapes=[]), "1 escapes, got 0"),
-        (setting(escapes=[2**62]), "escapes must"),
-        (setting(request_gaps=[0]), "1 indices and 2"),
-        (setting(request_gaps=[0, 19]), "index 20 "),
-        (setting(request_versions=[0, 2**62]), "states_versions must"),
-        (setting(request_gaps=[0] * 21, request_versions=[0] * 21), "21 indices"),
-        (setting(behind_heartbeats=[1] * 21), "21 behind_heartbeats"),
-        (setting(behind_heartbeats=[2**63]), "behind_heartbeats must"),
+        (set_fields(bits=b"\xff" * 21), "compact column"),
+        (set_fields(alphabet=b""), "compact column"),
+        (set_fields(escapes=[]), "1 escapes, got 0"),
+        (set_fields(escapes=[2**62]), "escapes must"),
+        (set_fields(request_gaps=[0]), "1 indices and 2"),
+        (set_fields(request_gaps=[0, 19]), "index 20 "),
+        (set_fields(request_versions=[0, 2**62]), "states_versions must"),
+        (set_fields(request_gaps=[0] * 21, request_versions=[0] * 21), "21 indices"),
+        (set_fields(behind_heartbeats=[1] * 21), "21 behind_heartbeats"),
+        (set_fields(behind_heartbeats=[2**63]), "behind_heartbeats must"),
     ],
 )
-def test_an_answer_that_no_honest_peer_sends(change: Callable[[WireAnswer], None], what: str) -> None:
-    wire = encode_compact_reply(ANSWER)
+def test_invalid_reply_columns_are_rejected(change: Callable[[WireReply], None], pattern: str) -> None:
+    wire = encode_compact_reply(VALID_REPLY)
     change(wire)
-    with pytest.raises(PeerProtocolError, match=what) as caught:
-        decode_compact_reply(wire, GOOD)
+    with pytest.raises(PeerProtocolError, match=pattern) as caught:
+        decode_compact_reply(wire, VALID_DIGESTS)
     assert caught.value.reason == "malformed"
 
 
-def test_an_answer_to_columns_that_were_not_sent() -> None:
+def test_compact_reply_to_a_plain_syn_is_rejected() -> None:
     with pytest.raises(PeerProtocolError, match="not compact"):
-        codec.decode_ack(codec.encode(ack_of(ANSWER)))
+        codec.decode_ack(codec.encode(make_ack(VALID_REPLY)))
 
 
 # -- limits ------------------------------------------------------------------------------------------------------------
 
 
-def largest() -> CompactDigests:
-    """As many entries as there may be, each as unpredictable as can be, a fifth of them escaped, all recent."""
+def make_largest_digests() -> CompactDigests:
+    """Build worst-case digests: the maximum number of entries, all random and recent, and a fifth of them escaped."""
     count = limits.ENDPOINTS_MAX
     random = np.random.default_rng(1)
     symbols = random.integers(3, 256, count).astype(np.uint8)
     symbols[::5] = 0
     return dataclasses.replace(
-        GOOD,
+        VALID_DIGESTS,
         count=count,
         symbols=symbols,
         escapes=random.integers(0, 2**58, count // 5),
@@ -296,27 +296,27 @@ def largest() -> CompactDigests:
 
 
 def test_the_largest_column_fits_a_message() -> None:
-    compact = largest()
-    data = codec.encode(syn_of(compact))
+    compact = make_largest_digests()
+    data = codec.encode(make_syn(compact))
     assert len(data) < limits.MESSAGE_BYTES_MAX
-    assert equal(codec.decode_syn(data).compact, compact)
+    assert are_equal(codec.decode_syn(data).compact, compact)
 
 
 @pytest.mark.parametrize(
     "wire",
     [
-        Wire(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x13"),
-        Wire(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x01"),
-        Wire(count=1, roster_hash=bytes(16), alphabet=bytes(4_000_000)),
-        Wire(count=1, roster_hash=bytes(16), bits=bytes(4_000_000)),
-        Wire(count=1, roster_hash=bytes(16), alphabet=b"\x13", escapes=[1] * 4_000_000),
-        Wire(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0] * 4_000_000),
-        Wire(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0], recent_offsets=[0] * 4_000_000),
+        WireDigests(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x13"),
+        WireDigests(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x01"),
+        WireDigests(count=1, roster_hash=bytes(16), alphabet=bytes(4_000_000)),
+        WireDigests(count=1, roster_hash=bytes(16), bits=bytes(4_000_000)),
+        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", escapes=[1] * 4_000_000),
+        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0] * 4_000_000),
+        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0], recent_offsets=[0] * 4_000_000),
     ],
     ids=["many", "many behind", "alphabet", "bits", "escapes", "gaps", "offsets"],
 )
-def test_no_column_makes_more_of_itself_than_a_byte_per_endpoint(wire: Wire) -> None:
-    """What a few bytes claim costs no more than what they may claim; what many bytes claim is refused by its length."""
+def test_decoded_column_uses_at_most_one_byte_per_endpoint(wire: WireDigests) -> None:
+    """A short message cannot expand beyond the endpoint limit, and an oversized column is rejected by its length."""
     try:
         compact = decode_compact_digests(wire, AS_OF_MS)
     except PeerProtocolError as error:

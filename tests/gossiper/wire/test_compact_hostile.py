@@ -396,7 +396,7 @@ def test_late_reply_does_not_affect_the_new_owner_of_a_slot(form: str) -> None:
             push_states(one, [make_restarted_state(make_state(8), age_seconds=100)])
     victim = make_endpoint(200) if form == "behind" else make_endpoint(7)
     newcomer = make_state(100, heartbeat=990)
-    result = run_exchange(one, other, between=make_slot_swapper(one, victim, newcomer))
+    result = run_exchange(one, other, ack_hook=make_slot_swapper(one, victim, newcomer))
     assert get_known_states(one)[newcomer.endpoint] == (newcomer.generation, 990, 16, dict(newcomer.values))
     for message in result.messages:
         if isinstance(message, GossipDigestAck2):
