@@ -1,7 +1,7 @@
-"""Run the benchmarks one after the other: ``python -m benchmarks [--write] [NAME ...]``.
+"""Run the benchmarks in sequence: ``python -m benchmarks [--write] [NAME ...]``.
 
-Each is also a script of its own, with ``--help`` and ``--json``. ``--write`` puts their tables into
-``docs/measured.md``, in place of what is between ``<!-- NAME -->`` and ``<!-- end -->``.
+Each benchmark is also a standalone script with ``--help`` and ``--json``. ``--write`` copies the result tables into
+``docs/measured.md``, replacing the text between ``<!-- NAME -->`` and ``<!-- end -->``.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import subprocess
 import sys
 from typing import Final
 
-from benchmarks.common import ROOT, say
+from benchmarks.common import ROOT, log_progress
 
-#: In the order of docs/measured.md; about 50 minutes in all on two quiet cores.
+#: The benchmarks, in the order of docs/measured.md. A full run takes about 50 minutes on two idle cores.
 NAMES: Final = (
     "exchange",
     "tls",
@@ -34,33 +34,33 @@ NAMES: Final = (
 DOCUMENT: Final = ROOT / "docs" / "measured.md"
 
 
-def put(text: str, name: str, tables: str) -> str:
-    """A document with the tables of one benchmark in their place, if it has one for them."""
-    place = re.compile(rf"(<!-- {name} -->\n).*?(\n<!-- end -->)", re.DOTALL)
-    return place.sub(lambda match: f"{match[1]}\n{tables.strip()}\n{match[2]}", text)
+def replace_section(text: str, name: str, tables: str) -> str:
+    """Return ``text`` with the section of benchmark ``name`` replaced by ``tables``, if it has such a section."""
+    section = re.compile(rf"(<!-- {name} -->\n).*?(\n<!-- end -->)", re.DOTALL)
+    return section.sub(lambda match: f"{match[1]}\n{tables.strip()}\n{match[2]}", text)
 
 
 def main() -> int:
-    """Entry point; the exit status is 1 if one of them failed."""
+    """Run the selected benchmarks, and return exit status 1 if any of them failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"default: all of {', '.join(NAMES)}")
-    parser.add_argument("--write", action="store_true", help="put the tables into the document")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks to run (default: {', '.join(NAMES)})")
+    parser.add_argument("--write", action="store_true", help="write the result tables to docs/measured.md")
     options = parser.parse_args()
-    if unknown := set(options.names) - set(NAMES):
-        parser.error(f"no benchmark {', '.join(sorted(unknown))}; there are {', '.join(NAMES)}")
-    failed = []
+    if unknown_names := set(options.names) - set(NAMES):
+        parser.error(f"unknown benchmark {', '.join(sorted(unknown_names))}; choose from {', '.join(NAMES)}")
+    failures = []
     for name in options.names or NAMES:
-        say(f"== {name}")
+        log_progress(f"== {name}")
         command = [sys.executable, "-m", f"benchmarks.{name}"]
-        done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
-        print(done.stdout, flush=True)
-        if done.returncode:
-            failed.append(name)
+        process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+        print(process.stdout, flush=True)
+        if process.returncode:
+            failures.append(name)
         elif options.write:
-            DOCUMENT.write_text(put(DOCUMENT.read_text(), name, done.stdout))
-    if failed:
-        say(f"failed: {', '.join(failed)}")
-    return 1 if failed else 0
+            DOCUMENT.write_text(replace_section(DOCUMENT.read_text(), name, process.stdout))
+    if failures:
+        log_progress(f"failed benchmarks: {', '.join(failures)}")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Shared by the benchmarks: options, the machine, tables."""
+"""Helpers shared by the benchmarks: argument parsing, machine information and table formatting."""
 
 from __future__ import annotations
 
@@ -18,43 +18,47 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 Json = dict[str, Any]
 
 
-def parser(doc: str | None) -> argparse.ArgumentParser:
-    """A command line with the docstring as its help, and ``--json``."""
-    made = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--json", action="store_true", help="print all numbers as JSON instead of a table")
-    return made
+def create_parser(doc: str | None) -> argparse.ArgumentParser:
+    """Return an argument parser that uses ``doc`` as its description and has a ``--json`` option."""
+    parser = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--json", action="store_true", help="print the results as JSON instead of a table")
+    return parser
 
 
-def numbers(text: str) -> list[int]:
-    """For ``type=`` of argparse: whole numbers with commas between them."""
+def parse_numbers(text: str) -> list[int]:
+    """Parse a comma-separated list of integers, for use as an argparse ``type``."""
     return [int(part) for part in text.split(",")]
 
 
-def show(result: Json, text: str, *, as_json: bool) -> None:
-    """Print the result of a benchmark, with the machine that it ran on."""
-    machine = environment()
-    print(json.dumps(result | {"environment": machine}, indent=1) if as_json else f"{text}\n\n{where(machine)}")
+def print_result(result: Json, text: str, *, as_json: bool) -> None:
+    """Print the result of a benchmark and a description of the machine that it ran on."""
+    machine = collect_environment()
+    print(
+        json.dumps(result | {"environment": machine}, indent=1)
+        if as_json
+        else f"{text}\n\n{format_environment(machine)}"
+    )
 
 
-def say(text: str) -> None:
+def log_progress(text: str) -> None:
     """Print progress to standard error."""
     print(text, file=sys.stderr, flush=True)
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A Markdown table; the first column is text, the others are numbers."""
-    lines = [head, ["---", *["---:"] * (len(head) - 1)], *([_cell(value) for value in row] for row in rows)]
+def format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown table whose first column is left-aligned and whose other columns are right-aligned."""
+    lines = [header, ["---", *["---:"] * (len(header) - 1)], *([_format_cell(value) for value in row] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
-def cpu_seconds(pids: Iterable[int]) -> float:
-    """CPU that these processes have used, on Linux."""
+def read_cpu_seconds(pids: Iterable[int]) -> float:
+    """Return the total CPU time that the given processes have used. Works only on Linux."""
     ticks = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -62,13 +66,13 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def environment() -> Json:
-    """Processor, versions, commit and date; no names and no paths."""
+def collect_environment() -> Json:
+    """Return the processor, platform, Python version, commit and date, but no host names or paths."""
     commit = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--abbrev=10"], cwd=ROOT, capture_output=True, text=True, check=False
     )
     return {
-        "cpu": _cpu(),
+        "cpu": _read_cpu_model(),
         "cores": os.cpu_count(),
         "system": f"{platform.system()} {platform.machine()}",
         "python": platform.python_version(),
@@ -77,15 +81,15 @@ def environment() -> Json:
     }
 
 
-def where(machine: Json) -> str:
-    """One line about the machine."""
+def format_environment(machine: Json) -> str:
+    """Return a one-line description of the machine."""
     return (
         f"{machine['cpu']}, {machine['cores']} cores, {machine['system']}, Python {machine['python']}, "
         f"commit {machine['commit']}, {machine['date']}"
     )
 
 
-def _cpu() -> str:
+def _read_cpu_model() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

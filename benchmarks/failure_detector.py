@@ -1,7 +1,9 @@
-"""What does it cost to look at the phi of 1,000 and of 10,000 endpoints, and to report half of them?
+"""Measure the CPU time that the failure detector needs for 1,000 and 10,000 endpoints.
 
-``python -m benchmarks.failure_detector [--json]``. ``look_at_all`` is what each gossip round does: find everybody whose
-phi is above the threshold. ``report_half`` is what an exchange does that brings new heartbeats of half the endpoints.
+Usage: ``python -m benchmarks.failure_detector [--json]``
+
+``check_all`` finds all endpoints whose phi exceeds the threshold, as every gossip round does. ``report_half`` records
+new heartbeats for half of 1,000 endpoints, as an exchange does.
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ from benchmarks import micro
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 
 
-def detector(endpoints: int, samples: int) -> PhiAccrualFailureDetector:
-    """A detector that knows so many intervals of about a second of each endpoint."""
+def create_detector(endpoints: int, samples: int) -> PhiAccrualFailureDetector:
+    """Return a detector that has ``samples`` intervals of about one second for each endpoint."""
     windows = ArrivalWindows(size=1000, first_interval_seconds=2.0, interval_seconds_max=2.0)
     rng = np.random.default_rng(1)
     for second in range(samples + 1):
@@ -26,16 +28,18 @@ def detector(endpoints: int, samples: int) -> PhiAccrualFailureDetector:
 
 
 @pytest.mark.parametrize("endpoints", [1000, 10_000])
-def test_look_at_all(benchmark: Any, endpoints: int) -> None:
-    phi, slots = detector(endpoints, 50), np.arange(endpoints, dtype=np.intp)
-    convicted = benchmark(lambda: slots[51.5 - phi.windows.last_arrivals(slots) > phi.timeout_seconds(slots)])
+def test_check_all(benchmark: Any, endpoints: int) -> None:
+    detector, slots = create_detector(endpoints, 50), np.arange(endpoints, dtype=np.intp)
+    convicted_slots = benchmark(
+        lambda: slots[51.5 - detector.windows.last_arrivals(slots) > detector.timeout_seconds(slots)]
+    )
     benchmark.extra_info.update(endpoints=endpoints)
-    assert len(convicted) == 0
+    assert len(convicted_slots) == 0
 
 
 def test_report_half(benchmark: Any) -> None:
-    phi, slots, seconds = detector(1000, 1000), np.arange(0, 1000, 2, dtype=np.intp), count(1001)
-    benchmark(lambda: phi.windows.report(slots, float(next(seconds))))
+    detector, slots, seconds = create_detector(1000, 1000), np.arange(0, 1000, 2, dtype=np.intp), count(1001)
+    benchmark(lambda: detector.windows.report(slots, float(next(seconds))))
     benchmark.extra_info.update(endpoints=1000)
 
 

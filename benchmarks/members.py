@@ -1,7 +1,8 @@
-"""A settled cluster of whole members in virtual time, for measuring how news spreads and how crashes are noticed.
+"""A converged cluster of complete members in virtual time, for measuring dissemination and failure detection.
 
-The members are those of ``gossiper.testing``. 1,000 of them would need a million messages to find out that all are
-alive; here each is told so. They have run for an hour to 30 days, so that digests are as small as they usually are.
+The members come from ``gossiper.testing``. A cluster of 1,000 would need a million messages to confirm that every
+member is alive, so that state is injected directly. Uptimes range from an hour to 30 days, which gives digests their
+typical size.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ LATENCY_SECONDS: Final = (0.001, 0.005)
 
 
 class _Clock:
-    """The clocks of a member, which is young for as long as ``behind_seconds`` is not set to 0."""
+    """A member's clock, which runs ``behind_seconds`` late. Resetting that to 0 after startup simulates uptime."""
 
     def __init__(self, behind_seconds: float) -> None:
         self.behind_seconds = behind_seconds
@@ -33,45 +34,46 @@ class _Clock:
         return Now(now.monotonic + AGE_SECONDS[1] - self.behind_seconds, now.wall - self.behind_seconds)
 
 
-class SettledCluster(MemoryCluster):
-    """Members that have known each other for long; ``config`` is that of all members.
+class ConvergedCluster(MemoryCluster):
+    """A cluster of long-running members that have already converged. ``config`` applies to every member.
 
-    Messages take 1 to 5 ms. ``lost`` is the share that does not arrive; members in ``dead`` are cut off.
+    Messages take 1 to 5 ms. ``loss_rate`` is the fraction of requests that are dropped. The members in
+    ``dead_endpoints`` are disconnected from the network.
     """
 
     def __init__(self, *, seed: int = 1, **config: Any) -> None:
         super().__init__(seed=seed, seeds=(), data_dir=None, **config)
-        self.lost = 0.0
-        self.dead: set[str] = set()
-        self._watching: list[asyncio.Task[None]] = []
+        self.loss_rate = 0.0
+        self.dead_endpoints: set[str] = set()
+        self._event_tasks: list[asyncio.Task[None]] = []
         self.rng: Final = Random(seed)
-        self.network.faults = self._fault
+        self.network.faults = self._choose_fault
 
-    def _fault(self, message: Crossing) -> Fault:
-        if message.destination in self.dead or message.origin in self.dead:
+    def _choose_fault(self, message: Crossing) -> Fault:
+        if message.destination in self.dead_endpoints or message.origin in self.dead_endpoints:
             return Fault(FaultKind.DROP)
-        if message.is_request and self.lost and self.rng.random() < self.lost:
+        if message.is_request and self.loss_rate and self.rng.random() < self.loss_rate:
             return Fault(FaultKind.DROP)
         return Fault(FaultKind.DELAY, self.rng.uniform(*LATENCY_SECONDS))
 
     async def start(self, nodes: int, on_event: Callable[[str, Event], None]) -> list[AsyncGossiper]:
-        """Start all members within one gossip interval, each alone, then tell each of all others.
+        """Start all members in isolation within one gossip interval, then inject every member's state into the others.
 
-        ``on_event`` is called with the endpoint of a member and with what changed for it, from then on.
+        ``on_event`` is called with the endpoint of the observing member and each subsequent event.
         """
         members = []
         for _ in range(nodes):
             clock = _Clock(self.rng.uniform(*AGE_SECONDS))
             members.append(await self.start_node(clock=clock.now))
             clock.behind_seconds = 0.0
-            self._watching.append(asyncio.create_task(_watch(members[-1], on_event)))
+            self._event_tasks.append(asyncio.create_task(_forward_events(members[-1], on_event)))
             await asyncio.sleep(1.0 / nodes)
-        runners = [member._runner for member in members]  # noqa: SLF001 - nothing public makes members friends
+        runners = [member._runner for member in members]  # noqa: SLF001 - there is no public API for injecting state
         states = [runner.engine.state.table.build_state(runner.engine.state.local_slot, 0) for runner in runners]
-        for runner, own in zip(runners, states, strict=True):
+        for runner, local_state in zip(runners, states, strict=True):
             state = runner.engine.state
             state.now = runner.clock()
-            state.apply((other for other in states if other is not own), own.endpoint)
+            state.apply((other for other in states if other is not local_state), local_state.endpoint)
             slots = state.table.used_slots()
             for slot in slots.tolist():
                 state.table.set_liveness(slot, LivenessCode.ALIVE)
@@ -80,16 +82,16 @@ class SettledCluster(MemoryCluster):
         return members
 
     def now(self) -> float:
-        """Virtual seconds."""
+        """Return the current virtual time in seconds."""
         return asyncio.get_running_loop().time()
 
     async def close(self) -> None:
-        """End all members without a word: 1,000 farewells to 1,000 members would take minutes."""
+        """Kill all members, because shutdown announcements between 1,000 members would take minutes."""
         for member in self.nodes:
             await self.kill(member)
         await super().close()
 
 
-async def _watch(member: AsyncGossiper, on_event: Callable[[str, Event], None]) -> None:
+async def _forward_events(member: AsyncGossiper, on_event: Callable[[str, Event], None]) -> None:
     async for event in member.events():
         on_event(member.endpoint, event)

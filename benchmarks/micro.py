@@ -1,4 +1,4 @@
-"""Run a file of micro benchmarks with pytest-benchmark; its times are CPU time, as the machine may be busy."""
+"""Runs microbenchmarks with pytest-benchmark, measuring CPU time because the machine may be busy."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, Json, parser, show, table
+from benchmarks.common import ROOT, Json, create_parser, format_table, print_result
 
 TIMEOUT_SECONDS: Final = 600
 
 
 def run(name: str, *arguments: str) -> list[Json]:
-    """Run ``benchmarks/NAME.py``: for each benchmark ``case``, median ``microseconds``, and what it recorded.
+    """Run ``benchmarks/NAME.py`` and return the ``case``, median ``microseconds`` and extra info of each benchmark.
 
     Raises:
-        subprocess.CalledProcessError: one of them failed.
+        subprocess.CalledProcessError: If a benchmark fails.
     """
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
         results = Path(directory) / "results.json"
         command = [sys.executable, "-m", "pytest", f"benchmarks/{name}.py", "--benchmark-only", "-q", "-n", "0"]
         command += ["--benchmark-timer=time.process_time", "--benchmark-columns=median,rounds"]
         command += [f"--benchmark-json={results}", f"--timeout={TIMEOUT_SECONDS}", "-p", "no:randomly", *arguments]
-        # Beside workers of xdist, as in the tests, pytest-benchmark refuses to measure.
+        # pytest-benchmark disables itself if it detects an xdist worker, as it would when called from the tests.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_XDIST")}
         subprocess.run(command, cwd=ROOT, check=True, stdout=sys.stderr, env=environment)
         benchmarks = json.loads(results.read_text())["benchmarks"]
@@ -38,12 +38,12 @@ def run(name: str, *arguments: str) -> list[Json]:
 
 
 def main(file: str, doc: str | None) -> None:
-    """Entry point of such a file: run it, print a table or JSON. More arguments go to pytest."""
-    options, more = parser(doc).parse_known_args()
-    cases = run(Path(file).stem, *more)
-    recorded = dict.fromkeys(key for case in cases for key in case if key not in {"case", "microseconds"})
+    """Run the microbenchmarks in ``file`` and print a table or JSON. Unknown arguments are passed to pytest."""
+    options, pytest_arguments = create_parser(doc).parse_known_args()
+    cases = run(Path(file).stem, *pytest_arguments)
+    extra_columns = dict.fromkeys(key for case in cases for key in case if key not in {"case", "microseconds"})
     rows = []
     for case in cases:
         name = case["case"].partition("[")[0].replace("_", " ")
-        rows.append([name, *(case.get(key, "") for key in recorded), case["microseconds"]])
-    show({"cases": cases}, table(["", *recorded, "CPU, us"], rows), as_json=options.json)
+        rows.append([name, *(case.get(key, "") for key in extra_columns), case["microseconds"]])
+    print_result({"cases": cases}, format_table(["", *extra_columns, "CPU, us"], rows), as_json=options.json)

@@ -1,14 +1,17 @@
-"""What does a repair of two replicas cost, and do writes feel it?
+"""Measure the cost of repairing two replicas, and the effect of a repair on write latency.
 
-``python -m benchmarks.repair [--rows N] [--differences 0,1,100,10000] [--write-rounds N] [--json]``. Two processes with
-equal LMDB stores speak gRPC. Some rows are changed, half of them at each side, and one process repairs.
+Usage: ``python -m benchmarks.repair [--rows N] [--differences 0,1,100,10000] [--write-rounds N] [--json]``
 
-``bytes to find`` is everything that was sent but the keys and values of rows, as the library counts it; ``on the wire``
-is the same with HTTP/2, as a relay between the two counts it. ``moved / differ`` should be 1: each row that differs is
-sent once. Afterwards all rows of both stores are compared; the exit status is 1 if they are not equal.
+Two processes with identical LMDB stores communicate over gRPC. Some rows are changed, half of them on each replica, and
+one process runs a repair.
 
-Then both replicas take 200 single writes a second, in turns beside a repair of 2,000 rows and without one. What counts
-is the ratio of the two 99th percentiles. The second store is in memory, since replicas do not share a disk.
+``overhead, bytes`` is all traffic except row keys and values, as counted by the library. ``on the wire`` adds HTTP/2
+framing, and is counted by a relay between the replicas. ``streamed / differing`` should be 1, because each differing
+row is sent once. The stores are compared in full afterwards, and the exit status is 1 if they differ.
+
+Both replicas then handle 200 single-row writes per second, alternately with and without a concurrent repair of 2,000
+rows. The result is the ratio of the two 99th percentiles. The second store is in memory, because real replicas do not
+share a disk.
 """
 
 from __future__ import annotations
@@ -30,23 +33,23 @@ import grpc.aio
 import numpy as np
 
 from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, RepairState, Row, TokenRange
-from benchmarks.common import Json, numbers, parser, say, show, table
+from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.relay import Relay
-from benchmarks.rows import KEY_BYTES, VALUE_BYTES, changes, make_stores, row, version_at, version_time
+from benchmarks.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores, version_at, version_time
 
 KINDS: Final = ("missing", "updated")
 WRITES_PER_SECOND: Final = 200
-WRITTEN_ROWS: Final = 5_000
-ROWS_BESIDE_WRITES: Final = 2_000
+WRITE_KEY_COUNT: Final = 5_000
+ROWS_PER_WRITE_ROUND: Final = 2_000
 PURGE_INTERVAL_SECONDS: Final = 0.2
 STORES: Final = {"disk": "store on disk", "memory": "store in memory"}
-_MEMORY: Final = Path("/dev/shm")
+_MEMORY_DIRECTORY: Final = Path("/dev/shm")
 
-# ------------------------------------------------------------------------------------- in the process of a replica
+# ----------------------------------------------------------------------------------------------- replica process
 
 
 class Replica:
-    """A store and its repair. The event loop has a thread of its own, so that the main thread can take orders."""
+    """A store and its repair service. The event loop has its own thread, so the main thread can accept commands."""
 
     def __init__(self, path: Path) -> None:
         self.store = LmdbRowStore(path)
@@ -55,27 +58,27 @@ class Replica:
         self._server, self._port = self.run(self._listen())
         self._service: RepairService | None = None
         self._writer: threading.Thread | None = None
-        self._writing = False
-        self._written: list[tuple[float, float]] = []
+        self._is_writing = False
+        self._write_samples: list[tuple[float, float]] = []
 
-    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine on the loop and wait for it."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine on the event loop and return its result."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     async def _listen(self) -> tuple[grpc.aio.Server, int]:
         server = grpc.aio.server()
         return server, server.add_insecure_port("127.0.0.1:0")
 
-    def port(self) -> int:
-        """Where it will serve."""
+    def get_port(self) -> int:
+        """Return the port that the gRPC server is bound to."""
         return int(self._port)
 
     def apply(self, rows: list[Row]) -> None:
-        """Write rows."""
+        """Write ``rows`` to the store."""
         self.store.apply(rows)
 
     async def join(self, local: str, replicas: list[str]) -> None:
-        """Begin to serve."""
+        """Start the gRPC server and the repair service."""
         config = RepairConfig(
             version_at=version_at, version_time=version_time, purge_interval_seconds=PURGE_INTERVAL_SECONDS
         )
@@ -83,96 +86,98 @@ class Replica:
         self._service.register(self._server)
         await self._server.start()
         await self._service.start()
-        await self.index()
+        await self.update_index()
 
-    async def index(self) -> None:
-        """Take all changes into the index, which a repair would do first."""
+    async def update_index(self) -> None:
+        """Apply pending changes to the index, so that this work is not counted as part of the next repair."""
         assert self._service is not None
         await self._service.describe("rows")
 
     async def stop(self) -> None:
-        """End everything in order: what still ran would keep the process from ending."""
+        """Stop the service, the server and the store, which would otherwise keep the process from exiting."""
         if self._service is not None:
             await self._service.stop()
         await self._server.stop(None)
         self.store.close()
 
-    async def repair(self, beside_writes: bool = False) -> Json:
-        """Repair with the other replica. Beside writes rows may be left that one replica has written long before."""
+    async def repair(self, has_concurrent_writes: bool = False) -> Json:
+        """Repair with the other replica. Concurrent writes may leave it partial if one replica is far ahead."""
         assert self._service is not None
-        begun = time.perf_counter()
+        start_time = time.perf_counter()
         async for update in self._service.repair("rows"):
-            last = update
-        if last.state is not RepairState.COMPLETED and not (beside_writes and last.state is RepairState.PARTIAL):
-            raise RuntimeError(f"the repair is {last.state.value}: {last.message}")
+            last_update = update
+        if last_update.state is not RepairState.COMPLETED and not (
+            has_concurrent_writes and last_update.state is RepairState.PARTIAL
+        ):
+            raise RuntimeError(f"the repair did not complete (state {last_update.state.value}): {last_update.message}")
         return {
-            "find_bytes": last.statistics.find_bytes,
-            "rows_moved": last.statistics.rows_moved,
-            "seconds": time.perf_counter() - begun,
+            "find_bytes": last_update.statistics.find_bytes,
+            "rows_moved": last_update.statistics.rows_moved,
+            "seconds": time.perf_counter() - start_time,
         }
 
-    def digest(self) -> str:
-        """Hash of all rows, as they are in the store."""
-        hashed, reader = hashlib.blake2b(), self.store.read()
+    def compute_digest(self) -> str:
+        """Return a hash of all rows, read directly from the store."""
+        hasher, reader = hashlib.blake2b(), self.store.read()
         for rows in reader.digests([TokenRange.full()]):
             for column in (rows.tokens, rows.versions, rows.digests):
-                hashed.update(np.ascontiguousarray(column).tobytes())
+                hasher.update(np.ascontiguousarray(column).tobytes())
         reader.close()
-        return hashed.hexdigest()
+        return hasher.hexdigest()
 
-    def begin_writes(self, since: float) -> None:
-        """Write single rows at a steady rate; replicas that are given the same ``since`` write the same rows."""
-        self._writing, self._written = True, []
-        self._writer = threading.Thread(target=self._write, args=(since,))
+    def start_writes(self, first_write_time: float) -> None:
+        """Start writing single rows at a steady rate. Replicas with the same start time write the same rows."""
+        self._is_writing, self._write_samples = True, []
+        self._writer = threading.Thread(target=self._write, args=(first_write_time,))
         self._writer.start()
 
-    def _write(self, since: float) -> None:
+    def _write(self, first_write_time: float) -> None:
         number = 0
-        while self._writing:
-            due = since + number / WRITES_PER_SECOND
-            time.sleep(max(0.0, due - time.time()))
-            begun = time.perf_counter()
-            self.store.apply([row(10**11 + number % WRITTEN_ROWS, version_at(due))])
-            self._written.append((time.time(), time.perf_counter() - begun))
+        while self._is_writing:
+            due_time = first_write_time + number / WRITES_PER_SECOND
+            time.sleep(max(0.0, due_time - time.time()))
+            start_time = time.perf_counter()
+            self.store.apply([build_row(10**11 + number % WRITE_KEY_COUNT, version_at(due_time))])
+            self._write_samples.append((time.time(), time.perf_counter() - start_time))
             number += 1
 
-    def end_writes(self) -> list[tuple[float, float]]:
-        """When each write ended, and the seconds that it took."""
+    def stop_writes(self) -> list[tuple[float, float]]:
+        """Stop writing, and return the completion time and the latency in seconds of each write."""
         assert self._writer is not None
-        self._writing = False
+        self._is_writing = False
         self._writer.join()
-        return self._written
+        return self._write_samples
 
 
 _replica: Replica
 
 
-def _open(path: Path) -> None:
-    global _replica  # noqa: PLW0603 - a process has one
+def _open_replica(path: Path) -> None:
+    global _replica  # noqa: PLW0603 - there is one replica per process
     _replica = Replica(path)
 
 
-def _do(method: str, *arguments: Any) -> Any:
+def _call_replica(method: str, *arguments: Any) -> Any:
     result = getattr(_replica, method)(*arguments)
     return _replica.run(result) if asyncio.iscoroutine(result) else result
 
 
-# ------------------------------------------------------------------------------------------ in the measuring process
+# -------------------------------------------------------------------------------------------------- main process
 
 
 class Cluster:
-    """Two replicas with the same rows, each in a process of its own."""
+    """Two replicas with the same rows, each in its own process."""
 
     def __init__(self, paths: list[Path], rows: int) -> None:
         self._rows = rows
-        self._changed = 0
+        self._changed_count = 0
         spawn = multiprocessing.get_context("spawn")
-        self._processes = [ProcessPoolExecutor(1, spawn, _open, (path,)) for path in paths]
+        self._processes = [ProcessPoolExecutor(1, spawn, _open_replica, (path,)) for path in paths]
         self._relays = [Relay() for _ in paths]
 
     async def start(self) -> None:
-        """Let the replicas know each other."""
-        ports = await self._both("port")
+        """Start both replicas and connect them through the relays."""
+        ports = await self._call_both("get_port")
         endpoints = [
             await relay.start(partial(asyncio.open_connection, "127.0.0.1", port))
             for relay, port in zip(self._relays, ports, strict=True)
@@ -181,100 +186,108 @@ class Cluster:
             await self._call(side, "join", endpoint, endpoints)
 
     async def stop(self) -> None:
-        """End both processes."""
-        await self._both("stop")
+        """Stop both replicas and their processes."""
+        await self._call_both("stop")
         for process in self._processes:
             process.shutdown()
 
     async def _call(self, side: int, method: str, *arguments: Any) -> Any:
         """Call a method of one :class:`Replica`."""
-        return await asyncio.get_running_loop().run_in_executor(self._processes[side], _do, method, *arguments)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._processes[side], _call_replica, method, *arguments
+        )
 
-    async def _both(self, method: str, *arguments: Any) -> list[Any]:
+    async def _call_both(self, method: str, *arguments: Any) -> list[Any]:
         return await asyncio.gather(*(self._call(side, method, *arguments) for side in range(2)))
 
     async def warm_up(self) -> None:
-        """Repair some times, and have a deleted row purged: what is known of that travels along ever after."""
+        """Run several repairs and purge a tombstone, because all later repairs also send the purge watermark."""
         deleted = [Row(b"deleted long ago", version_at(1_780_000_000), b"", deleted=True)]
-        await self._both("apply", deleted)
+        await self._call_both("apply", deleted)
         for _ in range(4):
             await self._call(0, "repair")
             await asyncio.sleep(3 * PURGE_INTERVAL_SECONDS)
 
-    async def change(self, kind: str, count: int) -> None:
-        """Let the stores differ in so many rows."""
-        for side, rows in enumerate(changes(kind, count, self._changed, self._rows)):
+    async def change_rows(self, kind: str, count: int) -> None:
+        """Make the stores differ in ``count`` rows."""
+        for side, rows in enumerate(build_changes(kind, count, self._changed_count, self._rows)):
             await self._call(side, "apply", rows)
-        self._changed += count
+        self._changed_count += count
 
     async def measure(self, kind: str, differences: int) -> Json:
-        """Change rows, repair, compare."""
-        await self.change(kind, differences)
-        await self._both("index")
-        before = sum(relay.sent + relay.received for relay in self._relays)
-        repaired = await self._call(0, "repair")
-        wire_bytes = sum(relay.sent + relay.received for relay in self._relays) - before
-        digests = await self._both("digest")
-        row_bytes = repaired["rows_moved"] * (KEY_BYTES + VALUE_BYTES)
+        """Change ``differences`` rows, run a repair, and compare the stores."""
+        await self.change_rows(kind, differences)
+        await self._call_both("update_index")
+        before = sum(relay.bytes_sent + relay.bytes_received for relay in self._relays)
+        repair_result = await self._call(0, "repair")
+        wire_bytes = sum(relay.bytes_sent + relay.bytes_received for relay in self._relays) - before
+        digests = await self._call_both("compute_digest")
+        row_bytes = repair_result["rows_moved"] * (KEY_BYTES + VALUE_BYTES)
         return {
             "kind": kind if differences else "equal",
             "differences": differences,
-            **repaired,
+            **repair_result,
             "wire_bytes": wire_bytes - row_bytes,
             "equal": digests[0] == digests[1],
         }
 
-    async def write_latency(self, rounds: int) -> Json:
-        """Percentiles of single writes in milliseconds, beside repairs and without."""
-        await self._both("begin_writes", time.time() + 0.5)
+    async def measure_write_latency(self, rounds: int) -> Json:
+        """Return write latency percentiles in milliseconds, with and without a concurrent repair."""
+        await self._call_both("start_writes", time.time() + 0.5)
         phases: dict[str, list[tuple[float, float]]] = {"quiet": [], "repair": []}
         for number in range(rounds):
-            await self.change("updated", min(ROWS_BESIDE_WRITES, self._rows // 4))
+            await self.change_rows("updated", min(ROWS_PER_WRITE_ROUND, self._rows // 4))
             await asyncio.sleep(1.0)
-            begun = time.time()
+            start_time = time.time()
             await self._call(0, "repair", True)
-            phases["repair"].append((begun, time.time()))
-            await asyncio.sleep(max(1.0, time.time() - begun))
+            phases["repair"].append((start_time, time.time()))
+            await asyncio.sleep(max(1.0, time.time() - start_time))
             phases["quiet"].append((phases["repair"][-1][1], time.time()))
-            say(f"writes beside repairs: round {number + 1} of {rounds}")
+            log_progress(f"measuring write latency during repair: round {number + 1} of {rounds}")
         result: Json = {}
-        for where, written in zip(STORES, await self._both("end_writes"), strict=True):
-            result[where] = {
-                phase: _latency([took for at, took in written if any(begun <= at <= ended for begun, ended in spans)])
+        for location, samples in zip(STORES, await self._call_both("stop_writes"), strict=True):
+            result[location] = {
+                phase: _summarize_latency(
+                    [
+                        latency
+                        for timestamp, latency in samples
+                        if any(start_time <= timestamp <= end_time for start_time, end_time in spans)
+                    ]
+                )
                 for phase, spans in phases.items()
             }
         return result
 
 
-def _latency(seconds: list[float]) -> Json:
+def _summarize_latency(seconds: list[float]) -> Json:
     p50, p99 = np.quantile(seconds, [0.5, 0.99]) * 1000
     return {"writes": len(seconds), "p50_ms": round(float(p50), 3), "p99_ms": round(float(p99), 3)}
 
 
 async def measure(rows: int, differences: list[int], write_rounds: int) -> Json:
-    """Everything."""
-    memory = _MEMORY if _MEMORY.is_dir() else None
+    """Create two replicas, and measure the repair cost and the write latency."""
+    memory = _MEMORY_DIRECTORY if _MEMORY_DIRECTORY.is_dir() else None
     with (
-        tempfile.TemporaryDirectory(prefix="benchmark-") as on_disk,
-        tempfile.TemporaryDirectory(prefix="benchmark-", dir=memory) as in_memory,
+        tempfile.TemporaryDirectory(prefix="benchmark-") as disk_directory,
+        tempfile.TemporaryDirectory(prefix="benchmark-", dir=memory) as memory_directory,
     ):
-        paths = [Path(on_disk) / "rows", Path(in_memory) / "rows"]
-        say(f"making {rows:,} rows")
-        make_stores(paths, rows)
+        paths = [Path(disk_directory) / "rows", Path(memory_directory) / "rows"]
+        log_progress(f"creating {rows:,} rows")
+        create_stores(paths, rows)
         cluster = Cluster(paths, rows)
         try:
             await cluster.start()
             await cluster.warm_up()
             cases = [(kind, count) for count in differences for kind in (KINDS if count else KINDS[:1])]
             results = [await cluster.measure(kind, count) for kind, count in cases]
-            latency = await cluster.write_latency(write_rounds) if write_rounds else {}
+            latency = await cluster.measure_write_latency(write_rounds) if write_rounds else {}
         finally:
             await cluster.stop()
     return {"rows": rows, "repairs": results, "write_latency": latency}
 
 
-def as_text(result: Json) -> str:
-    """Two tables."""
+def format_result(result: Json) -> str:
+    """Return the table of repair costs, followed by the table of write latencies if they were measured."""
     repairs = [
         [
             f"{repair['differences']:,} {repair['kind']}" if repair["differences"] else "none",
@@ -285,33 +298,47 @@ def as_text(result: Json) -> str:
         ]
         for repair in result["repairs"]
     ]
-    head = [f"of {result['rows']:,} rows differ", "bytes to find", "on the wire", "seconds", "moved / differ"]
-    text = table(head, repairs)
+    header = [
+        f"differing rows of {result['rows']:,}",
+        "overhead, bytes",
+        "on the wire",
+        "seconds",
+        "streamed / differing",
+    ]
+    text = format_table(header, repairs)
     if result["write_latency"]:
         rows = [
-            [f"{STORES[where]}, {phase}", *latency.values(), latency["p99_ms"] / phases["quiet"]["p99_ms"]]
-            for where, phases in result["write_latency"].items()
+            [f"{STORES[location]}, {phase}", *latency.values(), latency["p99_ms"] / phases["quiet"]["p99_ms"]]
+            for location, phases in result["write_latency"].items()
             for phase, latency in phases.items()
         ]
-        text += "\n\n" + table(["single writes", "writes", "p50, ms", "p99, ms", "p99 / quiet"], rows)
+        text += "\n\n" + format_table(["single writes", "writes", "p50, ms", "p99, ms", "p99 / quiet"], rows)
     return text
 
 
 def main() -> int:
-    """Entry point."""
-    options = parser(__doc__)
-    options.add_argument("--rows", type=int, default=1_000_000)
-    options.add_argument("--differences", type=numbers, default=[0, 1, 100, 1000, 10_000], metavar="N,...")
-    options.add_argument("--write-rounds", type=int, default=10, help="repairs beside writes; 0: none")
-    given = options.parse_args()
-    result = asyncio.run(measure(given.rows, given.differences, given.write_rounds))
-    show(result, as_text(result), as_json=given.json)
-    unequal = [
+    """Run the benchmark, and return exit status 1 if a repair did not stream exactly the differing rows."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--rows", type=int, default=1_000_000, help="rows per replica (default: %(default)s)")
+    parser.add_argument(
+        "--differences",
+        type=parse_numbers,
+        default=[0, 1, 100, 1000, 10_000],
+        metavar="N,...",
+        help="numbers of differing rows",
+    )
+    parser.add_argument("--write-rounds", type=int, default=10, help="repairs with concurrent writes (0 to skip)")
+    options = parser.parse_args()
+    result = asyncio.run(measure(options.rows, options.differences, options.write_rounds))
+    print_result(result, format_result(result), as_json=options.json)
+    failures = [
         repair for repair in result["repairs"] if not repair["equal"] or repair["rows_moved"] != repair["differences"]
     ]
-    for repair in unequal:
-        say(f"{repair['differences']} rows differed, {repair['rows_moved']} moved; stores equal: {repair['equal']}")
-    return 1 if unequal else 0
+    for repair in failures:
+        log_progress(
+            f"{repair['differences']} rows differed, {repair['rows_moved']} streamed; stores equal: {repair['equal']}"
+        )
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

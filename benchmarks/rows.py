@@ -1,4 +1,4 @@
-"""Two equal stores and the rows in which they come to differ, for the benchmarks of repair, ours and the peers'."""
+"""Test data for the repair benchmarks of all libraries: identical stores, and changes that make them differ."""
 
 from __future__ import annotations
 
@@ -14,56 +14,58 @@ from antientropy import LmdbRowStore, Row, token_of
 
 KEY_BYTES: Final = 16
 VALUE_BYTES: Final = 100
-#: Rows that both have were written in the thirty days before this, in milliseconds since the epoch.
-_WRITTEN_MS: Final = 1_780_000_000_000
+#: The shared rows were written in the thirty days before this time, in milliseconds since the epoch.
+_LAST_WRITE_MS: Final = 1_780_000_000_000
 _THIRTY_DAYS_MS: Final = 30 * 86_400_000
-#: Changed rows are so old: no write that is still on its way.
+#: The age of changed rows. They are old enough not to be mistaken for writes that are still in flight.
 _CHANGE_AGE_SECONDS: Final = 600
-#: A prime: updated rows lie anywhere among the others.
-_STEP: Final = 611_953
-_BATCH: Final = 10_000
-_NOISE: Final = Random(1).randbytes(1 << 16)
+#: A prime stride that scatters the updated rows across the key space.
+_STRIDE: Final = 611_953
+_BATCH_ROWS: Final = 10_000
+_RANDOM_BYTES: Final = Random(1).randbytes(1 << 16)
 
 
 def version_at(seconds: float) -> int:
-    """Versions are milliseconds since the epoch and a counter of 16 bits."""
+    """Return the version for a Unix time: milliseconds since the epoch, followed by a 16-bit counter."""
     return int(seconds * 1000) << 16
 
 
 def version_time(version: int) -> float:
-    """The inverse."""
+    """Return the Unix time at which ``version`` was written."""
     return (version >> 16) / 1000
 
 
-def row(number: int, version: int) -> Row:
-    """Row ``number`` as it was written at ``version``."""
-    at = (number + version) % (len(_NOISE) - VALUE_BYTES)
-    return Row(b"user%012d" % number, version, _NOISE[at : at + VALUE_BYTES - 8] + version.to_bytes(8, "big"))
+def build_row(number: int, version: int) -> Row:
+    """Return row ``number`` with a value derived from ``version``."""
+    offset = (number + version) % (len(_RANDOM_BYTES) - VALUE_BYTES)
+    return Row(
+        b"user%012d" % number, version, _RANDOM_BYTES[offset : offset + VALUE_BYTES - 8] + version.to_bytes(8, "big")
+    )
 
 
-def make_stores(paths: list[Path], rows: int) -> None:
-    """Write the same rows into new stores."""
+def create_stores(paths: list[Path], rows: int) -> None:
+    """Create a store with the same rows at each path."""
     tokens = np.fromiter((token_of(b"user%012d" % number) for number in range(rows)), np.uint64, rows)
     ages = np.random.default_rng(1).integers(0, _THIRTY_DAYS_MS, rows).tolist()
-    order = np.argsort(tokens).tolist()  # much faster than any other
+    order = np.argsort(tokens).tolist()  # Inserting in token order is much faster.
     with LmdbRowStore(paths[0], durable=False) as store:
-        for begin in range(0, rows, _BATCH):
-            batch = order[begin : begin + _BATCH]
-            store.apply([row(number, _WRITTEN_MS - ages[number] << 16 | number & 0xFFFF) for number in batch])
+        for start in range(0, rows, _BATCH_ROWS):
+            batch = order[start : start + _BATCH_ROWS]
+            store.apply([build_row(number, _LAST_WRITE_MS - ages[number] << 16 | number & 0xFFFF) for number in batch])
     for path in paths[1:]:
         shutil.copytree(paths[0], path)
 
 
-def changes(kind: str, count: int, before: int, rows: int) -> tuple[list[Row], list[Row]]:
-    """Rows that only the first and only the second store has, half of ``count`` each.
+def build_changes(kind: str, count: int, offset: int, rows: int) -> tuple[list[Row], list[Row]]:
+    """Return the changed rows for the first and for the second store, half of ``count`` each.
 
-    ``kind``: ``missing`` (the other has no such row) or ``updated`` (it has an older one). ``before``: how many rows
-    were changed before, so that no row changes twice.
+    ``kind`` is ``missing`` if the other store lacks the row, or ``updated`` if it has an older version. ``offset`` is
+    the number of rows that were changed earlier, which ensures that no row changes twice.
     """
     version = version_at(time.time() - _CHANGE_AGE_SECONDS)
-    numbers = range(before, before + count)
-    changed = [
-        row(rows + number if kind == "missing" else number * _STEP % rows, version + (number & 0xFFFF))
+    numbers = range(offset, offset + count)
+    changed_rows = [
+        build_row(rows + number if kind == "missing" else number * _STRIDE % rows, version + (number & 0xFFFF))
         for number in numbers
     ]
-    return changed[::2], changed[1::2]
+    return changed_rows[::2], changed_rows[1::2]

@@ -1,7 +1,9 @@
-"""How long does Prometheus wait for ``/metrics`` of a node that knows 100, 1,000 or 10,000 endpoints?
+"""Measure the latency of ``/metrics`` on a node that tracks 100, 1,000 or 10,000 endpoints.
 
-``python -m benchmarks.scrape [--json]``. A real member serves the page, and a client on the same machine asks over
-HTTP. The other endpoints are invented: the member is told of them, and gossips with nobody while it is asked.
+Usage: ``python -m benchmarks.scrape [--json]``
+
+A real member serves the page to an HTTP client on the same machine. The other endpoints are synthetic. Their states are
+injected into the member, which does not gossip during the measurement.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import urllib.request
 from contextlib import closing
 from typing import Final
 
-from benchmarks.common import Json, numbers, parser, show, table
+from benchmarks.common import Json, create_parser, format_table, parse_numbers, print_result
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.core.table import LivenessCode
@@ -23,11 +25,11 @@ SCRAPES: Final = 50
 INTERVAL_MS: Final = 60_000
 
 
-def scrape(endpoints: int) -> Json:
-    """Seconds and bytes of an answer."""
+def measure(endpoints: int) -> Json:
+    """Return the latency and the size of the ``/metrics`` response for a cluster of ``endpoints`` members."""
     config = GossipConfig(cluster_name="scrape", listen="127.0.0.1:0", interval_seconds=INTERVAL_MS / 1000)
     with Gossiper(config) as member, closing(WebListener(WebPage(member), "127.0.0.1:0")) as listener:
-        runner = member._member._runner  # noqa: SLF001 - nothing public invents members
+        runner = member._member._runner  # noqa: SLF001 - there is no public API for injecting state
         with runner.lock:
             state, generation = runner.engine.state, int(time.time()) - 3_600
             values = (("STATUS", VersionedValue(16, "NORMAL")),)
@@ -42,11 +44,11 @@ def scrape(endpoints: int) -> Json:
             state.table.needs_probe[:] = False
         times = []
         for _ in range(SCRAPES):
-            begun = time.perf_counter()
+            start_time = time.perf_counter()
             with urllib.request.urlopen(f"http://{listener.address}/metrics") as response:
                 text = response.read().decode()
-            times.append(time.perf_counter() - begun)
-        assert f'gossiper_members{{liveness="alive"}} {endpoints}.0' in text, "all of them are counted"
+            times.append(time.perf_counter() - start_time)
+        assert f'gossiper_members{{liveness="alive"}} {endpoints}.0' in text, "every endpoint must be counted as alive"
     slowest = max(times)
     return {
         "endpoints": endpoints,
@@ -57,13 +59,17 @@ def scrape(endpoints: int) -> Json:
 
 
 def main() -> None:
-    """Entry point."""
-    arguments = parser(__doc__)
-    arguments.add_argument("--endpoints", type=numbers, default="100,1000,10000", help="default: %(default)s")
-    options = arguments.parse_args()
-    cases = [scrape(endpoints) for endpoints in options.endpoints]
+    """Run the benchmark and print the results."""
+    parser = create_parser(__doc__)
+    parser.add_argument(
+        "--endpoints", type=parse_numbers, default="100,1000,10000", help="cluster sizes (default: %(default)s)"
+    )
+    options = parser.parse_args()
+    cases = [measure(endpoints) for endpoints in options.endpoints]
     rows = [list(case.values()) for case in cases]
-    show({"cases": cases}, table(["endpoints", "median, ms", "slowest, ms", "bytes"], rows), as_json=options.json)
+    print_result(
+        {"cases": cases}, format_table(["endpoints", "median, ms", "slowest, ms", "bytes"], rows), as_json=options.json
+    )
 
 
 if __name__ == "__main__":

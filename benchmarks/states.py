@@ -1,12 +1,14 @@
-"""What two nodes of a steady cluster know just before one gossips with the other: the same state for us and the peers.
+"""Snapshots of two nodes in a steady-state cluster just before they gossip, used as input for every library.
 
-In a steady cluster only heartbeats change, and an exchange leaves both sides with the newer of each. So only that is
-played: a minute of rounds with random phases and the engine's choice of peers. Everybody has published eight values at
-its start and LOAD later, and is up to 30 days old, since young clusters have shorter numbers.
+In a steady state only heartbeats change, and an exchange leaves both nodes with the newer heartbeat of each endpoint.
+Only that is simulated, for one minute of rounds with random phases and the engine's peer selection. Every node has
+published eight values at startup and LOAD later. Uptimes are up to 30 days, because a new cluster has smaller numbers,
+which take fewer bytes to encode.
 
-``python -m benchmarks.states N`` prints the state as JSON: ``cluster_name``, ``as_of_ms`` (wall clock of ``a``), and
-``a`` and ``b`` with ``endpoint`` and ``view``: for each endpoint its ``generation`` (epoch seconds), ``heartbeat``
-(ticks), ``states_version`` and ``values``, a list of ``key``, ``version`` (tick * 16 + counter) and ``value``.
+``python -m benchmarks.states N`` prints the snapshot as JSON. It contains ``cluster_name``, ``as_of_ms`` (the wall
+clock of ``a``), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``. A view lists each endpoint's
+``generation`` (epoch seconds), ``heartbeat`` (ticks), ``states_version`` and ``values``. Each value has a ``key``, a
+``version`` (tick * 16 + counter) and a ``value``.
 """
 
 from __future__ import annotations
@@ -27,28 +29,28 @@ from gossiper.core.versions import version_of
 
 EPOCH_SECONDS: Final = 1_700_000_000.0
 INTERVAL_MS: Final = 1000
-#: After so many rounds the lags between nodes no longer depend on the start, when everybody knew everything.
+#: The number of rounds after which the lag between nodes no longer depends on the fully converged initial state.
 ROUNDS: Final = 60
 AGE_SECONDS: Final = (3_600, 30 * 86_400)
-#: Wall clocks differ by so much, as NTP leaves them.
+#: The standard deviation of the wall clock error, typical of clocks synchronized by NTP.
 CLOCK_ERROR_SECONDS: Final = 0.05
 
 Json = dict[str, Any]
 
 
-def state(endpoints: int, seed: int = 1) -> Json:
-    """The views of two nodes; the same seed gives the same state."""
+def build_snapshot(endpoints: int, seed: int = 1) -> Json:
+    """Return the cluster views of two nodes. The same seed always produces the same snapshot."""
     rng = Random(f"{seed}/rounds")
-    began = np.array([rng.uniform(0.0, 2.0) for _ in range(endpoints)])
-    heartbeats = _play_rounds(began, rng)
-    # The node with the first phase begins the next round, with a new heartbeat.
-    a = int(np.argmin(began % 1.0))
+    start_times = np.array([rng.uniform(0.0, 2.0) for _ in range(endpoints)])
+    heartbeats = _simulate_rounds(start_times, rng)
+    # The node with the earliest phase starts the next round and increments its heartbeat.
+    a = int(np.argmin(start_times % 1.0))
     b = rng.choice([node for node in range(endpoints) if node != a])
     heartbeats[a, a] += 1
     names = [f"10.{node >> 8 & 255}.{node & 255}.{node % 250 + 1}:7000" for node in range(endpoints)]
-    values = [_values(node, names[node], rng) for node in range(endpoints)]
+    values = [_build_values(node, names[node], rng) for node in range(endpoints)]
     clock_errors = [rng.gauss(0.0, CLOCK_ERROR_SECONDS) for _ in range(endpoints)]
-    generations = [math.floor(EPOCH_SECONDS + began[node] + clock_errors[node]) for node in range(endpoints)]
+    generations = [math.floor(EPOCH_SECONDS + start_times[node] + clock_errors[node]) for node in range(endpoints)]
 
     rng = Random(f"{seed}/age")
     order = sorted(range(endpoints), key=names.__getitem__)
@@ -56,7 +58,7 @@ def state(endpoints: int, seed: int = 1) -> Json:
     for node in order:
         values[node][-1]["version"] += version_of(ages[node], 0)
 
-    def view(observer: int) -> Json:
+    def build_view(observer: int) -> Json:
         rows = [
             {
                 "endpoint": names[node],
@@ -69,25 +71,25 @@ def state(endpoints: int, seed: int = 1) -> Json:
         ]
         return {"endpoint": names[observer], "view": rows}
 
-    as_of = EPOCH_SECONDS + ROUNDS + 3 + float(began[a] % 1.0) + clock_errors[a]
-    return {"cluster_name": "simulation", "as_of_ms": round(as_of * 1000), "a": view(a), "b": view(b)}
+    as_of = EPOCH_SECONDS + ROUNDS + 3 + float(start_times[a] % 1.0) + clock_errors[a]
+    return {"cluster_name": "simulation", "as_of_ms": round(as_of * 1000), "a": build_view(a), "b": build_view(b)}
 
 
-def _play_rounds(began: NDArray[np.float64], rng: Random) -> NDArray[np.int64]:
-    """Heartbeats that each node (row) knows of each endpoint (column); nodes 0 and 1 are the seeds."""
-    nodes = len(began)
-    known = np.ones((nodes, nodes), dtype=np.int64)
+def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[np.int64]:
+    """Return the heartbeat that each node (row) has for each endpoint (column). Nodes 0 and 1 are the seeds."""
+    nodes = len(start_times)
+    heartbeats = np.ones((nodes, nodes), dtype=np.int64)
     for second in range(3, ROUNDS + 3):
-        for node in np.argsort(began % 1.0, kind="stable").tolist():
-            known[node, node] = second - int(began[node])
-            for peer in _peers(node, nodes, rng):
-                known[node] = known[peer] = np.maximum(known[node], known[peer])
-    return known
+        for node in np.argsort(start_times % 1.0, kind="stable").tolist():
+            heartbeats[node, node] = second - int(start_times[node])
+            for peer in _select_peers(node, nodes, rng):
+                heartbeats[node] = heartbeats[peer] = np.maximum(heartbeats[node], heartbeats[peer])
+    return heartbeats
 
 
-def _peers(node: int, nodes: int, rng: Random) -> list[int]:
-    """One random peer, and now and then a seed: drawn as in ``core/exchange/peers.py``, number by number."""
-    rng.random()  # the engine draws whether it stays in its rack
+def _select_peers(node: int, nodes: int, rng: Random) -> list[int]:
+    """Select a random peer and occasionally a seed, with the same random draws as ``core/exchange/peers.py``."""
+    rng.random()  # The engine uses this draw to decide whether to stay in its rack.
     others = [other for other in range(nodes) if other != node]
     seeds = [seed for seed in range(min(2, nodes - 1)) if seed != node]
     peers = [others[rng.randrange(len(others))]]
@@ -96,9 +98,9 @@ def _peers(node: int, nodes: int, rng: Random) -> list[int]:
     return peers
 
 
-def _values(node: int, name: str, rng: Random) -> list[Json]:
+def _build_values(node: int, name: str, rng: Random) -> list[Json]:
     load_version = version_of(int(rng.uniform(20.0, 40.0)), 0)
-    at_start = {
+    initial_values = {
         "DC": "dc1",
         "RACK": f"rack{node % 3}",
         "RELEASE_VERSION": "simulated",
@@ -108,9 +110,9 @@ def _values(node: int, name: str, rng: Random) -> list[Json]:
         "INTERNAL_ADDRESS_AND_PORT": name,
         "STATUS": "NORMAL",
     }
-    values = [{"key": key, "version": version_of(1, 0), "value": value} for key, value in at_start.items()]
+    values = [{"key": key, "version": version_of(1, 0), "value": value} for key, value in initial_values.items()]
     return [*values, {"key": "LOAD", "version": load_version, "value": f"{rng.uniform(1e9, 9e11):.1f}"}]
 
 
 if __name__ == "__main__":
-    print(json.dumps(state(int(sys.argv[1]))))
+    print(json.dumps(build_snapshot(int(sys.argv[1]))))

@@ -1,8 +1,10 @@
-"""How fast is the key-value store, beside etcd? Three nodes each, on this machine, and the same clients for both.
+"""Compare the key-value store with etcd, using three local nodes each and the same clients.
 
-``python -m benchmarks.store [--seconds 5] [--clients 32] [--json]``. A put is answered when a majority has it on disk,
-a get is linearizable; that is so for both. They take turns, so that both meet the same machine. Set ``ETCD`` to the
-program if it is not in the path (Debian has it in the package ``etcd-server``); without it the store is measured alone.
+Usage: ``python -m benchmarks.store [--seconds 5] [--clients 32] [--json]``
+
+In both systems, a put is acknowledged once a majority has it on disk, and a get is linearizable. The measurements
+alternate so that both see the same machine load. Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian
+provides it in ``etcd-server``). Without etcd, only the store is measured.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from typing import Any, Final
 
 import grpc
 
-from benchmarks.common import Json, cpu_seconds, parser, say, show, table
+from benchmarks.common import Json, create_parser, format_table, log_progress, print_result, read_cpu_seconds
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
@@ -31,9 +33,9 @@ NODES: Final = 3
 KEYS: Final = 10_000
 VALUE_BYTES: Final = 100
 ROUNDS: Final = 3
-#: The requests of both have the key in field 1 and the value in field 2; a write here is a list of such.
+#: The put and get methods. Both systems use field 1 for the key and field 2 for the value. Write takes a list of pairs.
 _METHODS: Final = {
-    "here": ("/kvstore.v1.KeyValueService/Write", "/kvstore.v1.KeyValueService/Get"),
+    "kvstore": ("/kvstore.v1.KeyValueService/Write", "/kvstore.v1.KeyValueService/Get"),
     "etcd": ("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"),
 }
 
@@ -44,31 +46,31 @@ class Cluster:
 
     name: str
     addresses: Sequence[str]
-    """For clients."""
+    """The addresses that clients connect to."""
     pids: Sequence[int]
 
 
 @contextmanager
 def store_cluster(directory: Path) -> Iterator[Cluster]:
-    """Ours."""
+    """Run a kvstore cluster for the duration of the context."""
     nodes = [LocalNode(directory / f"node{number}") for number in range(NODES)]
     try:
         start_cluster(nodes)
-        yield Cluster("here", [node.clients for node in nodes], [node.ready["pid"] for node in nodes])
+        yield Cluster("kvstore", [node.clients for node in nodes], [node.ready["pid"] for node in nodes])
     finally:
         stop_cluster(nodes)
 
 
 @contextmanager
 def etcd_cluster(program: str, directory: Path) -> Iterator[Cluster]:
-    """That of etcd."""
-    reserved = [reserve_port() for _ in range(2 * NODES)]
-    ports = [each.getsockname()[1] for each in reserved]
-    clients, peers = ([f"127.0.0.1:{port}" for port in some] for some in (ports[:NODES], ports[NODES:]))
+    """Run an etcd cluster for the duration of the context."""
+    reserved_sockets = [reserve_port() for _ in range(2 * NODES)]
+    ports = [reserved_socket.getsockname()[1] for reserved_socket in reserved_sockets]
+    clients, peers = ([f"127.0.0.1:{port}" for port in port_group] for port_group in (ports[:NODES], ports[NODES:]))
     members = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
     processes = []
-    for each in reserved:
-        each.close()
+    for reserved_socket in reserved_sockets:
+        reserved_socket.close()
     for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
         command = [program, "--name", f"n{number}", "--data-dir", str(directory / f"etcd{number}")]
         command += ["--initial-cluster", members, "--initial-advertise-peer-urls", f"http://{peer}"]
@@ -84,32 +86,34 @@ def etcd_cluster(program: str, directory: Path) -> Iterator[Cluster]:
             process.wait()
 
 
-def _field(number: int, content: bytes) -> bytes:
-    """A field of protobuf with less than 128 bytes."""
+def _encode_field(number: int, content: bytes) -> bytes:
+    """Encode a length-delimited protobuf field. ``content`` must be shorter than 128 bytes."""
     return bytes([number << 3 | 2, len(content)]) + content
 
 
-async def load(cluster: Cluster, method: str, *, puts: bool, clients: int, seconds: float) -> Json:
-    """Have so many clients call one after the other, each at one node."""
+async def generate_load(cluster: Cluster, method: str, *, is_put: bool, clients: int, seconds: float) -> Json:
+    """Run ``clients`` concurrent clients that each call one node in a loop. Return throughput, latency and CPU time."""
     channels = [grpc.aio.insecure_channel(address) for address in cluster.addresses]
-    value = _field(2, Random(1).randbytes(VALUE_BYTES)) if puts else b""
+    value = _encode_field(2, Random(1).randbytes(VALUE_BYTES)) if is_put else b""
     latencies: list[float] = []
-    ends_at = 0.0
+    deadline = 0.0
 
-    async def call_on(number: int) -> None:
+    async def run_client(number: int) -> None:
         rng = Random(number)
         call: Callable[..., Any] = channels[number % NODES].unary_unary(method)
-        while (begun := time.monotonic()) < ends_at:
-            request = _field(1, b"key%d" % rng.randrange(KEYS)) + value
-            await call(_field(1, request) if method.endswith("Write") else request, timeout=30, wait_for_ready=True)
-            latencies.append(time.monotonic() - begun)
+        while (start_time := time.monotonic()) < deadline:
+            request = _encode_field(1, b"key%d" % rng.randrange(KEYS)) + value
+            await call(
+                _encode_field(1, request) if method.endswith("Write") else request, timeout=30, wait_for_ready=True
+            )
+            latencies.append(time.monotonic() - start_time)
 
-    for warm_up in (True, False):
+    for is_warm_up in (True, False):
         latencies.clear()
-        begun, cpu = time.monotonic(), cpu_seconds(cluster.pids)
-        ends_at = begun + (0.5 if warm_up else seconds)
-        await asyncio.gather(*(call_on(number) for number in range(clients)))
-    elapsed, cpu = time.monotonic() - begun, cpu_seconds(cluster.pids) - cpu
+        start_time, cpu = time.monotonic(), read_cpu_seconds(cluster.pids)
+        deadline = start_time + (0.5 if is_warm_up else seconds)
+        await asyncio.gather(*(run_client(number) for number in range(clients)))
+    elapsed, cpu = time.monotonic() - start_time, read_cpu_seconds(cluster.pids) - cpu
     for channel in channels:
         await channel.close()
     return {
@@ -120,43 +124,57 @@ async def load(cluster: Cluster, method: str, *, puts: bool, clients: int, secon
 
 
 def measure(clusters: Sequence[Cluster], *, clients: int, seconds: float) -> list[Json]:
-    """The medians of some rounds, in which the clusters take turns."""
+    """Return the median results of several rounds, alternating between the clusters."""
     results = []
-    for what, puts, count in (("puts", True, clients), ("gets", False, clients), ("puts", True, 1), ("gets", False, 1)):
+    for operation, is_put, count in (
+        ("puts", True, clients),
+        ("gets", False, clients),
+        ("puts", True, 1),
+        ("gets", False, 1),
+    ):
         rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in clusters}
         for _ in range(ROUNDS):
             for cluster in clusters:
-                say(f"{cluster.name}: {what} of {count} clients")
-                method = _METHODS[cluster.name][0 if puts else 1]
+                log_progress(f"{cluster.name}: {operation} with {count} clients")
+                method = _METHODS[cluster.name][0 if is_put else 1]
                 rounds[cluster.name].append(
-                    asyncio.run(load(cluster, method, puts=puts, clients=count, seconds=seconds / ROUNDS))
+                    asyncio.run(generate_load(cluster, method, is_put=is_put, clients=count, seconds=seconds / ROUNDS))
                 )
         for name, runs in rounds.items():
             medians = {key: statistics.median(run[key] for run in runs) for key in runs[0]}
-            results.append({"cluster": name, "what": what, "clients": count, **medians})
+            results.append({"cluster": name, "what": operation, "clients": count, **medians})
     return results
 
 
 def main() -> None:
-    """Entry point."""
-    options = parser(__doc__)
-    options.add_argument("--seconds", type=float, default=9.0, help="for each number (default: %(default)s)")
-    options.add_argument("--clients", type=int, default=32, help="at once (default: %(default)s)")
-    given = options.parse_args()
+    """Run the benchmark and print the results."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--seconds", type=float, default=9.0, help="duration of each case (default: %(default)s)")
+    parser.add_argument("--clients", type=int, default=32, help="number of concurrent clients (default: %(default)s)")
+    options = parser.parse_args()
     program = os.environ.get("ETCD") or shutil.which("etcd")
-    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, store_cluster(Path(directory)) as ours:
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, store_cluster(Path(directory)) as kvstore:
         if program is None:
-            say("etcd is not here: see --help")
-            results = measure([ours], clients=given.clients, seconds=given.seconds)
+            log_progress("etcd was not found, so only kvstore is measured; install etcd or set ETCD to its path")
+            results = measure([kvstore], clients=options.clients, seconds=options.seconds)
         else:
-            with etcd_cluster(program, Path(directory)) as theirs:
-                results = measure([ours, theirs], clients=given.clients, seconds=given.seconds)
+            with etcd_cluster(program, Path(directory)) as etcd:
+                results = measure([kvstore, etcd], clients=options.clients, seconds=options.seconds)
     rows = [
-        (each["what"], each["clients"], each["cluster"], each["per_second"], each["median_ms"], each["server_cpu_ms"])
-        for each in results
+        (
+            result["what"],
+            result["clients"],
+            result["cluster"],
+            result["per_second"],
+            result["median_ms"],
+            result["server_cpu_ms"],
+        )
+        for result in results
     ]
-    text = table(["", "clients", "", "a second", "median, ms", "CPU of the servers for each, ms"], rows)
-    show({"results": results}, text, as_json=given.json)
+    text = format_table(
+        ["operation", "clients", "system", "per second", "median, ms", "server CPU per request, ms"], rows
+    )
+    print_result({"results": results}, text, as_json=options.json)
 
 
 if __name__ == "__main__":

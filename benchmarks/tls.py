@@ -1,9 +1,11 @@
-"""What do TLS and signatures cost?
+"""Measure the overhead of TLS and of state signatures.
 
-``python -m benchmarks.tls [--json]``. ``exchange``: a whole digest exchange of two nodes of a steady cluster over an
-open connection, plain and with TLS in turns: all bytes on the connection, CPU of both sides, and the median ratio.
-``join``: a node hears of 100 others at once, which do or do not sign what they publish: bytes of the message, and CPU
-to decode, check and apply it. ``sign`` and ``check``: one state.
+Usage: ``python -m benchmarks.tls [--json]``
+
+``exchange`` is a complete digest exchange between two nodes of a steady-state cluster over an open connection,
+alternately in plaintext and with TLS. It reports all bytes on the connection, the CPU time of both nodes, and the
+median ratio. In ``join``, a node receives the signed or unsigned states of a 100-node cluster in one message. It
+reports the message size and the CPU time to decode, verify and apply it. ``sign`` and ``check`` process a single state.
 """
 
 from __future__ import annotations
@@ -18,10 +20,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from benchmarks.common import Json, parser, show, table
-from benchmarks.exchange import Pair
+from benchmarks.common import Json, create_parser, format_table, print_result
+from benchmarks.exchange import EnginePair
 from benchmarks.relay import Relay
-from benchmarks.states import state
+from benchmarks.states import build_snapshot
 from gossiper.core.effects import RequestReceived
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.messages import GossipDigestAck2
@@ -30,7 +32,7 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.wire import codec
 from gossiper.wire.signatures import StateSignatures
-from peerkit.tls.ca import issue, make_authority
+from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
 
 ENDPOINTS: Final = 100
@@ -39,114 +41,117 @@ VALUES: Final = {"STATUS": "NORMAL", "DC": "datacenter1", "RACK": "rack1", "RELE
 
 
 def main() -> None:
-    """Entry point."""
-    command = parser(__doc__)
-    command.add_argument("--turns", type=int, default=15, help="of 100 exchanges each (default: %(default)s)")
-    options = command.parse_args()
+    """Run the benchmark and print the results."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--turns", type=int, default=15, help="batches of 100 exchanges (default: %(default)s)")
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        authority = Path(directory)
-        make_authority(authority, "simulation")
-        exchanges = asyncio.run(_exchanges(authority, options.turns))
-        joins, one = _joins(authority, options.turns)
+        ca_directory = Path(directory)
+        create_ca(ca_directory, "simulation")
+        exchanges = asyncio.run(_measure_exchanges(ca_directory, options.turns))
+        joins, per_state = _measure_joins(ca_directory, options.turns)
     ratio = {"bytes": exchanges["tls"]["bytes"] - exchanges["plain"]["bytes"], "cpu": exchanges.pop("ratio")}
-    rows = [[f"exchange, {kind}", each["bytes"], each["microseconds"]] for kind, each in exchanges.items()]
-    rows += [[f"join, {kind}", each["bytes"], each["microseconds"]] for kind, each in joins.items()]
-    rows += [[f"{name} one state", one["bytes"], one[name]] for name in ("sign", "check")]
-    text = table(["", "bytes", "CPU, us"], rows) + f"\n\nWith TLS an exchange takes {ratio['cpu']:.2f} times the CPU"
-    show({"exchange": exchanges, "ratio": ratio, "join": joins, "state": one}, text, as_json=options.json)
+    rows = [[f"exchange, {kind}", cost["bytes"], cost["microseconds"]] for kind, cost in exchanges.items()]
+    rows += [[f"join, {kind}", cost["bytes"], cost["microseconds"]] for kind, cost in joins.items()]
+    rows += [[f"{name} one state", per_state["bytes"], per_state[name]] for name in ("sign", "check")]
+    text = (
+        format_table(["", "bytes", "CPU, us"], rows)
+        + f"\n\nWith TLS an exchange takes {ratio['cpu']:.2f} times the CPU"
+    )
+    print_result({"exchange": exchanges, "ratio": ratio, "join": joins, "state": per_state}, text, as_json=options.json)
 
 
 class _Transport(GrpcTransport):
     async def disconnect(self, peer: str) -> None:
-        """The node there goes by the name that it has in the state."""
+        """Keep the connection open. The responder reports its endpoint from the snapshot, not its real address."""
 
 
-async def _exchanges(authority: Path, turns: int) -> Json:
-    known = state(ENDPOINTS)
-    pair, endpoint = Pair(known), known["a"]["endpoint"]
-    own = next(row for row in known["a"]["view"] if row["endpoint"] == endpoint)
-    host_id = next(value["value"] for value in own["values"] if value["key"] == "HOST_ID")
+async def _measure_exchanges(ca_directory: Path, turns: int) -> Json:
+    snapshot = build_snapshot(ENDPOINTS)
+    pair, endpoint = EnginePair(snapshot), snapshot["a"]["endpoint"]
+    local_entry = next(row for row in snapshot["a"]["view"] if row["endpoint"] == endpoint)
+    host_id = next(value["value"] for value in local_entry["values"] if value["key"] == "HOST_ID")
     hosts = ["127.0.0.1", endpoint.partition(":")[0]]
     runs: dict[str, Callable[[], Awaitable[None]]] = {}
     result: Json = {}
     transports: list[GrpcTransport] = []
 
-    async def exchange(sender: GrpcTransport, to: str) -> None:
+    async def exchange(sender: GrpcTransport, destination: str) -> None:
         pair.reset()
-        syn = pair.syn()
-        for more in pair.take(syn, await sender.send(to, syn, 10.0)):
-            await sender.send(to, more, 10.0)
+        syn = pair.build_syn()
+        for ack2 in pair.handle_reply(syn, await sender.send(destination, syn, 10.0)):
+            await sender.send(destination, ack2, 10.0)
 
     for kind in "plain", "tls":
-        ends = []
+        transport_pair = []
         for name in "a", "b":
             if kind == "tls":
-                issue(authority, authority / name, "node", name=host_id, hosts=hosts)
-            tls = Tls(authority / name) if kind == "tls" else None
-            ends.append(_Transport("127.0.0.1:0", metrics=GossipMetrics(), tls=tls))
-        transports += ends
-        _, server = [await end.start(pair.answer) for end in ends]
+                issue_certificate(ca_directory, ca_directory / name, "node", name=host_id, hosts=hosts)
+            tls = Tls(ca_directory / name) if kind == "tls" else None
+            transport_pair.append(_Transport("127.0.0.1:0", metrics=GossipMetrics(), tls=tls))
+        transports += transport_pair
+        _, server = [await transport.start(pair.handle_request) for transport in transport_pair]
         relay = Relay()
-        through = await relay.start(partial(asyncio.open_connection, *server.split(":")))
-        await exchange(ends[0], through)
-        before = relay.sent + relay.received
+        relay_endpoint = await relay.start(partial(asyncio.open_connection, *server.split(":")))
+        await exchange(transport_pair[0], relay_endpoint)
+        before = relay.bytes_sent + relay.bytes_received
         for _ in range(EXCHANGES_PER_TURN):
-            await exchange(ends[0], through)
-        result[kind] = {"bytes": (relay.sent + relay.received - before) // EXCHANGES_PER_TURN}
-        runs[kind] = partial(exchange, ends[0], server)
+            await exchange(transport_pair[0], relay_endpoint)
+        result[kind] = {"bytes": (relay.bytes_sent + relay.bytes_received - before) // EXCHANGES_PER_TURN}
+        runs[kind] = partial(exchange, transport_pair[0], server)
     times: dict[str, list[float]] = {kind: [] for kind in runs}
     for _ in range(turns):
         for kind, run in runs.items():
-            began = time.process_time()
+            start_time = time.process_time()
             for _ in range(EXCHANGES_PER_TURN):
                 await run()
-            times[kind].append((time.process_time() - began) / EXCHANGES_PER_TURN * 1e6)
-    for kind, each in times.items():
-        result[kind]["microseconds"] = statistics.median(each)
+            times[kind].append((time.process_time() - start_time) / EXCHANGES_PER_TURN * 1e6)
+    for kind, samples in times.items():
+        result[kind]["microseconds"] = statistics.median(samples)
     for transport in transports:
         await transport.stop(0.0)
     result["ratio"] = statistics.median(b / a for a, b in zip(times["plain"], times["tls"], strict=True))
     return result
 
 
-def _joins(authority: Path, turns: int) -> tuple[Json, Json]:
+def _measure_joins(ca_directory: Path, turns: int) -> tuple[Json, Json]:
     now = Now(1e6, time.time())
     signatures = []
     for number in range(ENDPOINTS):
         host = f"10.0.0.{number}"
-        issue(authority, authority / host, "node", name=f"host-{number}", hosts=[host])
-        signatures.append(StateSignatures(Tls(authority / host)))
+        issue_certificate(ca_directory, ca_directory / host, "node", name=f"host-{number}", hosts=[host])
+        signatures.append(StateSignatures(Tls(ca_directory / host)))
 
-    def node(number: int, *, signs: bool) -> GossipEngine:
+    def create_engine(number: int, *, is_signed: bool) -> GossipEngine:
         config = EngineConfig(
             cluster_name="simulation",
             endpoint=f"10.0.0.{number}:7000",
             interval_ms=1000,
-            signatures=signatures[number] if signs else None,
+            signatures=signatures[number] if is_signed else None,
         )
         values = VALUES | {"HOST_ID": f"host-{number}"}
         return GossipEngine(config, generation=int(now.wall), values=values, rng=Random(number), now=now)
 
     joins: Json = {}
-    for kind, signs in ("plain", False), ("signed", True):
-        engines = [node(number, signs=signs).state for number in range(ENDPOINTS)]
-        told = tuple(engine.table.endpoint_state(engine.local_row, 0) for engine in engines[1:])
-        data = codec.encode(GossipDigestAck2(engines[1].sender, told))
+    for kind, is_signed in ("plain", False), ("signed", True):
+        engines = [create_engine(number, is_signed=is_signed).state for number in range(ENDPOINTS)]
+        states = tuple(engine.table.build_state(engine.local_slot, 0) for engine in engines[1:])
+        data = codec.encode(GossipDigestAck2(engines[1].sender, states))
         times = []
         for _ in range(turns):
-            newcomer = node(0, signs=signs)
-            began = time.process_time()
+            newcomer = create_engine(0, is_signed=is_signed)
+            start_time = time.process_time()
             newcomer.handle(RequestReceived(codec.decode_ack2(data)), now)
-            times.append((time.process_time() - began) * 1e6)
+            times.append((time.process_time() - start_time) * 1e6)
             assert len(newcomer.state.table) == ENDPOINTS
         joins[kind] = {"bytes": len(data), "microseconds": statistics.median(times)}
-    one = {"bytes": (joins["signed"]["bytes"] - joins["plain"]["bytes"]) // len(told)}
-    for name, run in ("sign", signatures[0].sign), ("check", signatures[0].fault):
-        began = time.process_time()
+    per_state = {"bytes": (joins["signed"]["bytes"] - joins["plain"]["bytes"]) // len(states)}
+    for name, run in ("sign", signatures[0].sign), ("check", signatures[0].find_error):
+        start_time = time.process_time()
         for _ in range(1000):
-            run(told[0])
-        one[name] = (time.process_time() - began) * 1e3
-    return joins, one
+            run(states[0])
+        per_state[name] = (time.process_time() - start_time) * 1e3
+    return joins, per_state
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""What does it cost to keep the hash tree and the sketches of 1,000,000 rows, with which repair finds differences?
+"""Measure the cost of maintaining the hash tree and the sketches that repair uses, for 1,000,000 rows.
 
-``python -m benchmarks.tree [--json]``. ``build`` is for a store that has none yet, rows in the order of their tokens.
-``update`` is one batch of 1,000 rows that were written: the old ones out, the new ones in. ``copy`` is what a repair
-takes while writers wait.
+Usage: ``python -m benchmarks.tree [--json]``
+
+``build`` indexes a store from scratch, with the rows in token order. ``update`` applies a batch of 1,000 writes by
+removing the old rows and adding the new ones. ``copy`` takes the snapshot that a repair needs, which blocks writers.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from antientropy.core.sketch import SketchBank
 from benchmarks import micro
 
 ROWS: Final = 1_000_000
-BATCH: Final = 1_000
+BATCH_ROWS: Final = 1_000
 
 
-def random_rows(count: int, seed: int = 1) -> RowDigests:
-    """Rows of the last thirty days, in the order of their tokens."""
+def generate_rows(count: int, seed: int = 1) -> RowDigests:
+    """Return digests of ``count`` random rows written over thirty days, in token order."""
     rng = np.random.default_rng(seed)
     tokens = np.sort(rng.integers(0, 2**64, count, dtype=np.uint64))
     milliseconds = np.uint64(1_790_000_000_000) - rng.integers(0, 30 * 86_400_000, count, dtype=np.uint64)
@@ -31,7 +32,7 @@ def random_rows(count: int, seed: int = 1) -> RowDigests:
 
 @pytest.fixture(scope="module")
 def rows() -> RowDigests:
-    return random_rows(ROWS)
+    return generate_rows(ROWS)
 
 
 def test_build_tree(benchmark: Any, rows: RowDigests) -> None:
@@ -47,12 +48,12 @@ def test_build_sketches(benchmark: Any, rows: RowDigests) -> None:
 
 def test_update_both(benchmark: Any, rows: RowDigests) -> None:
     tree, sketches = HashTree.build(rows), SketchBank.build(rows, 1)
-    fresh = random_rows(2 * BATCH, seed=4)
-    tokens, signs = np.repeat(fresh.tokens[:BATCH], 2), np.tile(np.array([-1, 1], np.int8), BATCH)
+    changes = generate_rows(2 * BATCH_ROWS, seed=4)
+    tokens, signs = np.repeat(changes.tokens[:BATCH_ROWS], 2), np.tile(np.array([-1, 1], np.int8), BATCH_ROWS)
 
     def update() -> None:
-        tree.fold(tokens, fresh.digests, signs)
-        sketches.fold(tokens, fresh.versions, signs)
+        tree.apply_changes(tokens, changes.digests, signs)
+        sketches.apply_changes(tokens, changes.versions, signs)
 
     benchmark(update)
     assert tree.root.count == ROWS

@@ -1,14 +1,14 @@
-"""Fixtures that several test files share.
+"""Fixtures shared by several test modules.
 
-``node_factory`` and ``cluster_factory`` start real ``kvstore serve`` processes, each of which costs a CPU second:
+``node_factory`` and ``cluster_factory`` start real ``kvstore serve`` processes, each costing about a second of CPU:
 
     @pytest.mark.process
     def test_something(cluster_factory: ClusterFactory) -> None:
-        one, two, three = cluster_factory(3)            # each sees three alive replicas
+        one, two, three = cluster_factory(3)            # each node sees three live replicas
         with one.client() as client:
             client.put(b"city", b"Paris")
         two.kill()                                      # SIGKILL
-        eventually(lambda: one.alive_count() == 2)      # the fixture of that name
+        eventually(lambda: one.alive_count() == 2)      # the `eventually` fixture
         two.start()                                     # same directory, same ports
 """
 
@@ -30,29 +30,29 @@ from members import WITH_TLS
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
-from gossiper_tools.kvstore.devcluster.processes import LocalNode, give_certificates, start_cluster
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, configure_tls, start_cluster
 from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 
-# A slow machine is no failure: no test asserts how long something takes. The same examples in each run, so that a
-# change is judged by what it changed; `make soak` looks for new ones.
+# Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
+# is caused by the change under test. `make soak` searches for new examples.
 settings.register_profile("project", deadline=None, derandomize=True, max_examples=50)
 settings.register_profile("search", deadline=None, print_blob=True)
 settings.load_profile("search" if os.environ.get("NEW_EXAMPLES") else "project")
 
-# A script that runs the tests in the background has them ignore SIGINT, and so would every process that they start.
+# A shell script that runs the tests in the background makes them ignore SIGINT, which child processes would inherit.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _is_ours(record: logging.LogRecord) -> bool:
-    """Not what gRPC still tells the closed event loop of an earlier test, in the log of whichever runs then."""
+def _is_relevant(record: logging.LogRecord) -> bool:
+    """Return False for gRPC's errors about an earlier test's closed event loop, which would pollute the current log."""
     return not ("PollerCompletionQueue" in record.getMessage() and "is closed" in str(record.exc_info))
 
 
-logging.getLogger("asyncio").addFilter(_is_ours)
+logging.getLogger("asyncio").addFilter(_is_relevant)
 
-#: These files take longest. They begin first: one that began last would keep one worker busy while the others have
-#: nothing left.
+#: The slowest test files. They run first, because starting one last would keep a single worker busy while the others
+#: are idle.
 SLOW_FILES = (
     "docs/test_examples.py",
     "gossiper_tools/kvstore/test_processes.py",
@@ -72,47 +72,47 @@ SLOW_FILES = (
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order the files; what is in each stays as it is."""
-    places = {Path(__file__).parent / name: place for place, name in enumerate(SLOW_FILES)}
-    items.sort(key=lambda item: places.get(item.path, len(places)))
+    """Move the slowest files to the front, preserving the order of the tests within each file."""
+    priorities = {Path(__file__).parent / name: priority for priority, name in enumerate(SLOW_FILES)}
+    items.sort(key=lambda item: priorities.get(item.path, len(priorities)))
 
 
-#: For a condition that is expected to become true; far beyond what a slow machine needs, only reached by failures.
+#: The timeout for a condition that should become true. Even slow machines need far less, so only failures reach it.
 WAIT_SECONDS_MAX: Final = 60.0
 
 
 class NodeProcess(LocalNode):
-    """A node with what only tests ask; see :class:`gossiper_tools.kvstore.devcluster.processes.LocalNode`."""
+    """A :class:`gossiper_tools.kvstore.devcluster.processes.LocalNode` with additional helpers for tests."""
 
     @property
     def data_dir(self) -> Path:
-        """Of the node."""
+        """The node's data directory."""
         return Path(str(self.settings.get("data_dir", self.directory / "data")))
 
     @property
     def log(self) -> str:
-        """Everything it wrote so far, over all starts."""
+        """The node's log output so far, across all restarts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def wait(self, seconds_max: float = WAIT_SECONDS_MAX) -> int:
-        """As every child, but on a slow machine."""
+        """Wait for the process to exit and return its status. The default timeout allows for slow machines."""
         return super().wait(seconds_max)
 
     def pause(self) -> None:
-        """It hangs."""
+        """Suspend the process with SIGSTOP."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """It goes on."""
+        """Resume the process with SIGCONT."""
         self.signal(signal.SIGCONT)
 
     def describe(self) -> DescribeNodeResponse:
-        """What it knows."""
+        """Return the node's response to a DescribeNode request."""
         with self.client() as client:
             return client.describe()
 
     def kvstore(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        """Run a command of ``kvstore`` against it: ``node.kvstore("get", "city")``."""
+        """Run a ``kvstore`` command against this node, for example ``node.kvstore("get", "city")``."""
         environment = {**os.environ, "KVSTORE_NODE": self.clients}
         return subprocess.run(
             [sys.executable, "-m", "gossiper_tools.kvstore", *arguments],
@@ -125,24 +125,24 @@ class NodeProcess(LocalNode):
 
 
 class NodeFactory(Protocol):
-    """Makes nodes that are cleaned up."""
+    """A factory for nodes that are stopped automatically at teardown."""
 
     def __call__(self, *, start: bool = True, **settings: Any) -> NodeProcess:
-        """A node; by default alone, with a gossip interval of 0.1 s, started and ready."""
+        """Create a node. By default it is standalone, gossips every 0.1 s, and is started and ready on return."""
         ...
 
 
 class ClusterFactory(Protocol):
-    """Makes clusters that are cleaned up."""
+    """A factory for clusters that are stopped automatically at teardown."""
 
     def __call__(self, nodes: int = 3, **settings: Any) -> list[NodeProcess]:
-        """Nodes that see each other; the first is the seed."""
+        """Start ``nodes`` nodes and wait until they see each other. The first node is the seed."""
         ...
 
 
 @pytest.fixture(autouse=True)
-def no_log_outlives_its_test() -> Iterator[None]:
-    """A command that ran in this process logs to the standard error of its test, which is closed then."""
+def remove_stale_log_handlers() -> Iterator[None]:
+    """Remove log handlers installed by in-process commands, because they write to the test's closed stderr."""
     yield
     for handler in logging.root.handlers[:]:
         if type(handler) is logging.StreamHandler:
@@ -151,90 +151,90 @@ def no_log_outlives_its_test() -> Iterator[None]:
 
 @pytest.fixture
 def eventually() -> Callable[..., None]:
-    """``eventually(condition, "what should be true")``: wait until it holds, or fail."""
+    """Return ``eventually(condition, description)``, which waits until the condition holds or fails the test."""
 
-    def wait(condition: Callable[[], object], what: str = "", seconds: float = WAIT_SECONDS_MAX) -> None:
-        wait_until(condition, what or condition.__qualname__, seconds)
+    def wait(condition: Callable[[], object], description: str = "", seconds: float = WAIT_SECONDS_MAX) -> None:
+        wait_until(condition, description or condition.__qualname__, seconds)
 
     return wait
 
 
 @contextmanager
-def _making_nodes(directory: Path, *, with_tls: bool = False) -> Iterator[NodeFactory]:
+def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterator[NodeFactory]:
     nodes: list[NodeProcess] = []
 
-    def make(*, start: bool = True, **settings: Any) -> NodeProcess:
+    def create_node(*, start: bool = True, **settings: Any) -> NodeProcess:
         settings = {"replication_factor": 1, "interval_seconds": 0.1, "cluster_name": "test", **settings}
         node = NodeProcess(directory / f"node{len(nodes) + 1}", **settings)
         nodes.append(node)
         if with_tls:
-            give_certificates([node], directory / "tls", settings["cluster_name"])
+            configure_tls([node], directory / "tls", settings["cluster_name"])
         if start:
             node.start()
         return node
 
-    yield make
+    yield create_node
     for node in nodes:
         node.close()
     for node in nodes:
-        print(f"--- log of {node.name}\n{node.log_end()}")  # noqa: T201 - shown only when the test fails
+        print(f"--- log of {node.name}\n{node.read_log_tail()}")  # noqa: T201 - shown only when the test fails
 
 
 @pytest.fixture
 def node_factory(tmp_path: Path) -> Iterator[NodeFactory]:
-    """Starts single nodes; see the head of this file."""
-    with _making_nodes(tmp_path, with_tls=WITH_TLS) as make:
-        yield make
+    """Provide a factory that starts individual nodes."""
+    with _managed_node_factory(tmp_path, with_tls=WITH_TLS) as create_node:
+        yield create_node
 
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """One node for all tests of a module that leave it running."""
-    with _making_nodes(tmp_path_factory.mktemp("shared")) as make:
-        yield make()
+    """Provide one node for all tests of a module. The tests must leave it running."""
+    with _managed_node_factory(tmp_path_factory.mktemp("shared")) as create_node:
+        yield create_node()
 
 
-def _make_cluster(make: NodeFactory, nodes: int, **settings: Any) -> list[NodeProcess]:
-    members = [make(start=False, **settings) for _ in range(nodes)]
+def _create_cluster(create_node: NodeFactory, nodes: int, **settings: Any) -> list[NodeProcess]:
+    members = [create_node(start=False, **settings) for _ in range(nodes)]
     start_cluster(members)
     return members
 
 
 @pytest.fixture
 def cluster_factory(node_factory: NodeFactory) -> ClusterFactory:
-    """Starts whole clusters; see the head of this file."""
-    return lambda nodes=3, **settings: _make_cluster(node_factory, nodes, **settings)
+    """Provide a factory that starts clusters. The module docstring has an example."""
+    return lambda nodes=3, **settings: _create_cluster(node_factory, nodes, **settings)
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[NodeProcess]]:
-    """Three nodes for all tests of a module that leave them running."""
-    with _making_nodes(tmp_path_factory.mktemp("cluster")) as make:
-        yield _make_cluster(make, 3)
+    """Provide a three-node cluster for all tests of a module. The tests must leave it running."""
+    with _managed_node_factory(tmp_path_factory.mktemp("cluster")) as create_node:
+        yield _create_cluster(create_node, 3)
 
 
 @pytest.fixture(scope="session")
 def postgresql() -> Iterator[SqlServer]:
-    """A server for all tests of a worker; each test makes databases of its own."""
+    """Provide one PostgreSQL server per worker. Each test creates its own databases."""
     with running_postgresql() as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def mariadb() -> Iterator[SqlServer]:
-    """The same of the other kind."""
+    """Provide one MariaDB server per worker. Each test creates its own databases."""
     with running_mariadb() as server:
         yield server
 
 
 @pytest.fixture
 def new_database(request: pytest.FixtureRequest, tmp_path: Path) -> NewDatabase:
-    """``new_database("postgresql", "create table t (id int primary key)")``."""
+    """Return a database factory, used as ``new_database("postgresql", "create table t (id int primary key)")``."""
 
-    def new(kind: str, *statements: str) -> str:
+    def create_database(kind: str, *statements: str) -> str:
         if kind == "sqlite":
             return new_sqlite(tmp_path, *statements)
         server: SqlServer = request.getfixturevalue(kind)
         return server.new_database(*statements)
 
-    return new
+    return create_database

@@ -1,7 +1,7 @@
-"""The peers: small programs around published libraries, in their own languages.
+"""Small programs that benchmark other published libraries ("peers"), each in the library's own language.
 
-They are built under ``build/peers``. Cassandra needs ``java`` and ``mvn``, chitchat, riblt and negentropy ``cargo``,
-memberlist ``go``; a peer whose tools or packages are missing is skipped with one line.
+The programs are built under ``build/peers``. Cassandra requires ``java`` and ``mvn``, memberlist requires ``go``, and
+chitchat, riblt and negentropy require ``cargo``. A peer whose tools or packages are missing is skipped with a message.
 """
 
 from __future__ import annotations
@@ -17,51 +17,51 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, Json, say
+from benchmarks.common import ROOT, Json, log_progress
 
 BUILD: Final = ROOT / "build" / "peers"
 TIMEOUT_SECONDS: Final = 1800
 
 
 class PeerUnavailableError(Exception):
-    """A peer cannot be built or run here; the text says why."""
+    """Raised when a peer cannot be built or run on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A program of ``benchmarks/peers``, the tools that it needs, and how it is built and run."""
+    """A program in ``benchmarks/peers``, with its required tools and the commands that build and run it."""
 
     name: str
     title: str
     tools: tuple[str, ...]
-    build: tuple[str, ...]
-    command: tuple[str, ...]
+    build_command: tuple[str, ...]
+    run_command: tuple[str, ...]
 
-    def make(self) -> None:
-        """Build a copy of the program.
+    def build(self) -> None:
+        """Copy the program to the build directory and build it.
 
         Raises:
-            PeerUnavailableError: a tool is missing, or the build fails.
+            PeerUnavailableError: If a tool is missing or the build fails.
         """
         for tool in self.tools:
             if shutil.which(tool) is None:
                 raise PeerUnavailableError(f"{tool} is not installed")
         shutil.copytree(Path(__file__).parent / self.name, BUILD / self.name, dirs_exist_ok=True)
-        self._call(self.build)
+        self._call(self.build_command)
 
     def run(self, *files: Path) -> Json:
-        """What the program prints.
+        """Run the program on ``files`` and return its JSON output.
 
         Raises:
-            PeerUnavailableError: it fails.
+            PeerUnavailableError: If the program fails or times out.
         """
-        result: Json = json.loads(self._call((*self.command, *map(str, files))).splitlines()[-1])
+        result: Json = json.loads(self._call((*self.run_command, *map(str, files))).splitlines()[-1])
         return result
 
     def _call(self, command: tuple[str, ...]) -> str:
         environment = os.environ | {"GOFLAGS": "-mod=mod -buildvcs=false", "CARGO_TERM_COLOR": "never"}
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 command,
                 cwd=BUILD / self.name,
                 env=environment,
@@ -76,11 +76,11 @@ class Peer:
             lines = (error.stderr + error.stdout).strip().splitlines() or ["no output"]
             errors = [line for line in lines if "error" in line.lower()] or lines[-1:]
             raise PeerUnavailableError(f"{command[0]} failed: {errors[0].replace(str(ROOT), '.')[:200]}") from None
-        return done.stdout
+        return process.stdout
 
 
-#: Cassandra reaches into the JDK; its own start scripts open these.
-_OPENED: Final = ("jdk.internal.misc", "jdk.internal.ref", "sun.nio.ch", "java.io", "java.nio", "java.lang")
+#: The internal JDK packages that Cassandra accesses. Its own startup scripts open them too.
+_JDK_PACKAGES: Final = ("jdk.internal.misc", "jdk.internal.ref", "sun.nio.ch", "java.io", "java.nio", "java.lang")
 CASSANDRA: Final = Peer(
     "cassandra",
     "Cassandra 5.0.8",
@@ -88,7 +88,11 @@ CASSANDRA: Final = Peer(
     ("mvn", "-q", "-B", "package"),
     (
         "java",
-        *(f"--add-{what}=java.base/{name}=ALL-UNNAMED" for name in _OPENED for what in ("opens", "exports")),
+        *(
+            f"--add-{directive}=java.base/{name}=ALL-UNNAMED"
+            for name in _JDK_PACKAGES
+            for directive in ("opens", "exports")
+        ),
         *("-Xmx2g", "-Dcassandra.gossip.disable_thread_validation=true"),
         *("-cp", "target/classes:target/dependency/*", "org.apache.cassandra.gms.Peer"),
     ),
@@ -102,15 +106,15 @@ RECONCILIATION: Final = Peer("reconciliation", "riblt, negentropy", ("cargo",), 
 
 
 @contextmanager
-def skipped_if_unavailable(peer: Peer) -> Iterator[None]:
-    """Go on without a peer that cannot be built or run."""
+def skip_if_unavailable(peer: Peer) -> Iterator[None]:
+    """Log a message and skip the rest of the block if ``peer`` cannot be built or run."""
     try:
         yield
     except PeerUnavailableError as error:
-        say(f"{peer.title}: skipped, {error}")
+        log_progress(f"{peer.title}: skipped, {error}")
 
 
-#: A member, of kinship or of ours; the others have no program that stays.
+#: Installs kinship for ``python/member.py``. It has no run command, since ``benchmarks.processes`` starts members.
 PYTHON: Final = Peer(
     "python",
     "kinship 0.4.0",

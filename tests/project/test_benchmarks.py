@@ -1,8 +1,9 @@
-"""Each benchmark runs, at a tiny size, and says what it promises."""
+"""Smoke tests that run the benchmarks at a tiny size and check their results."""
 
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,48 +12,48 @@ from typing import Any
 import pytest
 
 from benchmarks import detection, micro, processes, spread
-from benchmarks.__main__ import DOCUMENT, NAMES, put
+from benchmarks.__main__ import DOCUMENT, NAMES, replace_section
 from benchmarks.common import ROOT
 from benchmarks.peers import __main__ as peers
 from gossiper.testing import run as run_virtual
 
 
-def run(name: str, *arguments: str) -> dict[str, Any]:
-    """The JSON of one benchmark."""
+def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
+    """Run one benchmark and return its JSON output."""
     command = [sys.executable, "-m", f"benchmarks.{name}", *arguments, "--json"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=100)
-    assert done.returncode == 0, done.stderr
-    result: dict[str, Any] = json.loads(done.stdout)
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=100)
+    assert process.returncode == 0, process.stderr
+    result: dict[str, Any] = json.loads(process.stdout)
     assert result["environment"]["cpu"]
     return result
 
 
-def test_an_exchange_of_ten_endpoints() -> None:
-    compact, plain = run("exchange", "-k", "10-")["cases"]
+def test_compact_exchange_is_smaller_than_plain() -> None:
+    compact, plain = run_benchmark("exchange", "-k", "10-")["cases"]
     assert 100 < compact["bytes"] < 200 < plain["bytes"]
     assert compact["microseconds"] > 0
 
 
-def test_tls_adds_a_record_to_each_message_and_signatures_nothing() -> None:
-    result = run("tls", "--turns", "1")
+def test_tls_and_signature_overhead_is_small() -> None:
+    result = run_benchmark("tls", "--turns", "1")
     assert 0 < result["ratio"]["bytes"] < 60
     assert result["state"]["bytes"] < 1000
 
 
 @pytest.mark.parametrize(("name", "case"), [("failure_detector", "report_half"), ("tree", "build_tree")])
-def test_other_micro_benchmarks(name: str, case: str) -> None:
-    (result,) = run(name, "-k", case)["cases"]
+def test_microbenchmarks_report_cpu_time(name: str, case: str) -> None:
+    (result,) = run_benchmark(name, "-k", case)["cases"]
     assert result["microseconds"] > 0
 
 
 def test_metrics_are_read_over_http() -> None:
-    (case,) = run("scrape", "--endpoints", "20")["cases"]
+    (case,) = run_benchmark("scrape", "--endpoints", "20")["cases"]
     assert case["median_ms"] > 0
 
 
 @pytest.mark.process
-def test_repair_moves_exactly_what_differs() -> None:
-    result = run("repair", "--rows", "2000", "--differences", "0,20", "--write-rounds", "1")
+def test_repair_streams_only_differing_rows() -> None:
+    result = run_benchmark("repair", "--rows", "2000", "--differences", "0,20", "--write-rounds", "1")
     assert [repair["rows_moved"] for repair in result["repairs"]] == [0, 20, 20]
     for repair in result["repairs"]:
         assert repair["equal"]
@@ -63,42 +64,42 @@ def test_repair_moves_exactly_what_differs() -> None:
 
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
-    result = run("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")
+    result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")
     assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200, 4000, 4000]
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 
 @pytest.mark.process
-def test_a_node_gets_its_rows_back() -> None:
-    result = run("refill", "--rows", "2000", "--turns", "1")
+def test_node_bootstraps_after_losing_its_rows() -> None:
+    result = run_benchmark("refill", "--rows", "2000", "--turns", "1")
     assert result["rows_per_second"] > 0 < result["write_ms"]
 
 
 def test_rumours_are_faster_than_digests() -> None:
     rumours, digests = (
-        run_virtual(spread.measure(12, 3, **spread.WAYS[way]))[0] for way in ("here", "Cassandra's way")
+        run_virtual(spread.measure(12, 3, **spread.VARIANTS[variant]))[0] for variant in ("gossiper", "Cassandra-style")
     )
     assert max(rumours) < 0.2 < min(digests) < 10
 
 
-def test_a_crash_is_known_and_pauses_convict_nobody() -> None:
+def test_crash_is_detected_and_paused_members_are_not_convicted() -> None:
     result = run_virtual(detection.measure(12, 1, 10.0, [0.0]))
     assert 2 < result["seconds"][0] < 6
     assert (result["pauses"], result["healthy_convicted"]) == (11, 0)
 
 
 @pytest.mark.process
-def test_real_processes_know_who_was_killed_and_who_only_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_processes_distinguish_failed_from_blocked_members(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "IDLE_SECONDS", 1.0)
-    result = processes.measure(processes.python_member("gossiper", 6.0), 6, 6.0)
+    result = processes.measure(processes.build_member_command("gossiper", 6.0), 6, 6.0)
     assert result["start_seconds"] < processes.START_SECONDS_MAX
-    assert max(*result["kill_seconds"], *result["stopped_host_seconds"]) < processes.KNOWN_SECONDS_MAX
+    assert max(*result["kill_seconds"], *result["stopped_host_seconds"]) < processes.DETECTION_SECONDS_MAX
     assert (result["blocked"], result["healthy_convicted"]) == (2, 0)
 
 
-def test_push_pull_takes_half_as_many_rounds_as_push() -> None:
-    result = run("convergence", "--runs", "1")
-    push_pull, push = (result["by_size"][way] for way in ("push-pull", "push"))
+def test_push_pull_needs_fewer_rounds_than_push() -> None:
+    result = run_benchmark("convergence", "--runs", "1")
+    push_pull, push = (result["by_size"][variant] for variant in ("push-pull", "push"))
     assert push_pull[-1] < push[-1] * 0.7
     assert result["silences"]["healthy"][1] == 0
 
@@ -108,13 +109,13 @@ def test_peers_without_their_tools_are_skipped(
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda _tool: None)
     monkeypatch.setattr(micro, "run", lambda *_: [{"endpoints": 10, "bytes": 147, "microseconds": 234.0}])
-    result = peers.exchanges([10], tmp_path)
+    result = peers.measure_exchanges([10], tmp_path)
     assert result == [{"peer": "gossiper", "endpoints": 10, "bytes": 147, "cpu_us": 234.0}]
-    assert "chitchat 0.13.0: skipped, cargo is not installed" in capsys.readouterr().err
-    text = peers.as_text({"exchanges": result, "rows": 10, "differences": []})
+    assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
+    text = peers.format_result({"exchanges": result, "rows": 10, "differences": []})
     assert "| gossiper | 147 | 234 |" in text
 
 
-def test_the_document_has_a_place_for_each_benchmark() -> None:
+def test_results_page_has_a_section_for_each_benchmark() -> None:
     for name in NAMES:
-        assert "\n\nnew table\n\n<!-- end -->" in put(DOCUMENT.read_text(), name, "new table"), name
+        assert "\n\nnew table\n\n<!-- end -->" in replace_section(DOCUMENT.read_text(), name, "new table"), name

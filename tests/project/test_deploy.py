@@ -28,16 +28,16 @@ MANIFESTS: dict[str, Any] = {
     manifest["kind"]: manifest for manifest in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
 }
 POD = MANIFESTS["StatefulSet"]["spec"]["template"]["spec"]
-(NODE,) = POD["containers"]
+(CONTAINER,) = POD["containers"]
 SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
 
 
-def config_of(words: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
+def parse_serve_command(argv: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
     """Return the configuration that a ``kvstore serve`` command line produces."""
     configs: list[KvStoreConfig] = []
     monkeypatch.setattr(gossiper_tools.kvstore.serve, "run_node", lambda config, **_: configs.append(config))
     monkeypatch.setattr(cli, "configure_logging", lambda *_: None)
-    program, *arguments = words
+    program, *arguments = argv
     assert (program, cli.main(arguments)) == ("kvstore", 0)
     return configs[0]
 
@@ -45,7 +45,7 @@ def config_of(words: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfi
 def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     image = (DEPLOY / "Dockerfile").read_text()
     for name, service in SERVICES.items():
-        config = config_of(shlex.split(service["command"]), monkeypatch)
+        config = parse_serve_command(shlex.split(service["command"]), monkeypatch)
         assert (config.listen_peers, service["hostname"]) == (f"{name}:7000", name)
         assert {seed.partition(":")[0] for seed in config.seeds} < set(SERVICES)
         assert service["volumes"] == [f"{name}:{config.data_dir}"]
@@ -54,8 +54,8 @@ def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     service = MANIFESTS["Service"]
-    config = config_of([word.replace("$(POD_NAME)", "kvstore-1") for word in NODE["args"]], monkeypatch)
-    name, ports = service["metadata"]["name"], {port["name"]: port["containerPort"] for port in NODE["ports"]}
+    config = parse_serve_command([word.replace("$(POD_NAME)", "kvstore-1") for word in CONTAINER["args"]], monkeypatch)
+    name, ports = service["metadata"]["name"], {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
     assert ports == {port["name"]: port["port"] for port in service["spec"]["ports"]}
     listeners = {"peers": config.listen_peers, "clients": config.listen_clients, "web": config.listen_web or ""}
     assert ports == {key: parse_endpoint(endpoint)[1] for key, endpoint in listeners.items()}
@@ -64,7 +64,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     assert config.replication_factor == MANIFESTS["StatefulSet"]["spec"]["replicas"]
     assert POD["terminationGracePeriodSeconds"] > 2 * config.shutdown_grace_seconds
     paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._routes
-    probes = [NODE[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]
+    probes = [CONTAINER[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]
     assert {probe["path"] for probe in probes} < set(paths)
 
 
@@ -81,17 +81,17 @@ def test_systemd_unit_and_node_settings_are_valid(tmp_path: Path, monkeypatch: p
     unit = (DEPLOY / "kvstore.service").read_text()
     (settings,) = find_code_blocks("systemd.md", "toml")
     (tmp_path / "node.toml").write_text(settings)
-    program, *words = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
+    program, *argv = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
     assert program in read_page("systemd.md").replace("/bin/pip", "/bin/kvstore")
-    config = config_of(["kvstore", *words[:-1], str(tmp_path / "node.toml")], monkeypatch)
+    config = parse_serve_command(["kvstore", *argv[:-1], str(tmp_path / "node.toml")], monkeypatch)
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
     (tmp_path / "kvstore.service").write_text(unit.replace(program, sys.executable))
-    checked = subprocess.run(
+    result = subprocess.run(
         ["systemd-analyze", "verify", str(tmp_path / "kvstore.service")], capture_output=True, text=True, check=False
     )
-    assert (checked.returncode, checked.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 def test_container_examples_for_embedding_applications_are_consistent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,9 +100,9 @@ def test_container_examples_for_embedding_applications_are_consistent(monkeypatc
     command = json.loads(re.findall(r"(?m)^CMD (.*)", image)[0])
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert ports["http"] == int(command[command.index("--port") + 1])
-    in_kubernetes = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
-    in_docker = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1.shop")))
-    for variables in (in_docker, in_kubernetes):
+    kubernetes_variables = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
+    docker_variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1.shop")))
+    for variables in (docker_variables, kubernetes_variables):
         for name, value in variables.items():
             monkeypatch.setenv(name, value.replace("$(POD_NAME)", "shop-1"))
         config = GossipConfig.from_env(cluster_name="shop", listen="127.0.0.1:0")
@@ -117,6 +117,6 @@ def test_container_examples_for_embedding_applications_are_consistent(monkeypatc
 
 @pytest.mark.parametrize("name", ["docker.md", "kubernetes.md"])
 def test_every_documented_environment_variable_is_a_setting(name: str) -> None:
-    names = {found.lower() for found in re.findall(r"GOSSIPER_(\w+)", read_page(name))}
+    names = {variable.lower() for variable in re.findall(r"GOSSIPER_(\w+)", read_page(name))}
     assert names
     assert names <= set(GossipConfig.__dataclass_fields__)

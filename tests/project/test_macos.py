@@ -1,4 +1,4 @@
-"""What Linux has and macOS has not, or has in another way: the other way, tried where the first was taken away."""
+"""Tests the macOS code paths by removing or replacing the Linux features that macOS lacks."""
 
 from __future__ import annotations
 
@@ -22,39 +22,45 @@ from gossiper_tools.kvstore import KvStoreConfig
 from peerkit import files
 from peerkit.rpc import unix_socket
 
-#: Of a socket's name, with the NUL at its end.
+#: The maximum length of a Unix socket path on macOS, including the terminating NUL.
 PATH_BYTES_MAX = 104
-#: As long as they are there: /var/folders/, two letters, 30 characters, /T.
-TEMPORARY = "/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T"
+#: A temporary directory of the usual length on macOS: /var/folders/, two letters, 30 characters and /T.
+TEMP_DIRECTORY = "/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T"
 
 
-def test_the_clock_counts_suspended_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_falls_back_to_monotonic_without_boottime(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)
     before = time.clock_gettime(time.CLOCK_MONOTONIC)
     assert before <= system_clock().monotonic <= time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
-@pytest.mark.parametrize("known", [True, False])
-def test_files_reach_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, known: bool) -> None:
+@pytest.mark.parametrize("is_supported", [True, False])
+def test_files_are_synced_with_fullfsync_if_supported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_supported: bool
+) -> None:
     calls: list[int] = []
 
     def full_sync(_descriptor: int, command: int) -> int:
         calls.append(command)
-        if not known:
-            raise OSError(errno.ENOTSUP, "not on this disk")
+        if not is_supported:
+            raise OSError(errno.ENOTSUP, "not supported by this file system")
         return 0
 
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", full_sync)
-    synced: list[int] = []
-    monkeypatch.setattr(os, "fsync", synced.append)
+    synced_descriptors: list[int] = []
+    monkeypatch.setattr(os, "fsync", synced_descriptors.append)
     files.replace_file(tmp_path / "identity", b"host id")
     assert (tmp_path / "identity").read_bytes() == b"host id"
     assert calls == [51]
-    assert len(synced) == (1 if known else 2), "the directory, and the file where that is all there is"
+    assert len(synced_descriptors) == (1 if is_supported else 2), (
+        "fsync is used for the directory, and as a fallback for the file"
+    )
 
 
-def test_a_node_may_open_many_files_although_none_is_the_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_open_file_limit_is_raised_when_the_hard_limit_is_infinite(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     limits: list[Any] = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", lambda _, limit: limits.append(limit))
@@ -63,18 +69,18 @@ def test_a_node_may_open_many_files_although_none_is_the_limit(monkeypatch: pyte
     assert limits == [(10_240, resource.RLIM_INFINITY)]
 
 
-def test_the_lock_file_of_lmdb_has_its_room(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_lmdb_lock_file_is_allocated_without_fallocate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delattr(os, "posix_fallocate", raising=False)
     lmdb_files.reserve_lock_file(tmp_path)
     assert (tmp_path / "lock.mdb").stat().st_blocks > 0
 
 
-def test_memory_without_proc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_memory_usage_is_reported_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(admin, "_STATM", tmp_path / "none")
     assert admin.resident_memory_bytes() > 1_000_000
 
 
-def test_the_names_of_sockets_are_short_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tempfile, "gettempdir", lambda: TEMPORARY)
+def test_socket_paths_fit_the_length_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: TEMP_DIRECTORY)
     monkeypatch.setattr(os, "getuid", lambda: 2**31)
     assert len(str(unix_socket.socket_path(65_535))) < PATH_BYTES_MAX

@@ -1,6 +1,6 @@
-"""The README and the first page do what they say: their commands run as they stand there, in their order.
+"""Runs the commands in the README and the getting-started guide, as written and in order.
 
-Only ports, the pace of gossip and the number of nodes are changed.
+Only the ports, the gossip interval and the number of nodes are changed.
 """
 
 from __future__ import annotations
@@ -30,34 +30,34 @@ PROGRAMS = {"kvstore": kvstore, "nodetool": nodetool, "antientropy": antientropy
 
 def start(arguments: list[str], directory: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, *arguments], cwd=directory, text=True, stdout=subprocess.PIPE, env=environment()
+        [sys.executable, *arguments], cwd=directory, text=True, stdout=subprocess.PIPE, env=build_environment()
     )
 
 
-def environment() -> dict[str, str]:
-    """Programs run outside of the checkout find the packages of the checkout."""
+def build_environment() -> dict[str, str]:
+    """Return an environment in which programs outside the checkout can import its packages."""
     return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
 
 
-def first_line(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
 
 
-def read_until(process: subprocess.Popen[str], words: str) -> str:
-    """The first line with these words; the test's own timeout is the deadline."""
+def read_until(process: subprocess.Popen[str], text: str) -> str:
+    """Return the first output line that contains ``text``. Only the test's own timeout limits the wait."""
     assert process.stdout is not None
     lines = []
     for line in process.stdout:
         lines.append(line)
-        if words in line:
+        if text in line:
             return line
-    raise AssertionError(f"ended without {words!r}: {lines}")
+    raise AssertionError(f"the process exited without printing {text!r}: {lines}")
 
 
-def stop(process: subprocess.Popen[str], number: int = signal.SIGINT) -> str:
-    """End it, by default as Ctrl-C does; what it still printed."""
-    process.send_signal(number)
+def stop(process: subprocess.Popen[str], signal_number: int = signal.SIGINT) -> str:
+    """Stop the process with a signal (SIGINT by default) and return its remaining output."""
+    process.send_signal(signal_number)
     try:
         return process.communicate(timeout=30)[0]
     except subprocess.TimeoutExpired:
@@ -67,7 +67,7 @@ def stop(process: subprocess.Popen[str], number: int = signal.SIGINT) -> str:
 
 
 @pytest.mark.process
-def test_the_embedding_works(tmp_path: Path) -> None:
+def test_embedding_example_tracks_membership(tmp_path: Path) -> None:
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
     program = PROGRAM.replace("7100-7119", f"{port}-{port + 19}")
@@ -76,10 +76,10 @@ def test_the_embedding_works(tmp_path: Path) -> None:
     try:
         processes = [start(["member.py"], tmp_path) for _ in range(2)]
         for process in processes:
-            read_until(process, "', '")  # it sees both
+            read_until(process, "', '")  # The process lists both members.
         stop(processes[1], signal.SIGINT)
-        assert processes[1].returncode == 0, "Ctrl-C ends it without a traceback"
-        assert "', '" not in first_line(processes[0])
+        assert processes[1].returncode == 0, "Ctrl-C must stop the program without a traceback"
+        assert "', '" not in read_line(processes[0])
     finally:
         for process in processes:
             if process.poll() is None:
@@ -88,15 +88,15 @@ def test_the_embedding_works(tmp_path: Path) -> None:
                 process.stdout.close()
 
 
-def test_the_targets_exist() -> None:
+def test_documented_make_targets_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    papers = README + read_page("CONTRIBUTING.md") + read_page("start.md")
-    mentioned = set(re.findall(r"(?:`|^)make ([a-z-]+)", papers, re.MULTILINE))
-    assert {"cluster", "demo", "docs", "test", "bench"} <= mentioned
-    assert mentioned <= targets
+    documents = README + read_page("CONTRIBUTING.md") + read_page("start.md")
+    documented_targets = set(re.findall(r"(?:`|^)make ([a-z-]+)", documents, re.MULTILINE))
+    assert {"cluster", "demo", "docs", "test", "bench"} <= documented_targets
+    assert documented_targets <= targets
 
 
-def test_the_paths_exist() -> None:
+def test_documented_paths_exist() -> None:
     for row in re.findall(
         r"^\| (`.*?) \|", read_page("CONTRIBUTING.md").partition("## Where things are")[2], re.MULTILINE
     ):
@@ -106,14 +106,14 @@ def test_the_paths_exist() -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """What `make cluster` starts, on free ports; the addresses of its first node."""
+    """Start the `make cluster` command on free ports, and yield the addresses of the first node."""
     directory = tmp_path_factory.mktemp("readme")
     (command,) = re.findall(r"kvstore (cluster .*) \$\(ARGS\)", (ROOT / "Makefile").read_text())
     (directory / "build").mkdir()
     options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
     process = start(["-m", "gossiper_tools.kvstore", *shlex.split(command), *options], directory)
     try:
-        addresses: dict[str, str] = json.loads(first_line(process))["nodes"][0]
+        addresses: dict[str, str] = json.loads(read_line(process))["nodes"][0]
         yield addresses
     finally:
         stop(process)
@@ -122,7 +122,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
 @pytest.mark.process
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("name", ["README.md", "start.md"])
-def test_the_commands_work_in_their_order(
+def test_documented_commands_succeed_in_order(
     name: str,
     cluster: dict[str, str],
     tmp_path: Path,
@@ -131,7 +131,7 @@ def test_the_commands_work_in_their_order(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KVSTORE_NODE", cluster["clients"])
-    shown = {}
+    outputs = {}
     for line in "".join(find_code_blocks(name, "console")).splitlines():
         program, *words = shlex.split(line)
         if program == "python":
@@ -147,6 +147,6 @@ def test_the_commands_work_in_their_order(
         status = PROGRAMS[program](words)
         out, err = capfdbinary.readouterr()
         assert status == (3 if line.startswith("antientropy compare") else 0), f"{line}: {err.decode()}{out.decode()}"
-        shown[line] = out
-    assert shown["nodetool status"].count(b"\nUN ") == 3
-    assert shown.get("kvstore get city", b"Paris\n") == b"Paris\n"
+        outputs[line] = out
+    assert outputs["nodetool status"].count(b"\nUN ") == 3
+    assert outputs.get("kvstore get city", b"Paris\n") == b"Paris\n"

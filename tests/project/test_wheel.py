@@ -1,8 +1,8 @@
-"""The wheel, not the checkout: what ``pip install .`` gives a user.
+"""Tests the built wheel, which is what ``pip install .`` gives a user, instead of the checkout.
 
-Method: build the wheel, install it with the newest dependencies into a clean environment, and use it from an empty
-directory, so that nothing of the checkout can be found. The newest dependencies also prove that the generated code,
-made for the oldest supported protobuf and grpcio, works with what users get today.
+The wheel is installed with the newest dependencies into a clean environment and used from an empty directory, so that
+nothing can be imported from the checkout. This also verifies that the code generated for the oldest supported protobuf
+and grpcio works with the current releases.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ pytestmark = [pytest.mark.wheel, pytest.mark.process, pytest.mark.timeout(300)]
 
 @dataclass(frozen=True)
 class Installation:
-    """A clean environment with the wheel in it."""
+    """A clean virtual environment in which the wheel is installed."""
 
     wheel: Path
-    programs: Path
-    elsewhere: Path
+    bin_directory: Path
+    working_directory: Path
 
     def run(self, *command: str, timeout_seconds: float = 30) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(self.programs / command[0]), *command[1:]],
-            cwd=self.elsewhere,
+            [str(self.bin_directory / command[0]), *command[1:]],
+            cwd=self.working_directory,
             env=self.environment(),
             text=True,
             capture_output=True,
@@ -44,7 +44,7 @@ class Installation:
         )
 
     def environment(self) -> dict[str, str]:
-        """Ours, but for what could lead back to the checkout."""
+        """Return the current environment without the variables that could expose the checkout."""
         return {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "VIRTUAL_ENV"))}
 
 
@@ -54,27 +54,41 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch / "dist")]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True, timeout=60)
     (wheel,) = (scratch / "dist").glob("*.whl")
-    # The pip of the checks installs into it: to make one there takes longer than all of the wheel.
+    # Reuse the test environment's pip, because bootstrapping a new one takes longer than installing the wheel.
     venv.create(scratch / "venv", with_pip=False)
-    programs = scratch / "venv" / "bin"
-    elsewhere = scratch / "elsewhere"
-    elsewhere.mkdir()
-    installed = Installation(wheel=wheel, programs=programs, elsewhere=elsewhere)
-    # Of what is installed little is imported: that is compiled then.
-    pip = [sys.executable, "-m", "pip", "--python", str(programs / "python"), "--quiet", "--disable-pip-version-check"]
+    bin_directory = scratch / "venv" / "bin"
+    working_directory = scratch / "elsewhere"
+    working_directory.mkdir()
+    target = Installation(wheel=wheel, bin_directory=bin_directory, working_directory=working_directory)
+    # Skip bytecode compilation, because only a few of the installed modules are ever imported.
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        str(bin_directory / "python"),
+        "--quiet",
+        "--disable-pip-version-check",
+    ]
     install = [*pip, "install", "--no-compile", str(wheel)]
     result = subprocess.run(
-        install, cwd=elsewhere, env=installed.environment(), text=True, capture_output=True, check=False, timeout=240
+        install,
+        cwd=working_directory,
+        env=target.environment(),
+        text=True,
+        capture_output=True,
+        check=False,
+        timeout=240,
     )
     assert result.returncode == 0, f"pip could not install the wheel (is there a network?): {result.stderr}"
-    return installed
+    return target
 
 
-def test_it_holds_the_packages_and_nothing_else(installation: Installation) -> None:
+def test_wheel_contains_only_the_expected_packages(installation: Installation) -> None:
     with zipfile.ZipFile(installation.wheel) as archive:
         names = archive.namelist()
-    tops = {name.split("/")[0] for name in names}
-    assert {top for top in tops if not top.endswith(".dist-info")} == set(PACKAGES)
+    top_level_names = {name.split("/")[0] for name in names}
+    assert {top for top in top_level_names if not top.endswith(".dist-info")} == set(PACKAGES)
     assert {f"{package}/py.typed" for package in PACKAGES} <= set(names)
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
     for source in (ROOT / "proto").rglob("*.proto"):
@@ -82,7 +96,7 @@ def test_it_holds_the_packages_and_nothing_else(installation: Installation) -> N
         assert {f"{stem}_pb2.py", f"{stem}_pb2.pyi", f"{stem}_pb2_grpc.py", f"{stem}_pb2_grpc.pyi"} <= set(names)
 
 
-#: What modules may miss whose users install an extra.
+#: Optional dependencies. A module may fail to import if one of these is missing.
 EXTRAS = ("cryptography", "psycopg", "pymysql")
 
 
@@ -94,7 +108,7 @@ def test_every_module_can_be_imported(installation: Installation) -> None:
         "    top = importlib.import_module(package)\n"
         "    assert 'site-packages' in top.__file__, top.__file__\n"
         "    for module in pkgutil.walk_packages(top.__path__, package + '.'):\n"
-        # Helpers for a user's own tests need the user's pytest.
+        # The testing helpers require pytest, which users install themselves.
         "        name = module.name\n"
         "        if not (name.endswith(('__main__', 'testing.plugin')) or name.startswith('antientropy.testing')):\n"
         "            try:\n"
@@ -108,13 +122,13 @@ def test_every_module_can_be_imported(installation: Installation) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_commands_say_how_they_are_used(installation: Installation, command: str) -> None:
+def test_commands_print_usage(installation: Installation, command: str) -> None:
     result = installation.run(command, "--help")
     assert result.returncode == 0, result.stderr
     assert result.stdout.startswith("Usage:")
 
 
-NODE = """
+NODE_SCRIPT = """
 import pathlib, sys
 from gossiper_tools.kvstore.devcluster.processes import LocalNode
 node = LocalNode(pathlib.Path(sys.argv[1]), replication_factor=1, interval_seconds=0.1)
@@ -126,6 +140,6 @@ node.close()
 """
 
 
-def test_a_node_can_be_run_and_asked(installation: Installation, tmp_path: Path) -> None:
-    result = installation.run("python", "-c", NODE, str(tmp_path / "node"), timeout_seconds=120)
+def test_installed_node_starts_and_serves_requests(installation: Installation, tmp_path: Path) -> None:
+    result = installation.run("python", "-c", NODE_SCRIPT, str(tmp_path / "node"), timeout_seconds=120)
     assert (result.returncode, result.stdout) == (0, "hello 1 0\n"), result.stderr

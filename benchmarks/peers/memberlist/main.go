@@ -1,7 +1,8 @@
-// Bytes and CPU of one full push/pull of memberlist between two nodes that know all endpoints of a state.
+// Measures the bytes and CPU time of one memberlist push/pull between two nodes that know every endpoint of a snapshot.
 //
-// memberlist has no digests: a push/pull sends everything both ways, every few minutes. Nodes are its own, on its own
-// network in memory; what they say of themselves is their meta. Prints {"default": {"bytes": ..., "cpu_us": ...}}.
+// memberlist has no digests. A push/pull sends the full state in both directions, every few minutes. The nodes are real
+// memberlist instances on its in-memory network, and carry their published values as node metadata.
+// Prints {"default": {"bytes": ..., "cpu_us": ...}}.
 package main
 
 import (
@@ -38,21 +39,21 @@ type transport struct {
 
 func (t transport) DialAddressTimeout(to memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	conn, err := t.MockTransport.DialAddressTimeout(to, timeout)
-	return counted{conn, t.bytes}, err
+	return countingConn{conn, t.bytes}, err
 }
 
-type counted struct {
+type countingConn struct {
 	net.Conn
 	bytes *int
 }
 
-func (c counted) Read(data []byte) (int, error) {
+func (c countingConn) Read(data []byte) (int, error) {
 	n, err := c.Conn.Read(data)
 	*c.bytes += n
 	return n, err
 }
 
-func (c counted) Write(data []byte) (int, error) {
+func (c countingConn) Write(data []byte) (int, error) {
 	*c.bytes += len(data)
 	return c.Conn.Write(data)
 }
@@ -71,8 +72,8 @@ func check(err error) {
 	}
 }
 
-// cpu is the microseconds of CPU that this process has used.
-func cpu() float64 {
+// cpuMicroseconds returns the CPU time that this process has used.
+func cpuMicroseconds() float64 {
 	var usage syscall.Rusage
 	check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 	return float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e3
@@ -91,7 +92,7 @@ func main() {
 		_, err := last.Join([]string{"node-0000/127.0.0.1:1"})
 		check(err)
 		for range 10 {
-			runtime.Gosched() // the other side takes what it was sent, too
+			runtime.Gosched() // Let the other node process the state that it received.
 		}
 	}
 	for number, row := range input.A.View {
@@ -103,10 +104,10 @@ func main() {
 		config.Name = fmt.Sprintf("node-%04d", number)
 		config.Transport = transport{network.NewTransport(config.Name), &bytes}
 		config.Delegate = delegate(meta.String())
-		config.ProbeInterval, config.GossipInterval, config.PushPullInterval = 0, 0, 0 // only when we say so
+		config.ProbeInterval, config.GossipInterval, config.PushPullInterval = 0, 0, 0 // Disable background traffic.
 		config.LogOutput = io.Discard
 		if number > 1 {
-			check(last.Shutdown()) // the first one goes on knowing it
+			check(last.Shutdown()) // The first node keeps it in its member list.
 		}
 		last, err = memberlist.Create(config)
 		check(err)
@@ -116,18 +117,18 @@ func main() {
 			join()
 		}
 	}
-	var spent []float64
+	var cpuTimes []float64
 	for range repeats {
-		began := cpu()
+		start := cpuMicroseconds()
 		for range exchanges {
 			bytes = 0
 			join()
 		}
-		spent = append(spent, (cpu()-began)/exchanges)
+		cpuTimes = append(cpuTimes, (cpuMicroseconds()-start)/exchanges)
 	}
 	if first.NumMembers() != len(input.A.View) || last.NumMembers() != len(input.A.View) {
-		log.Fatal("they do not know all endpoints")
+		log.Fatal("the nodes did not learn of every endpoint in the snapshot")
 	}
-	sort.Float64s(spent)
-	fmt.Printf(`{"default": {"bytes": %d, "cpu_us": %.1f}}`+"\n", bytes, spent[repeats/2])
+	sort.Float64s(cpuTimes)
+	fmt.Printf(`{"default": {"bytes": %d, "cpu_us": %.1f}}`+"\n", bytes, cpuTimes[repeats/2])
 }

@@ -1,8 +1,8 @@
-//! Bytes and CPU of one whole chitchat exchange (Syn, SynAck, Ack) between the two nodes of a state.
+//! Measures the bytes and CPU time of one chitchat exchange (Syn, SynAck, Ack) between the two nodes of a snapshot.
 //!
-//! Both are chitchat's own servers, on its own transport in memory, in one thread. Keys and values get in by its public
-//! interface; heartbeats, for which it has none, by a SYN that is written here. Prints for V1 (compressed) and V0
-//! {"bytes": ..., "cpu_us": ...}.
+//! Both nodes are real chitchat servers on its in-memory transport, in one thread. Keys and values are loaded through
+//! the public API. There is no API for heartbeats, so they are injected with a handcrafted SYN. Prints
+//! {"bytes": ..., "cpu_us": ...} for protocol versions V1 (compressed) and V0.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use chitchat::{
 use serde_json::{Value, json};
 
 const EXCHANGES: u64 = 300;
-const A_DAY: Duration = Duration::from_secs(86_400);
+const ONE_DAY: Duration = Duration::from_secs(86_400);
 
 fn cpu_us() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -24,11 +24,11 @@ fn cpu_us() -> f64 {
     time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
 }
 
-fn number(row: &Value, key: &str) -> u64 {
+fn get_u64(row: &Value, key: &str) -> u64 {
     row[key].as_u64().unwrap()
 }
 
-fn text(row: &Value, key: &str) -> String {
+fn get_string(row: &Value, key: &str) -> String {
     row[key].as_str().unwrap().to_string()
 }
 
@@ -36,60 +36,60 @@ fn rows(side: &Value) -> &Vec<Value> {
     side["view"].as_array().unwrap()
 }
 
-/// Identities as chitchat's users give them: a short name, epoch seconds, the address.
-fn identities(side: &Value) -> Vec<ChitchatId> {
-    let address = |row| text(row, "endpoint").parse::<SocketAddr>().unwrap();
-    let id = |(at, row)| ChitchatId::new(format!("node-{at:04}"), number(row, "generation"), address(row));
+/// Returns typical chitchat identities: a short name, the generation in epoch seconds, and the address.
+fn build_ids(side: &Value) -> Vec<ChitchatId> {
+    let address = |row| get_string(row, "endpoint").parse::<SocketAddr>().unwrap();
+    let id = |(index, row)| ChitchatId::new(format!("node-{index:04}"), get_u64(row, "generation"), address(row));
     rows(side).iter().enumerate().map(id).collect()
 }
 
-/// Until both servers wait again: all run in this thread.
+/// Yields until both servers, which run on this thread, are idle again.
 async fn let_servers_run() {
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
 }
 
-/// A node that knows the values of everybody.
+/// Starts a node and loads the values of every endpoint into it.
 async fn start(
     side: &Value, ids: &[ChitchatId], network: &ChannelTransport, version: ProtocolVersion,
 ) -> anyhow::Result<ChitchatHandle> {
-    let own = rows(side).iter().position(|row| row["endpoint"] == side["endpoint"]).unwrap();
+    let local_index = rows(side).iter().position(|row| row["endpoint"] == side["endpoint"]).unwrap();
     let pairs = |row: &Value| -> Vec<(String, u64, String)> {
         let values = row["values"].as_array().unwrap();
-        values.iter().map(|v| (text(v, "key"), number(v, "version"), text(v, "value"))).collect()
+        values.iter().map(|v| (get_string(v, "key"), get_u64(v, "version"), get_string(v, "value"))).collect()
     };
     let config = ChitchatConfig {
-        chitchat_id: ids[own].clone(),
+        chitchat_id: ids[local_index].clone(),
         cluster_id: "simulation".to_string(),
-        gossip_interval: A_DAY, // only when we say so
-        listen_addr: ids[own].gossip_advertise_addr,
+        gossip_interval: ONE_DAY, // Gossip only when triggered explicitly.
+        listen_addr: ids[local_index].gossip_advertise_addr,
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig::default(),
-        marked_for_deletion_grace_period: A_DAY,
+        marked_for_deletion_grace_period: ONE_DAY,
         catchup_callback: None,
         extra_liveness_predicate: None,
         protocol_version: version,
     };
-    let initial = pairs(&rows(side)[own]).into_iter().map(|(key, _, value)| (key, value)).collect();
+    let initial = pairs(&rows(side)[local_index]).into_iter().map(|(key, _, value)| (key, value)).collect();
     let handle = spawn_chitchat(config, initial, network).await?;
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let_servers_run().await; // their first round, while they know nobody
+    let_servers_run().await; // Let the first round run while the node has no peers.
     let chitchat = handle.chitchat();
     let mut chitchat = chitchat.lock().await;
-    chitchat.self_node_state().set_max_version(number(&rows(side)[own], "states_version"));
-    for (at, row) in rows(side).iter().enumerate().filter(|(at, _)| *at != own) {
+    chitchat.self_node_state().set_max_version(get_u64(&rows(side)[local_index], "states_version"));
+    for (index, row) in rows(side).iter().enumerate().filter(|(index, _)| *index != local_index) {
         let values = pairs(row).into_iter().map(|(key, version, value)| {
             (key, VersionedValue { value, version, status: DeletionStatus::Set })
         });
-        chitchat.reset_node_state_if_update(&ids[at], values, number(row, "states_version"), 0);
+        chitchat.reset_node_state_if_update(&ids[index], values, get_u64(row, "states_version"), 0);
     }
     Ok(handle)
 }
 
-/// Give a node the heartbeats of its side, `more` later.
-async fn tell_heartbeats(
-    stranger: &mut Box<dyn Socket>, side: &Value, ids: &[ChitchatId], more: u64,
+/// Sends a node the heartbeats from its view in the snapshot, each increased by `offset`.
+async fn inject_heartbeats(
+    injector: &mut Box<dyn Socket>, side: &Value, ids: &[ChitchatId], offset: u64,
 ) -> anyhow::Result<()> {
     let mut syn = Vec::new();
     45_139u16.serialize(&mut syn); // magic number
@@ -98,41 +98,41 @@ async fn tell_heartbeats(
     (ids.len() as u16).serialize(&mut syn);
     for (row, id) in rows(side).iter().zip(ids) {
         id.serialize(&mut syn);
-        (number(row, "heartbeat") + more).serialize(&mut syn);
+        (get_u64(row, "heartbeat") + offset).serialize(&mut syn);
         0u64.serialize(&mut syn); // last_gc_version
-        number(row, "states_version").serialize(&mut syn);
+        get_u64(row, "states_version").serialize(&mut syn);
     }
     "simulation".to_string().serialize(&mut syn);
-    // Only chitchat's own UDP socket makes a message of bytes.
+    // The only way to decode bytes into a message is through chitchat's own UDP socket.
     let mut reader = UdpSocket::open("127.0.0.1:0".parse()?).await?;
     std::net::UdpSocket::bind("127.0.0.1:0")?.send_to(&syn, reader.local_addr()?)?;
-    stranger.send(text(side, "endpoint").parse()?, reader.recv().await?.envelope).await?;
-    stranger.recv().await?; // it answers once it has taken them
+    injector.send(get_string(side, "endpoint").parse()?, reader.recv().await?.envelope).await?;
+    injector.recv().await?; // The node replies once it has applied the heartbeats.
     Ok(())
 }
 
 async fn measure(state: &Value, version: ProtocolVersion) -> anyhow::Result<Value> {
     let network = ChannelTransport::default();
-    let mut stranger = network.open("192.0.2.1:1".parse()?).await?;
-    let ids = identities(&state["a"]);
+    let mut injector = network.open("192.0.2.1:1".parse()?).await?;
+    let ids = build_ids(&state["a"]);
     let a = start(&state["a"], &ids, &network, version).await?;
     let b = start(&state["b"], &ids, &network, version).await?;
-    let (mut spent, mut bytes) = (Vec::new(), 0);
+    let (mut cpu_times, mut bytes) = (Vec::new(), 0);
     for exchange in 1..=EXCHANGES {
         for side in [&state["a"], &state["b"]] {
-            tell_heartbeats(&mut stranger, side, &ids, exchange * 1_000).await?;
+            inject_heartbeats(&mut injector, side, &ids, exchange * 1_000).await?;
         }
-        let (before, began) = (network.statistics(), cpu_us());
+        let (before, start_time) = (network.statistics(), cpu_us());
         a.gossip(b.chitchat_id().gossip_advertise_addr)?;
         while network.statistics().num_messages_total < before.num_messages_total + 3 {
             tokio::task::yield_now().await;
         }
-        let_servers_run().await; // the last message is handled, too
-        spent.push(cpu_us() - began);
+        let_servers_run().await; // Include the handling of the last message.
+        cpu_times.push(cpu_us() - start_time);
         bytes = network.statistics().num_bytes_total - before.num_bytes_total;
     }
-    spent.sort_by(f64::total_cmp);
-    Ok(json!({"bytes": bytes, "cpu_us": spent[spent.len() / 2]}))
+    cpu_times.sort_by(f64::total_cmp);
+    Ok(json!({"bytes": bytes, "cpu_us": cpu_times[cpu_times.len() / 2]}))
 }
 
 async fn run() -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
-// A member in a process of its own: member LISTEN [SEED].
+// Runs one memberlist member as a process: member LISTEN [SEED].
 //
-// It writes the same lines as benchmarks/peers/python/member.py.
+// It prints events in the same format as benchmarks/peers/python/member.py.
 package main
 
 import (
@@ -17,13 +17,13 @@ import (
 
 type events string
 
-func (e events) tell(what string, node *memberlist.Node) {
+func (e events) report(status string, node *memberlist.Node) {
 	now := float64(time.Now().UnixMicro()) / 1e6
-	os.Stdout.WriteString(fmt.Sprintf("%.6f %s %s %s\n", now, string(e), what, node.Name))
+	os.Stdout.WriteString(fmt.Sprintf("%.6f %s %s %s\n", now, string(e), status, node.Name))
 }
 
-func (e events) NotifyJoin(node *memberlist.Node)  { e.tell("up", node) }
-func (e events) NotifyLeave(node *memberlist.Node) { e.tell("down", node) }
+func (e events) NotifyJoin(node *memberlist.Node)  { e.report("up", node) }
+func (e events) NotifyLeave(node *memberlist.Node) { e.report("down", node) }
 func (e events) NotifyUpdate(*memberlist.Node)     {}
 
 func main() {

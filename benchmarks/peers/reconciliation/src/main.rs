@@ -1,9 +1,10 @@
-//! Bytes that published packages need to find the difference of two sets of rows: two files of 32 bytes for each row
-//! (token, version, digest). Prints {"riblt": ..., "negentropy": ...}.
+//! Measures the bytes that published crates need to find the difference between two sets of rows. The input is two
+//! files with 32 bytes per row (token, version, digest). Prints {"riblt": ..., "negentropy": ...}.
 //!
-//! riblt: a symbol is token and version; its package has no wire format, so a coded symbol counts as 16 bytes, 8 of its
-//! hash, and its count as a varint. They come in batches, each an eighth of what was there. negentropy: both ways; an id
-//! is the whole row, ordered by the time of the version.
+//! For riblt, a symbol consists of the token and the version. The crate has no wire format, so a coded symbol counts as
+//! 16 bytes, plus 8 for its hash, plus its count as a varint. Each batch adds an eighth of the symbols sent so far.
+//!
+//! For negentropy, both directions are counted. An id is the entire row, and ids are ordered by the version's timestamp.
 
 use negentropy::{Id, Negentropy, NegentropyStorageVector};
 use riblt::{CodedSymbol, RatelessIBLT, Symbol, UnmanagedRatelessIBLT};
@@ -15,26 +16,26 @@ fn read(path: &str) -> Vec<Row> {
     data.chunks_exact(32).map(|row| row.try_into().unwrap()).collect()
 }
 
-fn storage(rows: &[Row]) -> NegentropyStorageVector {
-    let mut made = NegentropyStorageVector::with_capacity(rows.len());
+fn build_storage(rows: &[Row]) -> NegentropyStorageVector {
+    let mut storage = NegentropyStorageVector::with_capacity(rows.len());
     for row in rows {
         let version = u64::from_be_bytes(row[8..16].try_into().unwrap());
-        made.insert((version >> 16) / 1000, Id::from_byte_array(*row)).unwrap();
+        storage.insert((version >> 16) / 1000, Id::from_byte_array(*row)).unwrap();
     }
-    made.seal().unwrap();
-    made
+    storage.seal().unwrap();
+    storage
 }
 
 fn negentropy(ours: &[Row], theirs: &[Row]) -> usize {
-    let (left, right) = (storage(ours), storage(theirs));
+    let (left, right) = (build_storage(ours), build_storage(theirs));
     let mut client = Negentropy::borrowed(&left, 0).unwrap();
     let mut server = Negentropy::borrowed(&right, 0).unwrap();
     let (mut have, mut need, mut bytes) = (Vec::new(), Vec::new(), 0);
     let mut query = Some(client.initiate().unwrap());
-    while let Some(asked) = query {
-        let answer = server.reconcile(&asked).unwrap();
-        bytes += asked.len() + answer.len();
-        query = client.reconcile_with_ids(&answer, &mut have, &mut need).unwrap();
+    while let Some(request) = query {
+        let response = server.reconcile(&request).unwrap();
+        bytes += request.len() + response.len();
+        query = client.reconcile_with_ids(&response, &mut have, &mut need).unwrap();
     }
     bytes
 }

@@ -3,6 +3,6 @@
     <target>System.err</target>
     <encoder><pattern>%level %logger{0} %msg%n</pattern></encoder>
   </appender>
-  <!-- Cheaper than Cassandra's own configuration: only faults, so that no line of log is measured. -->
+  <!-- Log only warnings and errors, unlike Cassandra's own configuration, so that logging is not measured. -->
   <root level="WARN"><appender-ref ref="STDERR"/></root>
 </configuration>

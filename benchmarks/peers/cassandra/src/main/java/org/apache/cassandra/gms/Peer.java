@@ -28,12 +28,12 @@ import org.apache.cassandra.utils.MerkleTree;
 import org.apache.cassandra.utils.MerkleTrees;
 
 /**
- * Cassandra's own classes on our data.
+ * Runs Cassandra's own classes on the benchmark data.
  *
- * <p>"STATE.json": bytes and CPU of one whole exchange (Syn, Ack, Ack2) between the two nodes of a state. "A.bin B.bin":
- * bytes of the Merkle tree (depth 15) that each replica sends, for two files of 32 bytes for each row. Ours are only the
- * lines that call Cassandra's methods one after the other, as its verb handlers and its Validator do. It stands in
- * Cassandra's package because they are visible there only.
+ * <p>Given "STATE.json", prints the bytes and CPU time of one complete exchange (Syn, Ack, Ack2) between the two nodes of
+ * the snapshot. Given "A.bin B.bin", two files with 32 bytes per row, prints the size of the Merkle tree (depth 15) that
+ * each replica sends. This class only calls Cassandra's methods in the same order as its verb handlers and its Validator
+ * do. It is in Cassandra's package because those methods are package-private.
  */
 public final class Peer {
     private static final ThreadMXBean THREADS = ManagementFactory.getThreadMXBean();
@@ -45,19 +45,19 @@ public final class Peer {
     public static void main(String[] arguments) throws Exception {
         DatabaseDescriptor.clientInitialization(true, Config::new);
         DatabaseDescriptor.setPartitionerUnsafe(Murmur3Partitioner.instance);
-        if (arguments.length == 1) exchange(new ObjectMapper().readTree(new File(arguments[0])));
+        if (arguments.length == 1) measureExchange(new ObjectMapper().readTree(new File(arguments[0])));
         else System.out.printf("{\"bytes\": %d}%n", treeBytes(Files.readAllBytes(new File(arguments[0]).toPath())));
-        System.exit(0); // Cassandra's stages keep threads
+        System.exit(0); // Cassandra's stages leave threads running.
     }
 
-    private static Map<InetAddressAndPort, EndpointState> states(JsonNode view) throws Exception {
+    private static Map<InetAddressAndPort, EndpointState> parseStates(JsonNode view) throws Exception {
         Map<InetAddressAndPort, EndpointState> states = new HashMap<>();
         for (JsonNode row : view) {
             Map<ApplicationState, VersionedValue> values = new EnumMap<>(ApplicationState.class);
             for (JsonNode value : row.get("values")) {
                 String key = value.get("key").asText().replaceFirst("^STATUS$", "STATUS_WITH_PORT");
                 if (Arrays.stream(ApplicationState.values()).noneMatch(known -> known.name().equals(key))) continue;
-                // Our versions are tick * 16 + counter; here heartbeats and values share one counter.
+                // Our versions are tick * 16 + counter. In Cassandra, heartbeats and values share one counter.
                 int version = (int) (value.get("version").asLong() >> 4);
                 values.put(ApplicationState.valueOf(key),
                         VersionedValue.unsafeMakeVersionedValue(value.get("value").asText(), version));
@@ -72,7 +72,7 @@ public final class Peer {
         gossiper.endpointStateMap.clear();
         states.forEach((endpoint, state) -> {
             EndpointState copy = new EndpointState(state);
-            copy.markAlive(); // else applying it would send an ECHO
+            copy.markAlive(); // Otherwise, applying the state would send an ECHO.
             gossiper.endpointStateMap.put(endpoint, copy);
         });
     }
@@ -89,7 +89,7 @@ public final class Peer {
         }
     }
 
-    private static int once(Gossiper a, Gossiper b, Method makeGossipDigest) throws Exception {
+    private static int runExchange(Gossiper a, Gossiper b, Method makeGossipDigest) throws Exception {
         int[] bytes = {0};
         List<GossipDigest> digests = new ArrayList<>();
         makeGossipDigest.invoke(a, digests);
@@ -113,23 +113,23 @@ public final class Peer {
         return bytes[0];
     }
 
-    private static void exchange(JsonNode input) throws Exception {
+    private static void measureExchange(JsonNode input) throws Exception {
         Method makeGossipDigest = Gossiper.class.getDeclaredMethod("makeGossipDigest", List.class);
         makeGossipDigest.setAccessible(true);
-        var viewA = states(input.get("a").get("view"));
-        var viewB = states(input.get("b").get("view"));
+        var viewA = parseStates(input.get("a").get("view"));
+        var viewB = parseStates(input.get("b").get("view"));
         Gossiper a = new Gossiper(false), b = new Gossiper(false);
-        long[] spent = new long[EXCHANGES];
+        long[] cpuTimes = new long[EXCHANGES];
         int bytes = 0;
         for (int number = -WARM_UPS; number < EXCHANGES; number++) {
             reset(a, viewA);
             reset(b, viewB);
-            long began = THREADS.getCurrentThreadCpuTime();
-            bytes = once(a, b, makeGossipDigest);
-            if (number >= 0) spent[number] = THREADS.getCurrentThreadCpuTime() - began;
+            long start = THREADS.getCurrentThreadCpuTime();
+            bytes = runExchange(a, b, makeGossipDigest);
+            if (number >= 0) cpuTimes[number] = THREADS.getCurrentThreadCpuTime() - start;
         }
-        Arrays.sort(spent);
-        System.out.printf("{\"bytes\": %d, \"cpu_us\": %.1f}%n", bytes, spent[EXCHANGES / 2] / 1e3);
+        Arrays.sort(cpuTimes);
+        System.out.printf("{\"bytes\": %d, \"cpu_us\": %.1f}%n", bytes, cpuTimes[EXCHANGES / 2] / 1e3);
     }
 
     private static int treeBytes(byte[] file) throws Exception {
@@ -141,7 +141,7 @@ public final class Peer {
         var ranges = trees.rangeIterator();
         MerkleTree.TreeRange range = ranges.next();
         for (ByteBuffer rows = ByteBuffer.wrap(file); rows.hasRemaining(); ) {
-            Token token = new Murmur3Partitioner.LongToken(rows.getLong() ^ Long.MIN_VALUE); // ours are unsigned
+            Token token = new Murmur3Partitioner.LongToken(rows.getLong() ^ Long.MIN_VALUE); // Our tokens are unsigned.
             byte[] hash = new byte[32];
             rows.getLong();
             rows.get(hash, 0, 16);
