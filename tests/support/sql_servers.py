@@ -1,8 +1,10 @@
-"""Real PostgreSQL and MariaDB servers for tests, each in a temporary directory and on a socket of its own.
+"""Real PostgreSQL and MariaDB servers for tests, each with its own temporary directory and Unix socket.
 
-def test_something(postgresql: SqlServer) -> None:
-    url = postgresql.new_database("create table t (id int primary key)")
-    run_sql(url, "insert into t values (1)")
+Example::
+
+    def test_something(postgresql: SqlServer) -> None:
+        url = postgresql.new_database("create table t (id int primary key)")
+        run_sql(url, "insert into t values (1)")
 """
 
 from __future__ import annotations
@@ -27,15 +29,19 @@ import pytest
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
 
-_PLACES: Final = (*sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True), Path("/usr/sbin"), Path("/usr/bin"))
-_NUMBERS: Final = count(1)
+_PROGRAM_DIRECTORIES: Final = (
+    *sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True),
+    Path("/usr/sbin"),
+    Path("/usr/bin"),
+)
+_DATABASE_NUMBERS: Final = count(1)
 
 
 def find_program(name: str) -> str:
-    """Its path; without it the test is skipped, but never in CI."""
-    found = shutil.which(name) or shutil.which(name, path=os.pathsep.join(map(str, _PLACES)))
-    if found is not None:
-        return found
+    """Return the path of a program. If it is not installed, skip the test, or fail it in CI."""
+    path = shutil.which(name) or shutil.which(name, path=os.pathsep.join(map(str, _PROGRAM_DIRECTORIES)))
+    if path is not None:
+        return path
     message = f"{name} is not installed (Debian, Ubuntu: apt-get install postgresql mariadb-server)"
     if os.environ.get("CI"):
         pytest.fail(message)
@@ -43,34 +49,34 @@ def find_program(name: str) -> str:
 
 
 class SqlServer:
-    """A server of one kind, run by a user of its own where the tests run as root."""
+    """A PostgreSQL or MariaDB server. If the tests run as root, it runs as the unprivileged `user`."""
 
     def __init__(self, scheme: str, user: str) -> None:
         self.scheme: Final = scheme
         self.directory: Final = Path(tempfile.mkdtemp(prefix="sql-"))
         self._user = user if os.geteuid() == 0 else None
         if self._user is not None:
-            found = pwd.getpwnam(self._user)
-            os.chown(self.directory, found.pw_uid, found.pw_gid)
+            account = pwd.getpwnam(self._user)
+            os.chown(self.directory, account.pw_uid, account.pw_gid)
         self.socket: Final = self.directory / (".s.PGSQL.5432" if scheme == "postgresql" else "socket")
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int:
-        """Of its first process."""
+        """The process ID of the server's main process."""
         assert self._process is not None
         return self._process.pid
 
     def url(self, database: str) -> str:
-        """Of a database."""
+        """Return the connection URL for `database`."""
         if self.scheme == "postgresql":
             return f"postgresql://postgres@/{database}?host={self.directory}"
         return f"mysql://root@localhost/{database}?unix_socket={self.socket}"
 
     def new_database(self, *statements: str) -> str:
-        """The URL of a database of its own, in which these statements have run."""
-        name = f"test{next(_NUMBERS)}"
-        if self.scheme == "postgresql":  # a database would be a thousand files, a schema does as well
+        """Create an isolated database, run `statements` in it, and return its URL."""
+        name = f"test{next(_DATABASE_NUMBERS)}"
+        if self.scheme == "postgresql":  # A schema is enough, and a database would create a thousand files.
             run_sql(self.url("postgres"), f"create schema {name}")
             url = f"{self.url('postgres')}&options=-csearch_path%3D{name}"
         else:
@@ -80,8 +86,8 @@ class SqlServer:
         return url
 
     def run(self, *command: str) -> None:
-        """A program that ends, as the server's user."""
-        done = subprocess.run(
+        """Run a command to completion as the server's user."""
+        result = subprocess.run(
             command,
             user=self._user,
             group=self._user,
@@ -92,10 +98,10 @@ class SqlServer:
             timeout=60,
             cwd=self.directory,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert result.returncode == 0, result.stdout + result.stderr
 
     def start(self, *command: str, database: str) -> None:
-        """The server itself; returns when it answers."""
+        """Start the server process and wait until it accepts queries."""
         with (self.directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 command,
@@ -107,9 +113,9 @@ class SqlServer:
                 cwd=self.directory,
             )
 
-        def answers() -> bool:
+        def is_ready() -> bool:
             assert self._process is not None
-            # PyMySQL leaves its socket open when nobody listens yet.
+            # Probe first, because PyMySQL leaks its socket if the server is not listening yet.
             with socket.socket(socket.AF_UNIX) as probe:
                 if probe.connect_ex(str(self.socket)):
                     return False
@@ -120,12 +126,12 @@ class SqlServer:
                 return False
             return True
 
-        wait_until(answers, f"{self.scheme} answers", 60.0)
+        wait_until(is_ready, f"{self.scheme} accepts queries", 60.0)
 
     def stop(self) -> None:
-        """End it and remove its data."""
+        """Stop the server and remove its data."""
         if self._process is not None:
-            # Nobody needs the data. SIGQUIT ends PostgreSQL's processes at once, all of them.
+            # The data is disposable. SIGQUIT stops all PostgreSQL processes immediately.
             self._process.send_signal(signal.SIGQUIT if self.scheme == "postgresql" else signal.SIGKILL)
             self._process.wait(60)
         shutil.rmtree(self.directory)
@@ -133,8 +139,8 @@ class SqlServer:
 
 @contextmanager
 def running_postgresql(primary: SqlServer | None = None) -> Iterator[SqlServer]:
-    """PostgreSQL with ``postgres`` as superuser; as a hot standby, if there is a primary."""
-    postgres, initdb, copy = (find_program(name) for name in ("postgres", "initdb", "pg_basebackup"))
+    """Run PostgreSQL with the superuser ``postgres``, as a hot standby of `primary` if one is given."""
+    postgres, initdb, basebackup = (find_program(name) for name in ("postgres", "initdb", "pg_basebackup"))
     server = SqlServer("postgresql", "postgres")
     try:
         data = str(server.directory / "data")
@@ -143,10 +149,10 @@ def running_postgresql(primary: SqlServer | None = None) -> Iterator[SqlServer]:
             server.run(initdb, "-D", data, "-A", "trust", "-U", "postgres", *locale, "--no-sync", "--no-instructions")
         else:
             server.run(
-                copy, "-D", data, "-h", str(primary.directory), "-U", "postgres", "-R", "-c", "fast", "--no-sync"
+                basebackup, "-D", data, "-h", str(primary.directory), "-U", "postgres", "-R", "-c", "fast", "--no-sync"
             )
         settings = ("listen_addresses=", f"unix_socket_directories={server.directory}", "fsync=off")
-        options = [part for one in settings for part in ("-c", one)]
+        options = [part for setting in settings for part in ("-c", setting)]
         server.start(postgres, "-D", data, *options, database="postgres")
         yield server
     finally:
@@ -155,11 +161,11 @@ def running_postgresql(primary: SqlServer | None = None) -> Iterator[SqlServer]:
 
 @contextmanager
 def running_mariadb(*options: str) -> Iterator[SqlServer]:
-    """MariaDB with ``root`` as superuser."""
+    """Run MariaDB with the superuser ``root``."""
     mariadbd, install = find_program("mariadbd"), find_program("mariadb-install-db")
     server = SqlServer("mysql", "mysql")
     try:
-        # In /tmp the temporary tables of several servers would have the same names.
+        # Use a private tmpdir, because the temporary table names of several servers would collide in /tmp.
         data = (f"--datadir={server.directory / 'data'}", f"--tmpdir={server.directory}")
         server.run(install, "--no-defaults", *data, "--auth-root-authentication-method=normal", "--skip-test-db")
         server.start(
@@ -179,8 +185,8 @@ def running_mariadb(*options: str) -> Iterator[SqlServer]:
 
 
 def new_sqlite(directory: Path, *statements: str) -> str:
-    """The URL of a new file in which these statements have run."""
-    path = directory / f"{next(_NUMBERS)}.db"
+    """Create a SQLite database in `directory`, run `statements` in it, and return its URL."""
+    path = directory / f"{next(_DATABASE_NUMBERS)}.db"
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         for statement in statements:
             connection.execute(statement)
@@ -188,15 +194,15 @@ def new_sqlite(directory: Path, *statements: str) -> str:
 
 
 class NewDatabase(Protocol):
-    """Makes a database of a kind (``postgresql``, ``mariadb`` or ``sqlite``) and returns its URL."""
+    """A factory for ``postgresql``, ``mariadb`` and ``sqlite`` test databases."""
 
     def __call__(self, kind: str, *statements: str) -> str:
-        """``statements`` have run in it."""
+        """Create a database of the given kind, run `statements` in it, and return its URL."""
         ...
 
 
 def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]:
-    """Run statements, each for itself; the rows of the last one."""
+    """Run statements in autocommit mode, and return the rows of the last one."""
     from antientropy.tables.dialects.mysql import parse_connection_options
 
     rows: list[Any] = []

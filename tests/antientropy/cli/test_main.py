@@ -1,4 +1,4 @@
-"""The command ``antientropy compare``: what people see, what programs read, and its exit status."""
+"""Tests for the text, JSON and CSV output and the exit status of ``antientropy compare``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def urls(new_database: NewDatabase) -> tuple[str, str]:
     return new_database("sqlite", *ORDERS), new_database("sqlite", *ORDERS, *changes)
 
 
-def test_people_see_what_differs(
+def test_text_output_lists_differences(
     urls: tuple[str, str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -63,7 +63,7 @@ def test_long_values_are_shown_where_they_differ(
     ]
 
 
-def test_programs_read_everything(urls: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_and_csv_output_include_all_differences(urls: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = _run(capsys, *urls, "--output", "json")
     content = json.loads(out)
     assert (status, content["changed"], content["only_b"], content["rows_b"]) == (3, 1, 1, 3)
@@ -73,7 +73,7 @@ def test_programs_read_everything(urls: tuple[str, str], capsys: pytest.CaptureF
     assert [row["difference"] for row in csv.DictReader(io.StringIO(out))] == ["changed", "only in B", "only in B"]
 
 
-def test_times_keep_their_zone(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
+def test_timestamps_keep_their_time_zone(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     schema = "create table t (id integer primary key, at timestamptz, plain timestamp)"
     a, b = (
         new_database("postgresql", schema, f"insert into t values (1, '2026-01-31 12:00+0{zone}', '2026-01-0{zone}')")
@@ -86,7 +86,7 @@ def test_times_keep_their_zone(new_database: NewDatabase, capsys: pytest.Capture
     ]
 
 
-def test_a_table_that_cannot_be_compared_does_not_hide_the_others(
+def test_table_that_cannot_be_compared_does_not_hide_the_others(
     new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = new_database("sqlite", *ORDERS, "create table notes (text)")
@@ -98,9 +98,7 @@ def test_a_table_that_cannot_be_compared_does_not_hide_the_others(
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_no_other_schema_is_compared_than_the_one_named(
-    new_database: NewDatabase, capsys: pytest.CaptureFixture[str], kind: str
-) -> None:
+def test_missing_schema_is_an_error(new_database: NewDatabase, capsys: pytest.CaptureFixture[str], kind: str) -> None:
     url = new_database(kind, *ORDERS)
     status, out, err = _run(capsys, url, url, "--schema", "missing")
     assert (status, out) == (1, "")
@@ -122,7 +120,9 @@ def test_no_other_schema_is_compared_than_the_one_named(
         ("mysql://clerk:secret@127.0.0.1:1/shop?sslmode=require", "sslmode"),
     ],
 )
-def test_a_database_that_cannot_be_opened(capsys: pytest.CaptureFixture[str], url: str, message: str) -> None:
+def test_connection_error_is_one_line_without_the_password(
+    capsys: pytest.CaptureFixture[str], url: str, message: str
+) -> None:
     status, _, err = _run(capsys, url, url)
     assert status == 1
     assert message in err

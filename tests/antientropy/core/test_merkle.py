@@ -1,6 +1,8 @@
-"""The hash tree: goal - equal rows have equal trees in any order and history, and any single difference is found."""
+"""Tests that equal rows produce equal hash trees in any order, and that any single difference is detected."""
 
 from __future__ import annotations
+
+from random import Random
 
 import numpy as np
 import pytest
@@ -26,33 +28,33 @@ rows_strategy = st.lists(
 depths = st.integers(1, 4)
 
 
-def columns(rows: list[Row]) -> RowDigests:
+def to_digests(rows: list[Row]) -> RowDigests:
     return RowDigests.from_lists(
         [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
     )
 
 
-def ordered(rows: list[Row]) -> RowDigests:
-    return columns(sorted(rows, key=lambda row: (row.token, row.key)))
+def to_sorted_digests(rows: list[Row]) -> RowDigests:
+    return to_digests(sorted(rows, key=lambda row: (row.token, row.key)))
 
 
 @given(rows_strategy, depths, st.randoms(use_true_random=False))
-def test_equal_rows_in_any_order_make_equal_trees(rows: list[Row], depth: int, random) -> None:  # type: ignore[no-untyped-def]  # hypothesis' Random
+def test_equal_rows_in_any_order_produce_equal_trees(rows: list[Row], depth: int, random: Random) -> None:
     shuffled = list(rows)
     random.shuffle(shuffled)
-    one, other = HashTree.build(columns(rows), depth), HashTree.build(columns(shuffled), depth)
-    assert one.equals(other)
-    assert one.root == other.root
-    assert one.root.count == len(rows)
+    tree, other = HashTree.build(to_digests(rows), depth), HashTree.build(to_digests(shuffled), depth)
+    assert tree.equals(other)
+    assert tree.root == other.root
+    assert tree.root.count == len(rows)
 
 
 @given(rows_strategy.filter(len), depths, depths, st.data())
 def test_any_single_difference_is_found_at_any_depths(
     rows: list[Row], depth: int, other_depth: int, data: st.DataObject
 ) -> None:
-    """Methods of difference: a changed version, a changed value, a tombstone, a missing row."""
-    at = data.draw(st.integers(0, len(rows) - 1))
-    row = rows[at]
+    """The difference is a changed version, a changed value, a tombstone or a missing row."""
+    index = data.draw(st.integers(0, len(rows) - 1))
+    row = rows[index]
     changed = data.draw(
         st.sampled_from(
             [
@@ -63,27 +65,25 @@ def test_any_single_difference_is_found_at_any_depths(
             ]
         )
     )
-    one = HashTree.build(columns(rows), depth)
-    other = HashTree.build(columns(rows[:at] + changed + rows[at + 1 :]), other_depth)
+    tree = HashTree.build(to_digests(rows), depth)
+    other = HashTree.build(to_digests(rows[:index] + changed + rows[index + 1 :]), other_depth)
     level = min(depth, other_depth)
-    unequal = np.flatnonzero(one.node_hashes(level) != other.node_hashes(level))
-    assert unequal.tolist() == [row.token >> (64 - 4 * level)]
+    differing_nodes = np.flatnonzero(tree.node_hashes(level) != other.node_hashes(level))
+    assert differing_nodes.tolist() == [row.token >> (64 - 4 * level)]
 
 
 @given(rows_strategy, depths, depths)
-def test_trees_of_unequal_depth_agree_on_the_levels_that_both_have(
-    rows: list[Row], depth: int, other_depth: int
-) -> None:
-    one, other = HashTree.build(columns(rows), depth), HashTree.build(columns(rows), other_depth)
-    assert one.equals(other)
+def test_trees_of_different_depth_agree_on_common_levels(rows: list[Row], depth: int, other_depth: int) -> None:
+    tree, other = HashTree.build(to_digests(rows), depth), HashTree.build(to_digests(rows), other_depth)
+    assert tree.equals(other)
     for level in range(min(depth, other_depth) + 1):
-        assert (one.node_hashes(level) == other.node_hashes(level)).all()
+        assert (tree.node_hashes(level) == other.node_hashes(level)).all()
 
 
 @given(
     st.lists(st.tuples(st.binary(min_size=1, max_size=1), st.integers(0, 99)), max_size=200), depths, st.integers(0, 9)
 )
-def test_an_incremental_tree_equals_one_built_from_scratch(
+def test_incremental_tree_equals_one_built_from_scratch(
     writes: list[tuple[bytes, int]], depth: int, epoch: int
 ) -> None:
     tree = HashTree(depth, epoch=epoch)
@@ -92,76 +92,74 @@ def test_an_incremental_tree_equals_one_built_from_scratch(
     for number, (key, version) in enumerate(writes):
         new, old = Row(key, version, b"%d" % number), rows.get(key)
         if old is not None:
-            log.append(Changes.from_removed(columns([old])))
-        log.append(Changes.from_added(columns([new])))
+            log.append(Changes.from_removed(to_digests([old])))
+        log.append(Changes.from_added(to_digests([new])))
         rows[key] = new
         if number % 17 == 0:
-            fold(tree, Changes.concatenate(log))
+            apply_changes(tree, Changes.concatenate(log))
             log = []
-    fold(tree, Changes.concatenate(log))
-    assert tree.equals(HashTree.build(columns(list(rows.values())), depth, epoch=epoch))
+    apply_changes(tree, Changes.concatenate(log))
+    assert tree.equals(HashTree.build(to_digests(list(rows.values())), depth, epoch=epoch))
 
 
-def fold(tree: HashTree, changes: Changes) -> None:
+def apply_changes(tree: HashTree, changes: Changes) -> None:
     tree.apply_changes(changes.tokens, changes.digests, changes.signs)
 
 
-def test_emptied_tree_is_an_empty_tree() -> None:
-    rows = columns([Row(b"k", 1, b"v")])
+def test_removing_all_rows_gives_an_empty_tree() -> None:
+    rows = to_digests([Row(b"k", 1, b"v")])
     tree = HashTree(3)
-    fold(tree, Changes.concatenate([Changes.from_added(rows), Changes.from_removed(rows)]))
+    apply_changes(tree, Changes.concatenate([Changes.from_added(rows), Changes.from_removed(rows)]))
     assert tree.root == EMPTY_ROOT
     assert tree.equals(HashTree(3))
 
 
 @given(rows_strategy, depths, st.integers(0, TOKEN_MAX), st.integers(0, TOKEN_MAX))
-def test_a_tree_restricted_to_a_range_is_the_tree_of_its_rows(
-    rows: list[Row], depth: int, one: int, other: int
-) -> None:
+def test_trimmed_tree_equals_tree_built_from_rows_in_range(rows: list[Row], depth: int, one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
-    tree = HashTree.build(columns(rows), depth)
+    tree = HashTree.build(to_digests(rows), depth)
     edges = tree.edges(token_range)
-    edge_rows = ordered([row for row in rows if any(part.contains(row.token) for part in edges)])
-    expected = HashTree.build(columns([row for row in rows if token_range.contains(row.token)]), depth)
-    cut = tree.copy_range(token_range)
-    cut.trim(token_range, edge_rows)
-    assert cut.equals(expected)
+    edge_rows = to_sorted_digests([row for row in rows if any(part.contains(row.token) for part in edges)])
+    expected = HashTree.build(to_digests([row for row in rows if token_range.contains(row.token)]), depth)
+    trimmed_tree = tree.copy_range(token_range)
+    trimmed_tree.trim(token_range, edge_rows)
+    assert trimmed_tree.equals(expected)
     assert len(edges) <= 2
 
 
-def test_a_copy_does_not_follow_its_source() -> None:
+def test_copy_is_independent_of_its_source() -> None:
     tree = HashTree(2)
     copy = tree.copy()
     row = Row(b"k", 1, b"v")
-    tree.apply_changes(*_change(row))
+    tree.apply_changes(*_make_insertion(row))
     assert copy.root == EMPTY_ROOT
-    assert tree.root.digest == hashing.digest_bytes(hashing.epoch_digests(columns([row]).digests, 0))
+    assert tree.root.digest == hashing.digest_bytes(hashing.epoch_digests(to_digests([row]).digests, 0))
 
 
-def _change(row: Row) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    one = columns([row])
-    return one.tokens, one.digests, np.ones(1, np.int8)
+def _make_insertion(row: Row) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    digests = to_digests([row])
+    return digests.tokens, digests.digests, np.ones(1, np.int8)
 
 
-def test_rows_that_cancel_in_the_digest_are_seen_by_the_count() -> None:
+def test_row_count_detects_rows_whose_digests_cancel_out() -> None:
     row = Row(b"k", 1, b"v")
     tree = HashTree(2)
-    tree.apply_changes(*_change(row))
-    tree.apply_changes(*_change(row))
+    tree.apply_changes(*_make_insertion(row))
+    tree.apply_changes(*_make_insertion(row))
     assert tree.root.digest == hashing.EMPTY_DIGEST
     assert tree.root != EMPTY_ROOT
     assert (tree.node_hashes(1) != HashTree(2).node_hashes(1)).sum() == 1
 
 
 def test_node_hashes_are_not_linear() -> None:
-    """With linear hashes, changes of two rows could cancel out on the wire though not in the tree."""
+    """With linear hashes, changes to two rows could cancel out on the wire even though the trees differ."""
     rng = np.random.default_rng(7)
     high, low, other = (rng.integers(0, 2**64, 1_000, dtype=np.uint64) for _ in range(3))
     counts = np.ones(1_000, np.int64)
     change = np.uint64(0x1234_5678)
     before, after = (hashing.node_hashes(value, low, counts) for value in (high, high ^ change))
-    elsewhere = hashing.node_hashes(other, low, counts) ^ hashing.node_hashes(other ^ change, low, counts)
-    assert ((before ^ after) != elsewhere).all()
+    other_delta = hashing.node_hashes(other, low, counts) ^ hashing.node_hashes(other ^ change, low, counts)
+    assert ((before ^ after) != other_delta).all()
     assert len(np.unique(before)) == 1_000
 
 
@@ -174,21 +172,21 @@ def test_depth_grows_with_rows_up_to_five() -> None:
 
 
 @pytest.mark.parametrize("depth", [0, 6, -1])
-def test_impossible_depth(depth: int) -> None:
+def test_invalid_depth_is_rejected(depth: int) -> None:
     with pytest.raises(ValueError, match="1 to 5"):
         HashTree(depth)
 
 
-# --- tokens and hashes ---
+# --- Tokens and hashes ---
 
 
 @given(st.integers(0, TOKEN_MAX), st.integers(0, 5))
-def test_nodes_lie_on_the_token_line(token: int, level: int) -> None:
+def test_node_of_a_token_contains_that_token(token: int, level: int) -> None:
     node = node_span(TokenRange(token, token), level)[0]
     assert node_range(level, node).contains(token)
 
 
-def test_neighbouring_nodes_make_one_range() -> None:
+def test_adjacent_nodes_merge_into_one_range() -> None:
     indices = np.array([0, 1, 2, 7, 15], np.int64)
     within = TokenRange(5, TOKEN_MAX - 1)
     assert ranges_for_nodes(4, indices, within) == [
@@ -201,12 +199,12 @@ def test_neighbouring_nodes_make_one_range() -> None:
 
 
 @pytest.mark.parametrize(("first", "last"), [(2, 1), (-1, 5), (0, 2**64)])
-def test_impossible_ranges(first: int, last: int) -> None:
+def test_invalid_token_range_is_rejected(first: int, last: int) -> None:
     with pytest.raises(ValueError, match="invalid token range"):
         TokenRange(first, last)
 
 
-def test_ranges() -> None:
+def test_token_range_intersection_and_is_full() -> None:
     assert TokenRange(1, 5).intersection(TokenRange(5, 9)) == TokenRange(5, 5)
     assert TokenRange(1, 4).intersection(TokenRange(5, 9)) is None
     assert TokenRange.full().is_full
@@ -222,7 +220,7 @@ def test_first_bit_of_a_digest_is_the_tombstone_flag(
     assert bool(digest[0] & 0x80) is deleted
 
 
-def test_digest_depends_on_every_field_and_on_its_borders() -> None:
+def test_digest_depends_on_every_field_and_on_field_boundaries() -> None:
     digests = {
         hashing.row_digest(b"ab", 1, False, b"c"),
         hashing.row_digest(b"a", 1, False, b"bc"),
@@ -236,20 +234,20 @@ def test_digest_depends_on_every_field_and_on_its_borders() -> None:
 
 @given(st.lists(st.binary(min_size=16, max_size=16), max_size=9))
 def test_digest_columns_round_trip_and_keep_their_order(digests: list[bytes]) -> None:
-    found = hashing.digest_columns(b"".join(digests))
-    assert hashing.digest_bytes(found) == b"".join(digests)
-    as_numbers = [(int(high) << 64) | int(low) for high, low in found]
-    assert sorted(range(len(digests)), key=lambda at: digests[at]) == sorted(
+    result = hashing.digest_columns(b"".join(digests))
+    assert hashing.digest_bytes(result) == b"".join(digests)
+    as_numbers = [(int(high) << 64) | int(low) for high, low in result]
+    assert sorted(range(len(digests)), key=lambda index: digests[index]) == sorted(
         range(len(digests)), key=as_numbers.__getitem__
     )
 
 
-def random_digests(count: int) -> NDArray[np.uint64]:
+def make_random_digests(count: int) -> NDArray[np.uint64]:
     return np.random.default_rng(5).integers(0, 2**64, (count, 2), dtype=np.uint64)
 
 
-def test_epoch_digests_are_a_bijection_that_is_not_linear() -> None:
-    digests = random_digests(20_000)
+def test_epoch_digests_are_a_nonlinear_bijection() -> None:
+    digests = make_random_digests(20_000)
     one, other = hashing.epoch_digests(digests, 1), hashing.epoch_digests(digests, 2)
     assert len(np.unique(one[:, 0])) == len(np.unique(one[:, 1])) == 20_000
     assert not (one == other).any()
@@ -258,24 +256,24 @@ def test_epoch_digests_are_a_bijection_that_is_not_linear() -> None:
     delta = hashing.epoch_digests(digests ^ change, 1) ^ one
     assert len(np.unique(delta[:, 0])) == len(np.unique(delta[:, 1])) == 20_000
     flips = np.unpackbits(delta.view(np.uint8)).mean()
-    assert 0.49 < flips < 0.51, "one bit changes half of them"
+    assert 0.49 < flips < 0.51, "flipping one input bit should flip half of the output bits"
     assert hashing.epoch_digests(digests[:0], 3).shape == (0, 2)
 
 
 def test_sets_that_collide_under_one_epoch_differ_under_another() -> None:
-    """Method: with 8 bits left, pairs of rows that collide under epoch 1 are found by search."""
-    digests = random_digests(2_000)
+    """Digests are truncated to 8 bits, so that a brute-force search finds pairs of rows that collide in epoch 1."""
+    digests = make_random_digests(2_000)
 
-    def sums(epoch: int, rows: NDArray[np.int64]) -> list[int]:
-        found: list[int] = np.bitwise_xor.reduce(hashing.epoch_digests(digests[rows], epoch), axis=0).tolist()
-        return found
+    def xor_digests(epoch: int, rows: NDArray[np.int64]) -> list[int]:
+        result: list[int] = np.bitwise_xor.reduce(hashing.epoch_digests(digests[rows], epoch), axis=0).tolist()
+        return result
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashing, "EPOCH_DIGEST_MASK", (0xFF, 0))
         first = np.array([0, 1])
-        wanted = sums(1, first)
-        pairs = [np.array([2, at]) for at in range(3, 2_000)]
-        colliding = [pair for pair in pairs if sums(1, pair) == wanted]
+        target = xor_digests(1, first)
+        pairs = [np.array([2, index]) for index in range(3, 2_000)]
+        colliding = [pair for pair in pairs if xor_digests(1, pair) == target]
         assert 2 <= len(colliding) <= 30
-        assert sum(sums(2, pair) == sums(2, first) for pair in colliding) <= 2
-    assert all(sums(1, pair) != sums(1, first) for pair in colliding)
+        assert sum(xor_digests(2, pair) == xor_digests(2, first) for pair in colliding) <= 2
+    assert all(xor_digests(1, pair) != xor_digests(1, first) for pair in colliding)

@@ -1,4 +1,4 @@
-"""What the repair of a range decides, without any I/O: the answers of the peers are made here."""
+"""Tests for the repair session state machine, driven by scripted peer replies and no I/O."""
 
 from __future__ import annotations
 
@@ -25,225 +25,231 @@ from antientropy.core.repair import (
 from antientropy.core.sync_plan import difference
 
 FULL = TokenRange.full()
-#: In these tests versions are seconds.
-SECONDS = PassLimits(in_flight_seconds=0.5, version_at=int)
+#: Limits under which a version is a time in seconds.
+LIMITS_IN_SECONDS = PassLimits(in_flight_seconds=0.5, version_at=int)
 
 
-def columns(rows: dict[int, int]) -> RowDigests:
-    """Token -> version."""
+def to_digests(rows: dict[int, int]) -> RowDigests:
+    """Convert a mapping from token to version into row digests."""
     tokens = sorted(rows)
     return RowDigests.from_lists(tokens, [rows[token] for token in tokens], [b"%16d" % rows[token] for token in tokens])
 
 
-def located(here: dict[int, int], there: dict[int, int], **more: object) -> DiffResult:
-    return DiffResult(difference(columns(here), columns(there)), **more)  # type: ignore[arg-type] # fields by name
+def make_diff_result(local: dict[int, int], remote: dict[int, int], **fields: object) -> DiffResult:
+    return DiffResult(difference(to_digests(local), to_digests(remote)), **fields)  # type: ignore[arg-type] # keyword fields
 
 
-def unequal(repair: SessionStateMachine, found: DiffResult, now: float = 0.0) -> Step:
-    """Answer the comparison and the search with every peer, and return what comes next."""
-    step = repair.next_step(now)
+def run_unequal_pass(session: SessionStateMachine, diff_result: DiffResult, now: float = 0.0) -> Step:
+    """Report every peer as unequal, reply to each search with `diff_result`, and return the next step."""
+    step = session.next_step(now)
     assert isinstance(step, Compare), step
     for peer in step.peers:
-        repair.record_comparison(peer, equal=False)
-    return locate(repair, found, now)
+        session.record_comparison(peer, equal=False)
+    return run_searches(session, diff_result, now)
 
 
-def locate(repair: SessionStateMachine, found: DiffResult, now: float = 0.0) -> Step:
-    step = repair.next_step(now)
+def run_searches(session: SessionStateMachine, diff_result: DiffResult, now: float = 0.0) -> Step:
+    step = session.next_step(now)
     while isinstance(step, Locate):
         for peer in step.peers:
-            repair.record_diff(
-                peer, DiffResult(found.difference, found.complete_to, step.with_digests, found.has_inconsistent_hashes)
+            session.record_diff(
+                peer,
+                DiffResult(
+                    diff_result.difference,
+                    diff_result.complete_to,
+                    step.with_digests,
+                    diff_result.has_inconsistent_hashes,
+                ),
             )
-        step = repair.next_step(now)
+        step = session.next_step(now)
     return step
 
 
-def test_equal_replicas_end_after_one_comparison() -> None:
-    repair = SessionStateMachine(FULL, ["b", "c"])
-    assert repair.next_step(0.0) == Compare(("b", "c"))
+def test_equal_replicas_finish_after_one_comparison() -> None:
+    session = SessionStateMachine(FULL, ["b", "c"])
+    assert session.next_step(0.0) == Compare(("b", "c"))
     for peer in ("b", "c"):
-        repair.record_comparison(peer, equal=True)
-    assert repair.next_step(0.0) == Finish()
-    assert (repair.pairs_equal, repair.rows_differing) == (2, 0)
+        session.record_comparison(peer, equal=True)
+    assert session.next_step(0.0) == Finish()
+    assert (session.pairs_equal, session.rows_differing) == (2, 0)
 
 
-def test_rows_move_once_and_everybody_is_compared_again() -> None:
-    repair = SessionStateMachine(FULL, ["b", "c"])
-    repair.next_step(0.0)
-    repair.record_comparison("b", equal=True)
-    repair.record_comparison("c", equal=False)
-    move = locate(repair, located({1: 1}, {1: 2, 5: 1}))
-    assert isinstance(move, Stream)
-    # Only c has them: they go here, and to b, which is equal to this node. Nothing comes from b: it has no snapshot.
-    assert [(one.source, one.target, one.tokens.tolist()) for one in move.plan.transfers] == [
+def test_rows_are_streamed_once_and_all_peers_are_compared_again() -> None:
+    session = SessionStateMachine(FULL, ["b", "c"])
+    session.next_step(0.0)
+    session.record_comparison("b", equal=True)
+    session.record_comparison("c", equal=False)
+    stream = run_searches(session, make_diff_result({1: 1}, {1: 2, 5: 1}))
+    assert isinstance(stream, Stream)
+    # Only c has the rows. They are sent to this node, and to b, which equals it. b has no snapshot and sends nothing.
+    assert [(transfer.source, transfer.target, transfer.tokens.tolist()) for transfer in stream.plan.transfers] == [
         (2, 0, [1, 5]),
         (2, 1, [1, 5]),
     ]
-    repair.record_streamed(all_delivered=True)
-    assert repair.next_step(0.0) == Compare(("b", "c"))
+    session.record_streamed(all_delivered=True)
+    assert session.next_step(0.0) == Compare(("b", "c"))
     for peer in ("b", "c"):
-        repair.record_comparison(peer, equal=True)
-    assert repair.next_step(0.0) == Finish()
-    assert (repair.pairs_equal, repair.rows_differing) == (1, 2)
+        session.record_comparison(peer, equal=True)
+    assert session.next_step(0.0) == Finish()
+    assert (session.pairs_equal, session.rows_differing) == (1, 2)
 
 
-def test_a_peer_that_failed_is_not_asked_again() -> None:
-    repair = SessionStateMachine(FULL, ["b", "c"])
-    repair.mark_failed("b", "cannot be reached")
-    assert repair.next_step(0.0) == Compare(("c",))
-    repair.mark_failed("c", "is full")
-    assert repair.next_step(0.0) == Finish()
-    assert (repair.active_peers, repair.failures) == ([], {"b": "cannot be reached", "c": "is full"})
+def test_failed_peer_is_skipped() -> None:
+    session = SessionStateMachine(FULL, ["b", "c"])
+    session.mark_failed("b", "cannot be reached")
+    assert session.next_step(0.0) == Compare(("c",))
+    session.mark_failed("c", "is full")
+    assert session.next_step(0.0) == Finish()
+    assert (session.active_peers, session.failures) == ([], {"b": "cannot be reached", "c": "is full"})
 
 
-def test_a_peer_that_has_lost_its_session_is_compared_anew_a_few_times() -> None:
-    repair = SessionStateMachine(FULL, ["b", "c"])
+def test_peer_that_lost_its_session_is_retried_a_limited_number_of_times() -> None:
+    session = SessionStateMachine(FULL, ["b", "c"])
     for _ in range(PEER_RETRIES_MAX):
-        assert isinstance(unequal(repair, located({}, {1: 1})), Stream)
-        # Each of several transfers notices it.
-        repair.retry_peer("b", "was restarted")
-        repair.retry_peer("b", "was restarted")
-        assert not repair.is_participating("b")
-        repair.record_streamed(all_delivered=False)
-        assert repair.active_peers == ["b", "c"]
-    assert repair.next_step(0.0) == Compare(("b", "c"))
-    repair.retry_peer("b", "was restarted")
-    assert repair.next_step(0.0) == Compare(("c",))
+        assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 1})), Stream)
+        # Several transfers may report the same restart.
+        session.retry_peer("b", "was restarted")
+        session.retry_peer("b", "was restarted")
+        assert not session.is_participating("b")
+        session.record_streamed(all_delivered=False)
+        assert session.active_peers == ["b", "c"]
+    assert session.next_step(0.0) == Compare(("b", "c"))
+    session.retry_peer("b", "was restarted")
+    assert session.next_step(0.0) == Compare(("c",))
 
 
 @pytest.mark.parametrize(
-    ("found", "reason"),
+    ("diff_result", "reason"),
     [
-        (located({1: 1}, {1: 2}), "still differ"),
-        (located({}, {}, has_inconsistent_hashes=True), "rows are equal"),
+        (make_diff_result({1: 1}, {1: 2}), "still differ"),
+        (make_diff_result({}, {}, has_inconsistent_hashes=True), "rows are equal"),
     ],
 )
-def test_hashes_that_contradict_the_rows_are_made_anew_once(found: DiffResult, reason: str) -> None:
-    repair = SessionStateMachine(FULL, ["b"])
+def test_inconsistent_hashes_are_rebuilt_once(diff_result: DiffResult, reason: str) -> None:
+    session = SessionStateMachine(FULL, ["b"])
     rebuilds = []
-    while not isinstance(step := unequal(repair, found), Finish):
+    while not isinstance(step := run_unequal_pass(session, diff_result), Finish):
         if isinstance(step, Rebuild):
             rebuilds.append(step.reason)
         else:
-            repair.record_streamed(all_delivered=True)
+            session.record_streamed(all_delivered=True)
     assert len(rebuilds) == 1
     assert reason in rebuilds[0]
-    assert "check the disks" in repair.failures["b"]
+    assert "check the disks" in session.failures["b"]
 
 
-def test_rows_that_did_not_arrive_are_no_contradiction() -> None:
-    repair = SessionStateMachine(FULL, ["b"])
+def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:
+    session = SessionStateMachine(FULL, ["b"])
     for _ in range(4):
-        assert isinstance(unequal(repair, located({1: 1}, {1: 2})), Stream)
-        repair.record_streamed(all_delivered=False)
-    assert isinstance(unequal(repair, located({1: 1}, {1: 2})), Finish)
+        assert isinstance(run_unequal_pass(session, make_diff_result({1: 1}, {1: 2})), Stream)
+        session.record_streamed(all_delivered=False)
+    assert isinstance(run_unequal_pass(session, make_diff_result({1: 1}, {1: 2})), Finish)
 
 
-def test_what_one_pass_does_not_hold_the_next_ones_find() -> None:
-    """Passes that get further do not count: a range of any size is repaired."""
-    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=2))
+def test_later_passes_cover_the_rest_of_a_large_difference() -> None:
+    """Passes that make progress do not count toward the limit, so a range of any size can be repaired."""
+    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=2))
     rows = dict.fromkeys(range(100), 1)
-    held: dict[int, int] = {}
+    local_rows: dict[int, int] = {}
     for last in range(9, 100, 10):
-        step = unequal(repair, located(held, rows, complete_to=last))
+        step = run_unequal_pass(session, make_diff_result(local_rows, rows, complete_to=last))
         assert isinstance(step, Stream)
         assert step.plan.tokens.tolist() == list(range(last - 9, last + 1))
-        held |= dict.fromkeys(range(last + 1), 1)
-        repair.record_streamed(all_delivered=True)
-    repair.next_step(0.0)
-    repair.record_comparison("b", equal=True)
-    assert repair.next_step(0.0) == Finish()
-    assert repair.rows_differing == 100
+        local_rows |= dict.fromkeys(range(last + 1), 1)
+        session.record_streamed(all_delivered=True)
+    session.next_step(0.0)
+    session.record_comparison("b", equal=True)
+    assert session.next_step(0.0) == Finish()
+    assert session.rows_differing == 100
 
 
-def test_an_end_with_more_behind_it_is_not_complete() -> None:
-    repair = SessionStateMachine(FULL, ["b"], RepairMode.PREVIEW)
-    step = unequal(repair, located({}, {1: 1, 50: 1}, complete_to=9))
+def test_session_is_incomplete_if_part_of_the_range_was_not_searched() -> None:
+    session = SessionStateMachine(FULL, ["b"], RepairMode.PREVIEW)
+    step = run_unequal_pass(session, make_diff_result({}, {1: 1, 50: 1}, complete_to=9))
     assert isinstance(step, Finish)
     assert not step.complete
-    assert repair.rows_differing == 1
+    assert session.rows_differing == 1
 
 
-def test_rows_written_just_before_are_waited_for_and_then_move() -> None:
-    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
-    step = unequal(repair, located({}, {1: 50, 2: 99}), now=100.0)
-    assert isinstance(step, Stream), "version 99 may be half a second old"
-    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
-    move = unequal(repair, located({}, {1: 50, 2: 99}), now=100.0)
-    assert isinstance(move, Stream)
-    assert move.plan.tokens.tolist() == [1]
-    repair.record_streamed(all_delivered=True)
-    assert unequal(repair, located({}, {2: 99}), now=100.0) == Wait(5)
-    move = unequal(repair, located({}, {2: 99}), now=105.0)
-    assert isinstance(move, Stream)
-    assert move.plan.tokens.tolist() == [2]
+def test_recent_rows_are_streamed_after_a_wait() -> None:
+    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    step = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
+    assert isinstance(step, Stream), "version 99 is older than the in-flight window of 0.5 s"
+    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
+    stream = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
+    assert isinstance(stream, Stream)
+    assert stream.plan.tokens.tolist() == [1]
+    session.record_streamed(all_delivered=True)
+    assert run_unequal_pass(session, make_diff_result({}, {2: 99}), now=100.0) == Wait(5)
+    stream = run_unequal_pass(session, make_diff_result({}, {2: 99}), now=105.0)
+    assert isinstance(stream, Stream)
+    assert stream.plan.tokens.tolist() == [2]
 
 
-def test_rows_written_after_the_beginning_are_left_to_their_writes() -> None:
-    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
-    step = unequal(repair, located({}, {1: 101}), now=100.0)
+def test_rows_written_after_the_session_started_are_not_streamed() -> None:
+    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    step = run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0)
     assert isinstance(step, Finish)
     assert step.complete
-    assert repair.pairs_equal == 1, "a write under way is no difference"
+    assert session.pairs_equal == 1, "an in-flight write must not count as a difference"
     assert step.is_settled(100)
     assert not step.is_settled(102)
 
 
-def test_old_rows_that_differ_at_the_end_make_it_incomplete() -> None:
-    repair = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=1, version_at=int))
-    assert isinstance(unequal(repair, located({}, {1: 1}), now=100.0), Stream)
-    repair.record_streamed(all_delivered=True)
-    step = unequal(repair, located({}, {2: 1}), now=100.0)
+def test_remaining_old_differences_make_the_session_incomplete() -> None:
+    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=1, version_at=int))
+    assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 1}), now=100.0), Stream)
+    session.record_streamed(all_delivered=True)
+    step = run_unequal_pass(session, make_diff_result({}, {2: 1}), now=100.0)
     assert isinstance(step, Finish)
     assert not step.complete
     assert not step.is_settled(50)
 
 
-def test_content_that_hides_behind_other_rows_is_looked_for_before_the_end() -> None:
-    repair = SessionStateMachine(FULL, ["b"], limits=SECONDS)
-    repair.next_step(100.0)
-    repair.record_comparison("b", equal=False)
-    assert repair.next_step(100.0) == Locate(("b",), with_digests=False)
-    repair.record_diff("b", located({}, {1: 101}))
-    assert repair.next_step(100.0) == Locate(("b",), with_digests=True)
+def test_session_searches_with_digests_before_finishing() -> None:
+    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    session.next_step(100.0)
+    session.record_comparison("b", equal=False)
+    assert session.next_step(100.0) == Locate(("b",), with_digests=False)
+    session.record_diff("b", make_diff_result({}, {1: 101}))
+    assert session.next_step(100.0) == Locate(("b",), with_digests=True)
 
 
-def test_pull_ends_when_this_node_lacks_nothing() -> None:
-    repair = SessionStateMachine(FULL, ["b"], RepairMode.PULL)
-    move = unequal(repair, located({1: 1}, {2: 1}))
-    assert isinstance(move, Stream)
-    assert [(one.source, one.target) for one in move.plan.transfers] == [(1, 0)]
-    repair.record_streamed(all_delivered=True)
-    step = unequal(repair, located({1: 1, 2: 1}, {2: 1}))
+def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
+    session = SessionStateMachine(FULL, ["b"], RepairMode.PULL)
+    stream = run_unequal_pass(session, make_diff_result({1: 1}, {2: 1}))
+    assert isinstance(stream, Stream)
+    assert [(transfer.source, transfer.target) for transfer in stream.plan.transfers] == [(1, 0)]
+    session.record_streamed(all_delivered=True)
+    step = run_unequal_pass(session, make_diff_result({1: 1, 2: 1}, {2: 1}))
     assert isinstance(step, Finish)
     assert step.complete
 
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
-def test_every_range_ends_whatever_the_peers_say(rng: random.Random, peers: int, mode: RepairMode) -> None:
-    repair = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, SECONDS)
+def test_session_terminates_for_any_peer_replies(rng: random.Random, peers: int, mode: RepairMode) -> None:
+    session = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, LIMITS_IN_SECONDS)
     now = 100.0
     for _ in range(100):
         now += rng.random()
-        step = repair.next_step(now)
+        step = session.next_step(now)
         match step:
             case Compare(endpoints):
                 for endpoint in endpoints:
                     if rng.random() < 0.05:
-                        repair.mark_failed(endpoint, "lost")
-                    repair.record_comparison(endpoint, equal=rng.random() < 0.3)
+                        session.mark_failed(endpoint, "lost")
+                    session.record_comparison(endpoint, equal=rng.random() < 0.3)
             case Locate(endpoints, with_digests):
                 for endpoint in endpoints:
-                    here, there = ({rng.randrange(9): rng.randrange(1, 110) for _ in range(3)} for _ in range(2))
-                    found = difference(columns(here), columns(there))
-                    repair.record_diff(
-                        endpoint, DiffResult(found, with_digests=with_digests, has_inconsistent_hashes=not len(found))
+                    local, remote = ({rng.randrange(9): rng.randrange(1, 110) for _ in range(3)} for _ in range(2))
+                    diff = difference(to_digests(local), to_digests(remote))
+                    session.record_diff(
+                        endpoint, DiffResult(diff, with_digests=with_digests, has_inconsistent_hashes=not len(diff))
                     )
             case Stream(plan, _):
                 assert plan.copies
-                repair.record_streamed(all_delivered=rng.random() < 0.8)
+                session.record_streamed(all_delivered=rng.random() < 0.8)
             case Finish():
                 return
-    pytest.fail("it goes on and on")
+    pytest.fail("the session did not finish within 100 steps")

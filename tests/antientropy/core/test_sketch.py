@@ -1,4 +1,4 @@
-"""Sketches of (token, version): linear, decodable, the same however they are built, and never wrong in silence."""
+"""Tests that sketches of (token, version) pairs are linear, decodable, deterministic and never silently wrong."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from antientropy.core.sketch import (
 from antientropy.core.tokens import TokenRange, bucket_of
 
 
-def rows_of(count: int, seed: int = 1, *, first: int = 0, last: int = 2**64 - 1) -> RowDigests:
+def make_rows(count: int, seed: int = 1, *, first: int = 0, last: int = 2**64 - 1) -> RowDigests:
     rng = np.random.default_rng(seed)
     tokens = np.sort(rng.integers(first, last, count, dtype=np.uint64, endpoint=True))
     return RowDigests(tokens, rng.integers(0, 2**60, count, dtype=np.uint64), np.zeros((count, 2), np.uint64))
 
 
-def equal(one: Symbols, other: Symbols) -> bool:
+def are_equal(one: Symbols, other: Symbols) -> bool:
     return bool(
         (one.tokens == other.tokens).all()
         and (one.versions == other.versions).all()
@@ -40,7 +40,7 @@ def indices(*numbers: int) -> Indices:
     return np.array(numbers, np.int64)
 
 
-def found(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
+def get_decoded_items(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
     items = decoder.items
     return set(
         zip(items.sketches.tolist(), items.tokens.tolist(), items.versions.tolist(), items.signs.tolist(), strict=True)
@@ -48,52 +48,52 @@ def found(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
 
 
 def test_symbol_i_holds_an_item_with_probability_1_over_1_plus_half_i() -> None:
-    rows = rows_of(100_000)
+    rows = make_rows(100_000)
     counts = compute_symbols(
         rows.tokens, rows.versions, groups=np.zeros(100_000, np.int64), firsts=indices(0), lasts=indices(40), epoch=0
     ).checksums.astype(np.uint16)
     shares = 2 / (np.arange(40) + 2)
     expected = 100_000 * shares
-    # Six standard deviations of a binomial; the count is known modulo 2**16.
-    off = (counts.astype(np.float64) - expected + 2**15) % 2**16 - 2**15
-    assert (np.abs(off) <= 6 * np.sqrt(expected * (1 - shares)) + 1e-9).all()
+    # Allow six standard deviations of the binomial distribution. The count is only known modulo 2**16.
+    deviation = (counts.astype(np.float64) - expected + 2**15) % 2**16 - 2**15
+    assert (np.abs(deviation) <= 6 * np.sqrt(expected * (1 - shares)) + 1e-9).all()
 
 
 @pytest.mark.parametrize("items", [0, 1, 48, 49, 300])
-def test_few_items_walk_through_the_symbols_as_many_do(items: int) -> None:
+def test_walk_all_matches_walk(items: int) -> None:
     seeds = np.random.default_rng(items).integers(0, 2**64, items, np.uint64) | np.uint64(1)
-    together = sorted(
-        (at, index) for some, indices in walk(seeds, 5_000) for at, index in zip(some, indices, strict=True)
+    expected = sorted(
+        (item, index) for batch, indices in walk(seeds, 5_000) for item, index in zip(batch, indices, strict=True)
     )
-    assert sorted(zip(*walk_all(seeds, 5_000), strict=True)) == together
+    assert sorted(zip(*walk_all(seeds, 5_000), strict=True)) == expected
 
 
-def test_a_bank_is_the_same_however_it_came_about() -> None:
-    rows = rows_of(3_000)
-    whole = SketchBank.build(rows, 7)
-    folded = SketchBank(7)
+def test_bank_is_independent_of_how_it_was_built() -> None:
+    rows = make_rows(3_000)
+    reference = SketchBank.build(rows, 7)
+    incremental = SketchBank(7)
     order = np.random.default_rng(3).permutation(3_000)
     for start in range(0, 3_000, 700):
-        some = order[start : start + 700]
-        folded.apply_changes(rows.tokens[some], rows.versions[some], np.ones(len(some), np.int8))
-    assert folded.equals(whole)
-    extra = rows_of(500, seed=9)
-    both = folded.copy()
-    both.apply_changes(extra.tokens, extra.versions, np.ones(500, np.int8))
-    assert not both.equals(whole)
-    both.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
-    assert both.equals(whole)
-    assert folded.equals(whole)
-    assert not SketchBank.build(rows, 8).equals(whole)
-    assert SketchBank.from_bytes(whole.to_bytes(), 7).equals(whole)
-    assert whole.nbytes == len(whole.to_bytes())
+        batch = order[start : start + 700]
+        incremental.apply_changes(rows.tokens[batch], rows.versions[batch], np.ones(len(batch), np.int8))
+    assert incremental.equals(reference)
+    extra = make_rows(500, seed=9)
+    extended = incremental.copy()
+    extended.apply_changes(extra.tokens, extra.versions, np.ones(500, np.int8))
+    assert not extended.equals(reference)
+    extended.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
+    assert extended.equals(reference)
+    assert incremental.equals(reference)
+    assert not SketchBank.build(rows, 8).equals(reference)
+    assert SketchBank.from_bytes(reference.to_bytes(), 7).equals(reference)
+    assert reference.nbytes == len(reference.to_bytes())
     with pytest.raises(ValueError, match="invalid sketch bank"):
-        SketchBank.from_bytes(whole.to_bytes()[1:], 7)
+        SketchBank.from_bytes(reference.to_bytes()[1:], 7)
 
 
 @pytest.mark.parametrize("bits", range(9))
-def test_the_sketch_of_a_node_is_that_of_its_rows(bits: int) -> None:
-    rows = rows_of(2_000)
+def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
+    rows = make_rows(2_000)
     bank = SketchBank.build(rows, 1)
     nodes = np.unique(np.random.default_rng(bits).integers(0, 1 << bits, 5))
     groups = (bucket_of(rows.tokens) >> (8 - bits)).astype(np.int64)
@@ -108,13 +108,13 @@ def test_the_sketch_of_a_node_is_that_of_its_rows(bits: int) -> None:
         lasts=lasts,
         epoch=1,
     )
-    kept = bank.symbols(bits, nodes, firsts, lasts)
-    assert equal(kept, direct)
-    data = kept.encode(bits)
-    assert len(data) == len(kept) * symbol_bytes(bits)
-    assert Symbols.decode(data, len(kept), bits).encode(bits) == data
+    precomputed = bank.symbols(bits, nodes, firsts, lasts)
+    assert are_equal(precomputed, direct)
+    data = precomputed.encode(bits)
+    assert len(data) == len(precomputed) * symbol_bytes(bits)
+    assert Symbols.decode(data, len(precomputed), bits).encode(bits) == data
     with pytest.raises(ValueError, match="expected"):
-        Symbols.decode(data, len(kept) + 1, bits)
+        Symbols.decode(data, len(precomputed) + 1, bits)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_the_sketch_of_a_node_is_that_of_its_rows(bits: int) -> None:
     [(9, [0], [0], [1]), (-1, [0], [0], [1]), (3, [8], [0], [1]), (0, [-1], [0], [1]),
      (0, [0], [0], [PRECOMPUTED_SYMBOLS + 1]), (0, [0], [2], [1]), (0, [0], [-1], [1])],
 )  # fmt: skip
-def test_symbols_that_are_not_kept_are_refused(
+def test_symbols_outside_the_bank_are_rejected(
     bits: int, nodes: list[int], firsts: list[int], lasts: list[int]
 ) -> None:
     with pytest.raises(ValueError, match=r"invalid (nodes|symbol range)"):
@@ -131,36 +131,38 @@ def test_symbols_that_are_not_kept_are_refused(
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
 @settings(max_examples=40, deadline=None)
-def test_a_bank_restricted_to_a_range_is_that_of_its_rows(one: int, other: int) -> None:
+def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
-    rows = rows_of(1_000)
+    rows = make_rows(1_000)
     edges = SketchBank.edges(token_range)
     assert len(edges) <= 2
 
-    def within(part: TokenRange) -> RowDigests:
+    def select_rows(part: TokenRange) -> RowDigests:
         return rows.take((rows.tokens >= np.uint64(part.first)) & (rows.tokens <= np.uint64(part.last)))
 
     bank = SketchBank.build(rows, 1)
     before = bank.copy()
-    restricted = bank.restrict_to(token_range, RowDigests.concatenate([within(part) for part in edges]))
-    assert restricted.equals(SketchBank.build(within(token_range), 1))
+    restricted = bank.restrict_to(token_range, RowDigests.concatenate([select_rows(part) for part in edges]))
+    assert restricted.equals(SketchBank.build(select_rows(token_range), 1))
     assert bank.equals(before)
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60), st.integers(0, 60), st.integers(0, 8))
 @settings(max_examples=60, deadline=None)
-def test_any_difference_is_decoded_by_symbols_that_come_in_pieces(seed: int, mine: int, theirs: int, bits: int) -> None:
+def test_any_difference_is_decoded_from_incremental_symbols(
+    seed: int, local_count: int, remote_count: int, bits: int
+) -> None:
     rng = np.random.default_rng(seed)
-    common, own, remote = rows_of(300, seed), rows_of(mine, seed + 1), rows_of(theirs, seed + 2)
+    common, local, remote = make_rows(300, seed), make_rows(local_count, seed + 1), make_rows(remote_count, seed + 2)
     count = 1 << bits
     nodes = np.arange(count)
 
-    def side(rows: RowDigests, first: int, last: int) -> Symbols:
-        every = RowDigests.concatenate([common, rows])
+    def encode_side(rows: RowDigests, first: int, last: int) -> Symbols:
+        all_rows = RowDigests.concatenate([common, rows])
         return compute_symbols(
-            every.tokens,
-            every.versions,
-            groups=(bucket_of(every.tokens) >> (8 - bits)).astype(np.int64),
+            all_rows.tokens,
+            all_rows.versions,
+            groups=(bucket_of(all_rows.tokens) >> (8 - bits)).astype(np.int64),
             firsts=np.full(count, first),
             lasts=np.full(count, last),
             epoch=seed % 3,
@@ -171,24 +173,24 @@ def test_any_difference_is_decoded_by_symbols_that_come_in_pieces(seed: int, min
     while not decoder.is_decoded.all():
         last = first + int(rng.integers(1, 20))
         assert last < 2_000
-        there = side(remote, first, last).encode(bits)
-        difference = side(own, first, last).minus(Symbols.decode(there, count * (last - first), bits))
-        left = np.flatnonzero(~decoder.is_decoded)
-        cells = (left[:, None] * (last - first) + np.arange(last - first)).ravel()
-        decoder.add(left, np.full(len(left), last - first), difference.take(cells))
+        remote_bytes = encode_side(remote, first, last).encode(bits)
+        difference = encode_side(local, first, last).minus(Symbols.decode(remote_bytes, count * (last - first), bits))
+        pending = np.flatnonzero(~decoder.is_decoded)
+        cells = (pending[:, None] * (last - first) + np.arange(last - first)).ravel()
+        decoder.add(pending, np.full(len(pending), last - first), difference.take(cells))
         first = last
     expected = {
         (token >> (64 - bits), token, version, sign)
-        for rows, sign in ((own, 1), (remote, -1))
+        for rows, sign in ((local, 1), (remote, -1))
         for token, version in zip(rows.tokens.tolist(), rows.versions.tolist(), strict=True)
     }
-    assert found(decoder) == expected
+    assert get_decoded_items(decoder) == expected
     assert not decoder.has_failed.any()
 
 
-def test_estimates_are_near_whatever_the_number() -> None:
+def test_estimate_is_close_for_any_difference_size() -> None:
     for count in (300, 3_000, 30_000):
-        rows = rows_of(count)
+        rows = make_rows(count)
         signs = np.where(np.arange(count) % 3 == 0, 1, -1)
         symbols = compute_symbols(
             rows.tokens, rows.versions, groups=np.zeros(count, np.int64), firsts=indices(0), lasts=indices(100),
@@ -200,11 +202,16 @@ def test_estimates_are_near_whatever_the_number() -> None:
         assert 0.4 * count < decoder.estimates()[0] < 2.0 * count
 
 
-def test_a_row_that_is_there_twice_does_not_vanish() -> None:
-    rows = rows_of(1)
-    twice = RowDigests.concatenate([rows, rows])
+def test_duplicate_row_does_not_cancel_out() -> None:
+    rows = make_rows(1)
+    duplicates = RowDigests.concatenate([rows, rows])
     symbols = compute_symbols(
-        twice.tokens, twice.versions, groups=np.zeros(2, np.int64), firsts=indices(0), lasts=indices(50), epoch=1
+        duplicates.tokens,
+        duplicates.versions,
+        groups=np.zeros(2, np.int64),
+        firsts=indices(0),
+        lasts=indices(50),
+        epoch=1,
     )
     decoder = SketchDecoder(0, indices(0), 1)
     decoder.add(indices(0), indices(50), symbols)
@@ -212,23 +219,23 @@ def test_a_row_that_is_there_twice_does_not_vanish() -> None:
     assert len(decoder.items) == 0
 
 
-def random_symbols(count: int, seed: int) -> Symbols:
+def make_random_symbols(count: int, seed: int) -> Symbols:
     rng = np.random.default_rng(seed)
     columns = rng.integers(0, 2**64, (3, count), dtype=np.uint64)
     return Symbols(columns[0], columns[1], columns[2])
 
 
-def test_noise_is_never_done_and_costs_bounded_work() -> None:
+def test_random_symbols_never_decode_and_take_bounded_work() -> None:
     decoder = SketchDecoder(4, np.arange(16), 1)
     for _ in range(5):
-        decoder.add(np.arange(16), np.full(16, 200), random_symbols(3_200, 1))
+        decoder.add(np.arange(16), np.full(16, 200), make_random_symbols(3_200, 1))
     assert not decoder.is_decoded.any()
     assert len(decoder.items) <= 16 * 1_000
 
 
-def test_more_items_than_symbols_fail_the_sketch() -> None:
-    """A peer that puts a different item of its own into every symbol, again and again."""
-    rows = rows_of(50)
+def test_decoder_never_yields_more_items_than_symbols() -> None:
+    """A malicious peer repeatedly puts a different item into every symbol."""
+    rows = make_rows(50)
     single = [
         compute_symbols(
             rows.tokens[i : i + 1], rows.versions[i : i + 1], groups=indices(0), firsts=indices(0), lasts=indices(1),
@@ -250,8 +257,8 @@ def test_more_items_than_symbols_fail_the_sketch() -> None:
     assert len(decoder.items) <= decoder.lengths[0]
 
 
-def test_an_item_of_another_node_is_no_item() -> None:
-    rows = rows_of(1, first=0, last=2**56)
+def test_item_from_another_tree_node_is_ignored() -> None:
+    rows = make_rows(1, first=0, last=2**56)
     symbols = compute_symbols(
         rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(4), epoch=1
     )
@@ -262,9 +269,9 @@ def test_an_item_of_another_node_is_no_item() -> None:
         assert not len(decoder.items)
 
 
-def test_an_item_that_is_on_both_sides_at_once_fails_the_sketch() -> None:
-    """Symbols that lay bare an item, and later its opposite, add up to nothing, but prove nothing."""
-    rows = rows_of(1)
+def test_item_on_both_sides_does_not_decode() -> None:
+    """Symbols that reveal an item and then its negation sum to zero, but must not count as decoded."""
+    rows = make_rows(1)
     one = compute_symbols(rows.tokens, rows.versions, groups=indices(0), firsts=indices(0), lasts=indices(1), epoch=1)
     decoder = SketchDecoder(0, indices(0, 0), 1)
     decoder.add(indices(0), indices(2), Symbols(
@@ -274,6 +281,6 @@ def test_an_item_that_is_on_both_sides_at_once_fails_the_sketch() -> None:
     assert not decoder.is_decoded[0]
 
 
-def test_a_wrong_number_of_symbols_is_refused() -> None:
+def test_wrong_number_of_symbols_is_rejected() -> None:
     with pytest.raises(ValueError, match="expected"):
         SketchDecoder(0, indices(0), 1).add(indices(0), indices(2), Symbols.zero(3))

@@ -1,10 +1,12 @@
-"""No deleted row ever returns and no live row is lost: over histories of a small model, and planted bugs are found.
+"""Model-based tests that no deleted row is resurrected and no live row is lost.
 
-Method: :mod:`deletes_model` runs random histories of writes, deletes, late deliveries, sessions that stop anywhere,
-partial repairs, purges that are cut off, crashes, restored backups, wiped disks and changes of the replica set. After
-every step no disk may show a row that it has seen deleted; in the end everything is delivered and repaired, and each
-key must hold what was written to it last. Random histories find planted bugs; rarer ones have a history of their own,
-which is harmless with the true rules.
+:mod:`deletes_model` runs random histories of writes, deletes, late deliveries, interrupted sessions, partial repairs,
+interrupted purges, crashes, restored backups, wiped disks and changes to the replica set. After every step, no disk may
+contain a row that was deleted on it. At the end, all writes are delivered and the replicas are repaired, and each key
+must have its latest write.
+
+Planted bugs show that the model can detect violations. Random histories find the common ones. Each rare one has a
+handwritten history, which passes under the correct rules.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
-from deletes_model import DeletedRowReturnedError, Held, LiveRowLostError, Model, Replica, Rules
+from deletes_model import DeletedRowReturnedError, LiveRowLostError, Model, Replica, RowState, Rules
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -31,64 +33,64 @@ def test_no_deleted_row_returns_and_no_live_row_is_lost(choices: list[int], dela
 
 @settings(deadline=None, max_examples=60)
 @given(choices=st.lists(CHOICE, max_size=120))
-def test_nor_with_purges_by_time(choices: list[int]) -> None:
+def test_no_deleted_row_returns_and_no_live_row_is_lost_with_time_based_purging(choices: list[int]) -> None:
     Model(Rules(), mode=PurgeMode.TIME).run(choices)
 
 
-def random_histories(rules: Rules, *, seeds: range, mode: PurgeMode = PurgeMode.REPAIR) -> Counter[str]:
-    """Run some with two and three replicas, one and three keys; return what happened in them."""
-    happened: Counter[str] = Counter()
+def run_random_histories(rules: Rules, *, seeds: range, mode: PurgeMode = PurgeMode.REPAIR) -> Counter[str]:
+    """Run one history per seed, with two or three replicas and one or three keys, and return the event counts."""
+    event_counts: Counter[str] = Counter()
     for seed in seeds:
         random = Random(seed)
         model = Model(
             rules, mode=mode, delay=seed % 3, names="ABC" if seed % 4 else "AB", keys="a" if seed % 2 else "abc"
         )
         model.run(random.randrange(2**32) for _ in range(150))
-        happened += model.counts
-    return happened
+        event_counts += model.counts
+    return event_counts
 
 
 @pytest.mark.parametrize("mode", [PurgeMode.REPAIR, PurgeMode.TIME])
-def test_random_histories_hold_and_are_worth_their_name(mode: PurgeMode) -> None:
-    happened = random_histories(Rules(), seeds=range(80), mode=mode)
-    for what in ("complete", "purged before the end", "refused late", "refused unclean", "restored"):
-        assert happened[what] > 10, happened
+def test_random_histories_are_safe_and_cover_the_important_events(mode: PurgeMode) -> None:
+    event_counts = run_random_histories(Rules(), seeds=range(80), mode=mode)
+    for event in ("complete", "purged before the end", "late write rejected", "stale replica rejected", "restored"):
+        assert event_counts[event] > 10, event_counts
 
 
 class OnlyUnknownKeysAreFenced(Rules):
-    """A late tombstone over a stored row is taken, and purged at once."""
+    """A planted bug: a late tombstone for a stored row is accepted, and then purged immediately."""
 
-    def accepts(self, replica: Replica, key: str, row: Held) -> bool:
+    def accepts(self, replica: Replica, key: str, row: RowState) -> bool:
         return key in replica.rows or super().accepts(replica, key, row)
 
 
 class NothingIsFenced(Rules):
-    """Late writes are taken although their tombstone may be gone."""
+    """A planted bug: late writes are accepted even though their tombstone may have been purged."""
 
-    def accepts(self, replica: Replica, key: str, row: Held) -> bool:
+    def accepts(self, replica: Replica, key: str, row: RowState) -> bool:
         return True
 
 
-class AnybodyTakesPart(Rules):
-    """Replicas that missed repairs, from backups for instance, are not refused."""
+class StaleReplicasAreAccepted(Rules):
+    """A planted bug: replicas that missed repairs, such as restored backups, are not rejected."""
 
-    refuses_unclean = False
+    rejects_stale_replicas = False
 
 
-class PushesOfOldSessions(Rules):
-    """A push is applied whenever it arrives."""
+class LatePushesAreApplied(Rules):
+    """A planted bug: a push is applied even if its session has ended."""
 
     pushes_need_their_session = False
 
 
 @pytest.mark.parametrize(
-    ("bug", "near"),
-    [(OnlyUnknownKeysAreFenced, 74), (NothingIsFenced, 74), (AnybodyTakesPart, 268), (PushesOfOldSessions, 8)],
+    ("bug", "first_seed"),
+    [(OnlyUnknownKeysAreFenced, 74), (NothingIsFenced, 74), (StaleReplicasAreAccepted, 268), (LatePushesAreApplied, 8)],
 )
-def test_random_histories_find_planted_bugs(bug: type[Rules], near: int) -> None:
-    """``near``: the first seed that did when this was written; others do, too, if the model has changed."""
+def test_random_histories_find_planted_bugs(bug: type[Rules], first_seed: int) -> None:
+    """`first_seed` exposed the bug when this test was written. Later seeds are tried in case the model has changed."""
     with pytest.raises((DeletedRowReturnedError, LiveRowLostError)):
-        random_histories(bug(), seeds=range(near, near + 1_500))
+        run_random_histories(bug(), seeds=range(first_seed, first_seed + 1_500))
 
 
 def advance(model: Model, steps: int) -> None:
@@ -97,41 +99,41 @@ def advance(model: Model, steps: int) -> None:
 
 
 def repair(model: Model, coordinator: str) -> None:
-    """A session with all that follows it, but without the purge itself."""
-    model.begin(coordinator, restricted=False)
+    """Run a session through confirmation and purge permission, but do not purge."""
+    model.start_session(coordinator, restricted=False)
     while model.session is not None:
         model.advance()
-    while model.finished:
+    while model.finished_sessions:
         model.follow_up(0)
 
 
-def late_delete_between_snapshot_and_fence(model: Model) -> None:
+def delete_between_snapshot_and_fence(model: Model) -> None:
     model.write("a", False, ("A", "B"))
     model.now += 1
     model.deleted[model.now] = True
-    model.begin("A", restricted=False)
+    model.start_session("A", restricted=False)
     advance(model, 1)
-    model.take("A", "a", (model.now, True))
+    model.receive_write("A", "a", (model.now, True))
     while model.session is not None:
         model.advance()
-    while model.finished:
+    while model.finished_sessions:
         model.follow_up(0)
     model.purge_one("A")
     repair(model, "B")
     model.check()
 
 
-def coordinator_takes_rows_after_others_equalled_it(model: Model) -> None:
+def update_coordinator_after_peer_matched(model: Model) -> None:
     model.write("a", False, ("A", "B", "C"))
     model.write("a", True, ("C",))
-    model.late.clear()
-    model.begin("B", restricted=False)
-    advance(model, 8)  # three fences, three snapshots, the plan, and the deletion goes to B
+    model.delayed_writes.clear()
+    model.start_session("B", restricted=False)
+    advance(model, 8)  # three fences, three snapshots, the plan, and the push of the tombstone to B
     assert model.replicas["B"].rows["a"][1]
-    model.abandon()  # before it goes to A
+    model.abandon()  # before the push to A
     for _ in range(2):
-        # All say what they have recorded, then the coordinator stops.
-        model.begin("C", restricted=False)
+        # All replicas report their repaired watermarks, and then the coordinator abandons the session.
+        model.start_session("C", restricted=False)
         advance(model, 7)
         model.abandon()
     assert not model.replicas["A"].rows["a"][1]
@@ -141,7 +143,7 @@ def coordinator_takes_rows_after_others_equalled_it(model: Model) -> None:
     model.check()
 
 
-def purge_forgotten_by_a_crash(model: Model) -> None:
+def crash_during_purge(model: Model) -> None:
     model.write("a", False, ("A", "B"))
     model.back_up("B")
     model.write("a", True, ("A", "B"))
@@ -156,29 +158,33 @@ def purge_forgotten_by_a_crash(model: Model) -> None:
     model.check()
 
 
-class FencedAfterTheSnapshot(Rules):
+class SnapshotPrecedesFence(Rules):
+    """A planted bug: the write fence is raised after the snapshot is opened."""
+
     fence_before_snapshot = False
 
 
-class EqualIsEnough(Rules):
-    """Who equals the coordinator counts as repaired, although the coordinator itself may lack rows of a third."""
+class EqualPeersCountAsRepaired(Rules):
+    """A planted bug: a replica that equals the coordinator counts as repaired, although both may lack rows."""
 
     confirms_all_at_once = False
 
 
-class PurgedBeforeTheRecord(Rules):
+class PurgePrecedesWatermark(Rules):
+    """A planted bug: tombstones are purged before the purge watermark is recorded."""
+
     records_before_purge = False
 
 
 @pytest.mark.parametrize(
     ("bug", "history", "names"),
     [
-        (FencedAfterTheSnapshot, late_delete_between_snapshot_and_fence, "AB"),
-        (EqualIsEnough, coordinator_takes_rows_after_others_equalled_it, "ABC"),
-        (PurgedBeforeTheRecord, purge_forgotten_by_a_crash, "AB"),
+        (SnapshotPrecedesFence, delete_between_snapshot_and_fence, "AB"),
+        (EqualPeersCountAsRepaired, update_coordinator_after_peer_matched, "ABC"),
+        (PurgePrecedesWatermark, crash_during_purge, "AB"),
     ],
 )
-def test_rare_bugs_are_found_by_their_history(bug: type[Rules], history: Callable[[Model], None], names: str) -> None:
+def test_handwritten_histories_find_rare_bugs(bug: type[Rules], history: Callable[[Model], None], names: str) -> None:
     model = Model(Rules(), names=names, keys="a")
     history(model)
     model.heal()

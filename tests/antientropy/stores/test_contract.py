@@ -1,4 +1,4 @@
-"""All stores of the library keep one contract, the one that users run against their own."""
+"""Runs the public store contract tests against every built-in row store."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class TestMemory(StoreContract):
 
     def corrupt_row(self, store: RowStore, key: bytes) -> None:
         assert isinstance(store, MemoryRowStore)
-        stored = store._rows[key]
-        store._rows[key] = replace(stored, row=replace(stored.row, value=b"rot"))
+        record = store._rows[key]
+        store._rows[key] = replace(record, row=replace(record.row, value=b"rot"))
 
 
 class TestLmdb(StoreContract):
@@ -30,8 +30,8 @@ class TestLmdb(StoreContract):
         assert isinstance(store, LmdbRowStore)
         with (
             store._environment.begin(write=True, db=store._databases.rows) as transaction,
-            transaction.cursor() as all_,
+            transaction.cursor() as cursor,
         ):
-            for place, stored in list(all_):
-                if bytes(place[8:]) == key:
-                    transaction.put(place, bytes(stored[:-1]) + b"!")
+            for lmdb_key, record in list(cursor):
+                if bytes(lmdb_key[8:]) == key:
+                    transaction.put(lmdb_key, bytes(record[:-1]) + b"!")

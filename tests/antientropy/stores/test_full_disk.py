@@ -1,4 +1,4 @@
-"""A disk that is full at any write of a repair, of rows, marks and purges: nothing is held, and the next one heals."""
+"""Tests that a full disk at any write of a repair leaks no resources, and that the next repair succeeds."""
 
 from __future__ import annotations
 
@@ -23,71 +23,71 @@ CONFIG = RepairConfig(
 
 
 class FullStore(MemoryRowStore):
-    """Has no room for some of its writes."""
+    """A store that fails selected writes with `StoreFullError`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.writes = 0
-        self.full = range(0)
-        """Which of them fail, counted from 1."""
-        self.refused: list[str] = []
+        self.failing_writes = range(0)
+        """The numbers of the writes that fail, counting from 1."""
+        self.rejected_writes: list[str] = []
 
-    def _write(self, what: str) -> None:
+    def _count_write(self, operation: str) -> None:
         self.writes += 1
-        if self.writes in self.full:
-            self.refused.append(what)
+        if self.writes in self.failing_writes:
+            self.rejected_writes.append(operation)
             raise StoreFullError("no space left")
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        self._write("rows")
+        self._count_write("rows")
         return super().apply(rows, from_repair=from_repair)
 
     def write_metadata(self, name: str, value: bytes) -> None:
-        self._write(f"mark {name}")
+        self._count_write(f"metadata {name}")
         super().write_metadata(name, value)
 
-    def purge(self, floors: NDArray[np.uint64], rows_max: int) -> int:
-        self._write("purge")
-        return super().purge(floors, rows_max)
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        self._count_write("purge")
+        return super().purge(purge_watermarks, rows_max)
 
 
-async def refused_writes(node: int, first: int, count: int) -> list[str]:
-    """Repair with a disk of a node that is full from its ``first`` write on, then with room; what had no room."""
+async def repair_with_full_disk(node: int, first: int, count: int) -> list[str]:
+    """Fail `count` writes on `node` from write `first` of a repair, repair again, and return the rejected writes."""
     stores = [FullStore() for _ in range(3)]
     for store in stores:
         store.apply(make_rows(300, version=10))
     diverge([*stores], first, 100, keys=300)
     for number, store in enumerate(stores):
         store.apply([Row(b"only %d" % number, 20, b"x"), Row(b"dead %d" % number, 12, b"", deleted=True)])
-    async with memory_cluster(*stores, config=CONFIG) as made:
-        # The repair after a complete one has the peers record that.
-        assert (await run_repair(made[0]))[-1].state is RepairState.COMPLETED
-        made.clock.offset_seconds += 5
-        now = int(made.clock() - EPOCH_SECONDS) * 1_000
+    async with memory_cluster(*stores, config=CONFIG) as replicas:
+        # Peers record a completed repair during the next one, so run one first.
+        assert (await run_repair(replicas[0]))[-1].state is RepairState.COMPLETED
+        replicas.clock.offset_seconds += 5
+        now = int(replicas.clock() - EPOCH_SECONDS) * 1_000
         for number, store in enumerate(stores):
             store.apply([Row(b"late %d" % number, now, b"x")])
-        made.clock.offset_seconds += 5
-        begun = stores[node].writes + 1
-        stores[node].full = range(begun + first, begun + first + count)
+        replicas.clock.offset_seconds += 5
+        next_write = stores[node].writes + 1
+        stores[node].failing_writes = range(next_write + first, next_write + first + count)
         updates: list[RepairUpdate] = []
         try:
             async with asyncio.timeout(20):
-                await collect_updates(made[0].service.repair("kv"), updates)
+                await collect_updates(replicas[0].service.repair("kv"), updates)
         except StoreError as error:
-            assert "no space left" in str(error)  # noqa: PT017 - only where the coordinator's own disk is full
-        stores[node].full = range(0)
-        made.clock.offset_seconds += 5
-        assert (await run_repair(made[0]))[-1].state is RepairState.COMPLETED
-        live = [{key: row for key, row in one.rows().items() if not row.deleted} for one in made.nodes]
+            assert "no space left" in str(error)  # noqa: PT017 - raised only if the coordinator's disk is full
+        stores[node].failing_writes = range(0)
+        replicas.clock.offset_seconds += 5
+        assert (await run_repair(replicas[0]))[-1].state is RepairState.COMPLETED
+        live = [{key: row for key, row in member.rows().items() if not row.deleted} for member in replicas.nodes]
         assert live[0] == live[1] == live[2]
         assert len(live[0]) > 200
-        await wait_until(lambda: made.count_resources() == 0)
-    return stores[node].refused
+        await wait_until(lambda: replicas.count_resources() == 0)
+    return stores[node].rejected_writes
 
 
 @pytest.mark.parametrize("count", [1, 1_000])
 @pytest.mark.parametrize("node", [0, 1])
-async def test_a_disk_that_is_full_at_any_write_leaves_nothing_wrong(node: int, count: int) -> None:
-    refused = [what for first in range(8) for what in await refused_writes(node, first, count)]
-    # Purges, too, most of the time: they run by themselves.
-    assert {"rows", "mark fence", "mark repaired"} <= set(refused)
+async def test_repair_recovers_from_a_full_disk_at_any_write(node: int, count: int) -> None:
+    rejected_writes = [operation for first in range(8) for operation in await repair_with_full_disk(node, first, count)]
+    # Purges are usually rejected too, but they run in the background, so that is not guaranteed.
+    assert {"rows", "metadata fence", "metadata repaired"} <= set(rejected_writes)

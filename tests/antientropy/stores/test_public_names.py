@@ -9,7 +9,7 @@ import antientropy
 from antientropy.stores import memory
 
 
-def test_the_memory_store_uses_only_exported_names() -> None:
+def test_memory_store_uses_only_exported_names() -> None:
     nodes = list(ast.walk(ast.parse(inspect.getsource(memory))))
     imported = {
         alias.asname or alias.name.partition(".")[0]

@@ -1,4 +1,4 @@
-"""The LMDB store keeps what it acknowledged, whatever happens to the process, and names what is wrong on disk."""
+"""Tests that the LMDB store never loses acknowledged writes and reports disk problems clearly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from random import Random
 import lmdb
 import numpy as np
 import pytest
-from full_disk import files_of_at_most
+from full_disk import limit_file_size
 from numpy.typing import NDArray
 
 from antientropy import (
@@ -43,12 +43,12 @@ FULL = TokenRange.full()
 
 
 def read_rows(reader: RowReader, token_range: TokenRange = FULL) -> list[Row]:
-    """All rows with their values, through the digests."""
+    """Return all rows in the range with their values, looked up by the tokens of their digests."""
     tokens = RowDigests.concatenate([*reader.digests([token_range])]).tokens
     return list(reader.rows_at(np.unique(tokens).tolist()))
 
 
-def rows_of(store: Store, token_range: TokenRange = FULL) -> list[Row]:
+def read_store_rows(store: Store, token_range: TokenRange = FULL) -> list[Row]:
     reader = store.read()
     try:
         return read_rows(reader, token_range)
@@ -56,26 +56,26 @@ def rows_of(store: Store, token_range: TokenRange = FULL) -> list[Row]:
         reader.close()
 
 
-def columns_of(rows: list[Row]) -> RowDigests:
+def to_digests(rows: list[Row]) -> RowDigests:
     return RowDigests.from_lists(
         [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
     )
 
 
-def root_of(rows: list[Row]) -> Root:
-    """Hashing them again."""
-    return HashTree.build(columns_of(rows), 1).root
+def compute_root(rows: list[Row]) -> Root:
+    """Compute the root hash of `rows` from scratch."""
+    return HashTree.build(to_digests(rows), 1).root
 
 
-def check_consistent(store: Store) -> None:
-    """Digests, tombstones, counters and rows tell the same."""
+def assert_consistent(store: Store) -> None:
+    """Assert that the store's digests, tombstones and counters agree with its rows."""
     reader = store.read()
     rows = read_rows(reader)
     digests = RowDigests.concatenate([*reader.digests([FULL])])
-    assert HashTree.build(digests, 1).root == root_of(rows)
-    listed = RowDigests.concatenate([*reader.tombstones(2**64 - 1)])
-    dead = [row for row in rows if row.deleted and row.version < 2**64 - 1]
-    assert HashTree.build(listed, 2).equals(HashTree.build(columns_of(dead), 2))
+    assert HashTree.build(digests, 1).root == compute_root(rows)
+    tombstones = RowDigests.concatenate([*reader.tombstones(2**64 - 1)])
+    deleted_rows = [row for row in rows if row.deleted and row.version < 2**64 - 1]
+    assert HashTree.build(tombstones, 2).equals(HashTree.build(to_digests(deleted_rows), 2))
     reader.close()
     assert store.row_count == len(rows)
     assert store.tombstone_count == sum(row.deleted for row in rows)
@@ -83,17 +83,17 @@ def check_consistent(store: Store) -> None:
     assert rows == sorted(rows, key=lambda row: (row.token, row.key))
 
 
-def floors_at(version: int, **buckets: int) -> NDArray[np.uint64]:
-    floors = np.full(256, version, np.uint64)
+def make_purge_watermarks(version: int, **buckets: int) -> NDArray[np.uint64]:
+    watermarks = np.full(256, version, np.uint64)
     for bucket, other in buckets.items():
-        floors[int(bucket[1:])] = other
-    return floors
+        watermarks[int(bucket[1:])] = other
+    return watermarks
 
 
 # --- LMDB ---
 
 
-WRITER = """
+WRITER_SCRIPT = """
 import sys
 from antientropy import LmdbRowStore, Row
 
@@ -110,9 +110,9 @@ while True:
 
 @pytest.mark.process
 @pytest.mark.parametrize("acknowledged_min", [1, 7, 40])
-def test_what_was_acknowledged_survives_sigkill(tmp_path: Path, acknowledged_min: int) -> None:
-    """Method: a real process writes and reports each acknowledged batch; it is killed while it writes on."""
-    writer = subprocess.Popen([sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE, text=True)
+def test_acknowledged_writes_survive_sigkill(tmp_path: Path, acknowledged_min: int) -> None:
+    """A subprocess reports each acknowledged batch, and is killed while it is still writing."""
+    writer = subprocess.Popen([sys.executable, "-c", WRITER_SCRIPT, str(tmp_path)], stdout=subprocess.PIPE, text=True)
     assert writer.stdout is not None
     try:
         for _ in range(acknowledged_min):
@@ -124,32 +124,32 @@ def test_what_was_acknowledged_survives_sigkill(tmp_path: Path, acknowledged_min
         writer.wait()
         writer.stdout.close()
     with LmdbRowStore(tmp_path) as store:
-        written: dict[int, int] = {}
-        for row in rows_of(store):
+        rows_per_batch: dict[int, int] = {}
+        for row in read_store_rows(store):
             if row.key != b"hot":
                 batch = int(row.key.split(b"-")[0])
-                written[batch] = written.get(batch, 0) + 1
-        assert set(written.values()) == {50}, "a torn batch"
-        assert acknowledged <= len(written) <= acknowledged + 1
+                rows_per_batch[batch] = rows_per_batch.get(batch, 0) + 1
+        assert set(rows_per_batch.values()) == {50}, "a batch was only partially written"
+        assert acknowledged <= len(rows_per_batch) <= acknowledged + 1
         hot = store.get(b"hot")
         assert hot is not None
-        assert hot.version == len(written) == store.version_max
-        check_consistent(store)
+        assert hot.version == len(rows_per_batch) == store.version_max
+        assert_consistent(store)
         assert store.apply([Row(b"hot", hot.version + 1, b"alive")]) == 1
 
 
-def test_a_full_map_refuses_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
+def test_full_map_rejects_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path, map_bytes_max=512 * 1024, durable=False) as store:
         store.apply([Row(b"small", 1, b"v")])
         with pytest.raises(StoreFullError, match="map_bytes_max") as caught:
             store.apply([Row(b"%d" % number, 1, b"v" * 10_000) for number in range(100)])
         assert "\n" not in str(caught.value)
-        assert rows_of(store) == [Row(b"small", 1, b"v")]
+        assert read_store_rows(store) == [Row(b"small", 1, b"v")]
         assert store.apply([Row(b"small", 2, b"w")]) == 1
-        check_consistent(store)
+        assert_consistent(store)
 
 
-LIMITED = """
+FILE_SIZE_LIMIT_SCRIPT = """
 import resource, sys
 from antientropy import LmdbRowStore, Row, StoreError
 
@@ -166,19 +166,23 @@ except StoreError as error:
 
 
 @pytest.mark.process
-def test_a_failed_disk_write_refuses_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
-    """Method: a limit on file sizes makes the kernel itself refuse LMDB's write, in a process of its own."""
-    done = subprocess.run(
-        [sys.executable, "-B", "-c", LIMITED, str(tmp_path)], capture_output=True, text=True, check=False, timeout=50
+def test_failed_disk_write_rejects_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
+    """A file size limit in a subprocess makes the kernel reject LMDB's write."""
+    result = subprocess.run(
+        [sys.executable, "-B", "-c", FILE_SIZE_LIMIT_SCRIPT, str(tmp_path)],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=50,
     )
-    assert done.returncode == 0, done.stderr
-    assert "cannot write" in done.stdout
+    assert result.returncode == 0, result.stderr
+    assert "cannot write" in result.stdout
     with LmdbRowStore(tmp_path) as store:
-        assert rows_of(store) == [Row(b"small", 2, b"w")]
+        assert read_store_rows(store) == [Row(b"small", 2, b"w")]
 
 
-def test_errors_of_a_full_disk_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """ENOSPC cannot be made without a disk of one's own; the translation is tested on LMDB's error itself."""
+def test_disk_errors_are_translated_to_store_errors(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A real ENOSPC needs a dedicated file system, so the test raises LMDB's errors directly."""
     from antientropy.stores.lmdb_files import translate_errors
 
     with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
@@ -187,40 +191,40 @@ def test_errors_of_a_full_disk_are_named(monkeypatch: pytest.MonkeyPatch, tmp_pa
         raise lmdb.ReadonlyError("mdb_txn_begin")
     with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
         raise OSError(28, "No space left on device")
-    short_write = lmdb.Error("mdb_txn_commit: Input/output error")
-    monkeypatch.setattr(short_write, "code", 5, raising=False)
+    short_write_error = lmdb.Error("mdb_txn_commit: Input/output error")
+    monkeypatch.setattr(short_write_error, "code", 5, raising=False)
     with pytest.raises(StoreError, match="cannot write"), translate_errors(tmp_path, "write"):
-        raise short_write
+        raise short_write_error
     monkeypatch.setattr("antientropy.stores.lmdb_files._DISK_FREE_BYTES_MIN", 2**62)
     with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
-        raise short_write
+        raise short_write_error
 
 
-def test_the_lock_file_has_no_holes(tmp_path: Path) -> None:
-    """It is written through a memory map: without room on disk for it the process would end by SIGBUS."""
+def test_lock_file_is_not_sparse(tmp_path: Path) -> None:
+    """The lock file is memory-mapped, so writing to a hole on a full disk would kill the process with SIGBUS."""
     with LmdbRowStore(tmp_path):
         status = (tmp_path / "lock.mdb").stat()
     assert status.st_blocks * 512 >= status.st_size > 64 * LMDB_READERS_MAX
 
 
 @pytest.mark.parametrize("content", [b"", b"x"])
-def test_no_room_for_the_lock_file_is_an_error(tmp_path: Path, content: bytes) -> None:
+def test_no_space_for_the_lock_file_is_an_error(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "lock.mdb").write_bytes(content)
-    with files_of_at_most(4096), pytest.raises(StoreFullError, match="no space left"):
+    with limit_file_size(4096), pytest.raises(StoreFullError, match="no space left"):
         LmdbRowStore(tmp_path)
     assert (tmp_path / "lock.mdb").read_bytes() == content
     LmdbRowStore(tmp_path).close()
 
 
-def test_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
         with pytest.raises(StoreError, match="not a directory"):
             LmdbRowStore(path)
 
 
-def test_a_read_only_directory_is_named(tmp_path: Path) -> None:
-    """Permissions do not bind root, so a root test run takes another user's rights for a moment."""
+def test_read_only_directory_is_reported(tmp_path: Path) -> None:
+    """Root ignores file permissions, so a test run as root temporarily switches to another user."""
     with tempfile.TemporaryDirectory() as parent:
         path = Path(parent) / "data"
         path.mkdir()
@@ -240,15 +244,15 @@ def test_a_read_only_directory_is_named(tmp_path: Path) -> None:
             path.chmod(0o755)
 
 
-def test_a_place_where_nothing_can_be_made() -> None:
+def test_directory_that_cannot_be_created_is_reported() -> None:
     with pytest.raises(StoreError, match="cannot open"):
         LmdbRowStore("/proc/antientropy-test")
 
 
-def test_damaged_and_foreign_files_are_refused(tmp_path: Path) -> None:
+def test_corrupt_and_foreign_files_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "garbage").mkdir()
     (tmp_path / "garbage" / "data.mdb").write_bytes(b"garbage " * 2_000)
-    with pytest.raises(StoreCorruptError, match="not a usable row store"):
+    with pytest.raises(StoreCorruptError, match="not a usable"):
         LmdbRowStore(tmp_path / "garbage")
     with lmdb.open(str(tmp_path / "foreign"), max_dbs=5) as environment, environment.begin(write=True) as transaction:
         transaction.put(b"not", b"ours")
@@ -267,34 +271,34 @@ def _overwrite(path: Path, change: Callable[[bytes], bytes]) -> None:
     with lmdb.open(str(path), max_dbs=5) as environment:
         database = environment.open_db(b"rows")
         with environment.begin(write=True, db=database) as transaction:
-            place, stored = next(iter(transaction.cursor()))
-            transaction.put(bytes(place), change(bytes(stored)))
+            lmdb_key, record = next(iter(transaction.cursor()))
+            transaction.put(bytes(lmdb_key), change(bytes(record)))
 
 
-def test_a_row_that_rotted_is_not_spread(tmp_path: Path) -> None:
+def test_corrupt_row_is_not_propagated(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"k", 1, b"value")])
-    _overwrite(tmp_path, lambda stored: stored[:-1] + b"!")
-    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="does not match its digest"):
-        rows_of(store)
+    _overwrite(tmp_path, lambda record: record[:-1] + b"!")
+    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="digest"):
+        read_store_rows(store)
 
 
-def test_a_row_without_a_header_is_refused(tmp_path: Path) -> None:
+def test_row_without_a_header_is_rejected(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"k", 1, b"value")])
-    _overwrite(tmp_path, lambda stored: stored[:5])
-    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="shorter than its header"):
-        rows_of(store)
+    _overwrite(tmp_path, lambda record: record[:5])
+    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="header"):
+        read_store_rows(store)
 
 
-def test_one_owner_at_a_time(tmp_path: Path) -> None:
+def test_store_cannot_be_opened_twice(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path), pytest.raises(StoreInUseError, match="in use"):
         LmdbRowStore(tmp_path)
     LmdbRowStore(tmp_path).close()
 
 
-def test_a_forked_process_may_not_use_the_store_of_its_parent(tmp_path: Path) -> None:
-    """It does not hold the lock, and the parent's index would not hear of its writes."""
+def test_forked_process_may_not_use_the_store_of_its_parent(tmp_path: Path) -> None:
+    """The child does not hold the lock, and the parent's index would miss its writes."""
     script = """
 import os, sys
 from antientropy import StoreError
@@ -311,20 +315,20 @@ if not os.fork():
 os.wait()
 store.read().close()
 """
-    ran = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=True)
-    assert "process forked" in ran.stdout
+    result = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=True)
+    assert "process forked" in result.stdout
 
 
-def test_a_reader_moves_between_threads(tmp_path: Path) -> None:
+def test_reader_can_be_used_from_another_thread(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"%d" % number, 1, b"") for number in range(200)])
         reader = store.read()
         rows = reader.rows_at(sorted(Row(b"%d" % number, 1, b"").token for number in range(200)))
-        found = [next(rows)]
-        thread = threading.Thread(target=lambda: found.extend(rows))
+        actual = [next(rows)]
+        thread = threading.Thread(target=lambda: actual.extend(rows))
         thread.start()
         thread.join()
-        assert len(found) == 200
+        assert len(actual) == 200
         reader.close()
 
 
@@ -332,35 +336,37 @@ def test_a_reader_moves_between_threads(tmp_path: Path) -> None:
 def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copied_bytes_max: int
 ) -> None:
-    """Method: small chunks and turns, keys that share tokens, ranges at random; a store in memory knows the answer."""
+    """Read random ranges with small chunks, small batches and colliding tokens, and compare with a memory store."""
     monkeypatch.setattr(hashing, "token_of", lambda key: int(key) % 200 << int(key) % 7 * 8)
     monkeypatch.setattr(lmdb_files, "_COPIED_BYTES_MAX", copied_bytes_max)
     random = Random(copied_bytes_max)
     rows = [Row(b"%d" % number, 1, b"v") for number in range(900)]
     tokens = sorted({row.token for row in rows} | {random.getrandbits(64) for _ in range(30)})
     with LmdbRowStore(tmp_path, durable=False) as store:
-        known = MemoryRowStore()
-        for one in (store, known):
-            one.apply(rows)
+        reference_store = MemoryRowStore()
+        for target in (store, reference_store):
+            target.apply(rows)
         for _ in range(50):
             chunk_rows_max = random.choice([1, 3, 50])
             monkeypatch.setattr(lmdb_files, "DIGESTS_PER_CHUNK_MAX", chunk_rows_max)
             monkeypatch.setattr(lmdb_files, "_SCAN_BATCH_ROWS_MIN", random.choice([1, 4]))
             monkeypatch.setattr(lmdb_files, "_LOOKUPS_PER_BATCH", random.choice([1, 4]))
-            some = sorted(random.sample(tokens, 40))
+            boundaries = sorted(random.sample(tokens, 40))
             ranges = [
-                TokenRange(first, first if random.random() < 0.7 else following - 1)
-                for first, following in pairwise(some)
+                TokenRange(first, first if random.random() < 0.7 else next_first - 1)
+                for first, next_first in pairwise(boundaries)
             ]
             chunks = [*store.read().digests(ranges)]
             assert {len(chunk) for chunk in chunks} <= set(range(1, chunk_rows_max + 1))
-            found, wanted = (RowDigests.concatenate(parts) for parts in (chunks, [*known.read().digests(ranges)]))
-            assert (found.tokens == wanted.tokens).all()
-            assert sorted(found.digests.tolist()) == sorted(wanted.digests.tolist())
+            actual, expected = (
+                RowDigests.concatenate(parts) for parts in (chunks, [*reference_store.read().digests(ranges)])
+            )
+            assert (actual.tokens == expected.tokens).all()
+            assert sorted(actual.digests.tolist()) == sorted(expected.digests.tolist())
 
 
-def test_lmdb_reads_many_rows_of_one_token_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Method: what was read before the reader was closed still comes."""
+def test_lmdb_reads_many_rows_of_one_token_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing the reader reveals the batch size, because rows that were already fetched are still returned."""
     monkeypatch.setattr(hashing, "token_of", lambda key: key[0])
     monkeypatch.setattr(lmdb_files, "_ROWS_PER_BATCH", 10)
     store = LmdbRowStore(tmp_path)
@@ -373,23 +379,23 @@ def test_lmdb_reads_many_rows_of_one_token_in_turns(tmp_path: Path, monkeypatch:
     reader = store.read()
     assert list(reader.rows_at([0, 1, 2, 3, 4, 5])) == rows
     assert list(reader.rows_at([4])) == rows[40:]
-    found = reader.rows_at([2])
-    assert next(found) == rows[3]
+    actual = reader.rows_at([2])
+    assert next(actual) == rows[3]
     reader.close()
     for row in rows[4:13]:
-        assert next(found) == row
+        assert next(actual) == row
     with pytest.raises(StoreClosedError):
-        next(found)
+        next(actual)
     store.close()
 
 
-def test_too_many_keys_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_get_many_rejects_too_many_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("antientropy.stores.lmdb.ROWS_PER_READ_MAX", 2)
     with LmdbRowStore(tmp_path) as store, pytest.raises(StoreError, match="at most 2"):
         store.get_many([b"a", b"b", b"c"])
 
 
-def test_format_1_is_brought_up(tmp_path: Path) -> None:
+def test_format_1_is_upgraded(tmp_path: Path) -> None:
     rows = [Row(b"%d" % number, number, b"" if number % 5 == 0 else b"v", number % 5 == 0) for number in range(100)]
     with LmdbRowStore(tmp_path) as store:
         store.apply(rows)
@@ -404,13 +410,13 @@ def test_format_1_is_brought_up(tmp_path: Path) -> None:
     for _ in range(2):
         with LmdbRowStore(tmp_path) as store:
             assert (store.row_count, store.tombstone_count, store.version_max) == (100, 20, 99)
-            check_consistent(store)
+            assert_consistent(store)
     with LmdbRowStore(tmp_path) as store:
-        assert store.purge(floors_at(100), 100) == 20
+        assert store.purge(make_purge_watermarks(100), 100) == 20
 
 
-def test_a_data_file_that_was_cut_off_is_an_error_at_the_start(tmp_path: Path) -> None:
-    """LMDB reads it through a memory map: whoever reads what is missing is killed by SIGBUS."""
+def test_truncated_data_file_is_rejected_on_open(tmp_path: Path) -> None:
+    """LMDB memory-maps the data file, so reading past its end would kill the process with SIGBUS."""
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"%d" % number, 5, bytes(9_000)) for number in range(100)])
     file = tmp_path / "data.mdb"

@@ -1,4 +1,4 @@
-"""Rows of a repair beside the application's writes in one store: all arrive, and no write waits long or fails."""
+"""Tests that repair writes and application writes share a store without losing rows or starving each other."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from antientropy import LmdbRowStore, Replica, Row, StoreClosedError, StoreFullError, TokenRange
-from antientropy.stores import write_lock as turns
+from antientropy.stores import write_lock
 from antientropy.stores.write_lock import FairWriteLock
 
 ROWS = [Row(b"repaired%d" % number, 1, b"v" * 20) for number in range(2_000)]
@@ -24,10 +24,10 @@ def store(tmp_path: Path) -> Iterator[LmdbRowStore]:
 
 
 @pytest.fixture
-def sizes(store: LmdbRowStore, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Changes of each transaction, in virtual time: a row takes 0.1 ms."""
-    sizes: list[int] = []
-    store.subscribe(lambda changes: sizes.append(len(changes)))
+def transaction_sizes(store: LmdbRowStore, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record the number of changes in each transaction, using a fake clock on which each row takes 0.1 ms."""
+    transaction_sizes: list[int] = []
+    store.subscribe(lambda changes: transaction_sizes.append(len(changes)))
     now = [0.0]
 
     class Clock:
@@ -36,25 +36,25 @@ def sizes(store: LmdbRowStore, monkeypatch: pytest.MonkeyPatch) -> list[int]:
             now[0] += 0.000_1
             return now[0]
 
-    monkeypatch.setattr(turns, "time", Clock)
-    return sizes
+    monkeypatch.setattr(write_lock, "time", Clock)
+    return transaction_sizes
 
 
-def test_rows_are_written_in_short_transactions(store: LmdbRowStore, sizes: list[int]) -> None:
+def test_rows_are_written_in_short_transactions(store: LmdbRowStore, transaction_sizes: list[int]) -> None:
     assert store.apply(ROWS, from_repair=True) == 2_000
-    assert sum(sizes) == 2_000
-    assert max(sizes) <= turns.SLICE_SECONDS / 0.000_1
-    assert len(sizes) < 100
+    assert sum(transaction_sizes) == 2_000
+    assert max(transaction_sizes) <= write_lock.SLICE_SECONDS / 0.000_1
+    assert len(transaction_sizes) < 100
     assert store.apply(ROWS, from_repair=True) == store.apply([], from_repair=True) == 0
 
 
-def test_a_write_waits_for_one_transaction_of_a_repair_and_a_repair_for_one_write() -> None:
-    """Method: both write without an end. A plain lock would go to the same thread again and again."""
-    writes, order, stopping = FairWriteLock(threading.RLock()), [], threading.Event()
+def test_application_and_repair_writes_alternate() -> None:
+    """Both threads write continuously. An unfair lock would keep going to the same thread."""
+    lock, order, stop_event = FairWriteLock(threading.RLock()), [], threading.Event()
 
     def write(name: str) -> None:
-        while not stopping.is_set():
-            with writes.hold():
+        while not stop_event.is_set():
+            with lock.hold():
                 order.append(name)
                 time.sleep(0.001)
 
@@ -64,13 +64,13 @@ def test_a_write_waits_for_one_transaction_of_a_repair_and_a_repair_for_one_writ
         deadline = time.monotonic() + 20
         while len(order) < 200 and time.monotonic() < deadline:
             time.sleep(0.001)
-        stopping.set()
+        stop_event.set()
     assert len(order) >= 200
-    # Threads begin at different times, and the machine may stop one of them for a moment.
+    # The bound is loose because the threads start at different times and either may be descheduled.
     assert min(order.count("application"), order.count("repair")) > 50
 
 
-def test_a_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None:
+def test_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path, durable=False, map_bytes_max=1024 * 1024) as store, Replica(store) as replica:
         rows = [Row(b"%04d" % number, 1, b"v" * 1_000) for number in range(2_000)]
         with pytest.raises(StoreFullError, match="map_bytes_max"):
@@ -80,7 +80,7 @@ def test_a_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None
         assert replica.root(TokenRange.full()).count == store.row_count == len(store.scan())
 
 
-def test_closing_ends_a_repair_that_writes(tmp_path: Path) -> None:
+def test_closing_the_store_aborts_a_pending_repair_write(tmp_path: Path) -> None:
     store = LmdbRowStore(tmp_path, durable=False)
     with ThreadPoolExecutor(1) as pool:
         with store._lock:
@@ -90,17 +90,17 @@ def test_closing_ends_a_repair_that_writes(tmp_path: Path) -> None:
             repair.result(20)
 
 
-def test_many_writers_of_both_kinds(store: LmdbRowStore) -> None:
+def test_concurrent_repair_and_application_writes_stay_consistent(store: LmdbRowStore) -> None:
     with Replica(store) as replica, ThreadPoolExecutor(6) as pool:
-        works = [
+        futures = [
             pool.submit(
-                store.apply, [Row(b"%d" % (at % 500), version, b"%d" % version) for at in range(300)], **options
+                store.apply, [Row(b"%d" % (number % 500), version, b"%d" % version) for number in range(300)], **options
             )
             for version in range(1, 13)
             for options in ({"from_repair": True}, {})
         ]
-        for work in works:
-            work.result()
+        for future in futures:
+            future.result()
         assert {row.version for row in store.scan()} == {12}
         assert replica.root(TokenRange.full()).count == store.row_count == 300
         assert replica.verify_bucket(0)

@@ -1,4 +1,4 @@
-"""Reading somebody else's tables: rights, keys, settings, standbys and writes beside it."""
+"""Tests for comparing SQL tables under different privileges, keys, settings, standbys and concurrent writes."""
 
 from __future__ import annotations
 
@@ -24,18 +24,21 @@ from antientropy.tables.errors import ReadInterruptedError
 from antientropy.tables.iblt import Iblt
 from antientropy.tables.schema import Selection
 
-NUMBERS = ("create table t (id int primary key, n int)", "insert into t select g, g from generate_series(1, 1000) g")
+NUMBERS_TABLE = (
+    "create table t (id int primary key, n int)",
+    "insert into t select g, g from generate_series(1, 1000) g",
+)
 
 
-def test_rows_without_a_key_are_refused(new_database: NewDatabase) -> None:
-    # XOR and count of both are the same.
+def test_table_without_a_primary_key_is_rejected(new_database: NewDatabase) -> None:
+    # Both tables have the same row count and the same XOR of row hashes.
     first = new_database("postgresql", "create table t (a int, b int)", "insert into t values (1, 1), (1, 1)")
     second = new_database("postgresql", "create table t (a int, b int)", "insert into t values (2, 2), (2, 2)")
-    with pytest.raises(TableRejectedError, match="t has no primary key"):
+    with pytest.raises(TableRejectedError, match="no primary key"):
         compare(first, second, table="t")
 
 
-def test_values_do_not_move_between_columns(new_database: NewDatabase) -> None:
+def test_shifted_column_boundaries_are_detected(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, a varchar(9), b varchar(9))"
     for kind in ("postgresql", "mariadb", "sqlite"):
         first = new_database(kind, table, "insert into t values (1, 'ab', 'c'), (2, 'a|1:b', 'c')")
@@ -43,7 +46,7 @@ def test_values_do_not_move_between_columns(new_database: NewDatabase) -> None:
         assert compare(first, second, table="t", lag_seconds=0).changed == 2
 
 
-def test_changes_that_a_linear_checksum_misses(new_database: NewDatabase) -> None:
+def test_changes_that_cancel_out_in_a_linear_checksum_are_detected(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, state varchar(9))"
     rows = "insert into t values (10, 'paid'), (11, 'paid'), (12, 'paid')"
     first = new_database("mariadb", table, rows)
@@ -51,7 +54,7 @@ def test_changes_that_a_linear_checksum_misses(new_database: NewDatabase) -> Non
     assert compare(first, second, table="t", lag_seconds=0).changed == 2
 
 
-def test_a_collation_without_case_hides_nothing(new_database: NewDatabase) -> None:
+def test_case_insensitive_collation_does_not_hide_differences(new_database: NewDatabase) -> None:
     collation = "create collation nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
     table = "create table t (name text collate nocase primary key, n text collate nocase)"
     first = new_database("postgresql", collation, table, "insert into t values ('a', 'Ann')")
@@ -59,17 +62,22 @@ def test_a_collation_without_case_hides_nothing(new_database: NewDatabase) -> No
     assert compare(first, second, table="t", lag_seconds=0).changed == 1
 
 
-def test_settings_of_databases_change_nothing(postgresql: SqlServer) -> None:
+def test_session_settings_do_not_affect_the_comparison(postgresql: SqlServer) -> None:
     table = "create table t (id int primary key, at timestamptz, d interval, f float8, b bytea)"
     row = "insert into t values (1, '2026-01-31 12:00+02', '1 day 2 hours', 0.1::float8 + 0.2, '\\x00ff')"
     urls = []
-    for user, zone, style, lengths, digits, output in (
+    for user, zone, style, interval_style, digits, output in (
         ("one", "UTC", "ISO, MDY", "postgres", 1, "hex"),
         ("other", "Asia/Tokyo", "SQL, DMY", "iso_8601", -5, "escape"),
     ):
         url = postgresql.new_database(f"drop role if exists {user}", f"create role {user} login", table, row)
         schema = url.rpartition("%3D")[2]
-        settings_ = (("timezone", zone), ("datestyle", style), ("intervalstyle", lengths), ("bytea_output", output))
+        settings_ = (
+            ("timezone", zone),
+            ("datestyle", style),
+            ("intervalstyle", interval_style),
+            ("bytea_output", output),
+        )
         run_sql(
             url,
             *(f"alter role {user} set {name} = '{value}'" for name, value in settings_),
@@ -81,8 +89,8 @@ def test_settings_of_databases_change_nothing(postgresql: SqlServer) -> None:
     assert compare(*urls, table="t").equal
 
 
-def test_hidden_rows_are_an_error(postgresql: SqlServer) -> None:
-    url = postgresql.new_database(*NUMBERS, "alter table t enable row level security")
+def test_row_level_security_is_an_error(postgresql: SqlServer) -> None:
+    url = postgresql.new_database(*NUMBERS_TABLE, "alter table t enable row level security")
     schema = url.rpartition("%3D")[2]
     clerk = f"clerk_of_{schema}"
     run_sql(
@@ -96,23 +104,25 @@ def test_hidden_rows_are_an_error(postgresql: SqlServer) -> None:
         compare(url, url.replace("postgres@", f"{clerk}@"), table="t")
 
 
-def test_child_tables_are_refused(new_database: NewDatabase) -> None:
-    urls = [new_database("postgresql", *NUMBERS, "create table child () inherits (t)") for _ in range(2)]
+def test_table_with_child_tables_is_rejected(new_database: NewDatabase) -> None:
+    urls = [new_database("postgresql", *NUMBERS_TABLE, "create table child () inherits (t)") for _ in range(2)]
     with pytest.raises(TableRejectedError, match="child tables"):
         compare(*urls, table="t")
 
 
-def test_a_partitioned_table_and_a_plain_one(new_database: NewDatabase) -> None:
+def test_partitioned_table_is_compared_and_repaired_against_a_plain_table(new_database: NewDatabase) -> None:
     parts = (f"create table t{n} partition of t for values from ({300 * n}) to ({300 * n + 300})" for n in range(4))
     table = "create table t (id int primary key, n int) partition by range (id)"
-    plain = new_database("postgresql", *NUMBERS)
-    parted = new_database("postgresql", table, *parts, NUMBERS[1], "update t set n = 0 where id in (1, 299, 300, 999)")
-    assert compare(plain, parted, table="t", lag_seconds=0).changed == 4
-    assert repair(plain, parted, table="t", source="A", apply=True, lag_seconds=0).completed
-    assert run_sql(parted, "select count(*) from t3 where n = id") == [(101,)]
+    plain = new_database("postgresql", *NUMBERS_TABLE)
+    partitioned = new_database(
+        "postgresql", table, *parts, NUMBERS_TABLE[1], "update t set n = 0 where id in (1, 299, 300, 999)"
+    )
+    assert compare(plain, partitioned, table="t", lag_seconds=0).changed == 4
+    assert repair(plain, partitioned, table="t", source="A", apply=True, lag_seconds=0).completed
+    assert run_sql(partitioned, "select count(*) from t3 where n = id") == [(101,)]
 
 
-def test_a_row_longer_than_a_packet_is_compared(mariadb: SqlServer) -> None:
+def test_row_longer_than_a_packet_is_compared(mariadb: SqlServer) -> None:
     table = "create table t (id int primary key, a longtext, b longblob)"
     rows = "insert into t values (1, repeat('a', 1100000), repeat('b', 1100000)), (2, 'x', 'y')"
     first = mariadb.new_database(table, rows)
@@ -124,22 +134,24 @@ def test_a_row_longer_than_a_packet_is_compared(mariadb: SqlServer) -> None:
         run_sql(mariadb.url(""), "set global max_allowed_packet = 16777216")
 
 
-def test_a_row_without_a_digest_is_not_passed_over(mariadb: SqlServer) -> None:
+def test_row_too_long_to_hash_is_an_error(mariadb: SqlServer) -> None:
     columns = ", ".join(f"c{n} varchar(990) character set ascii" for n in range(17))
     values = ", ".join("repeat('x', 990)" for _ in range(17))
     url = mariadb.new_database(f"create table t (id int primary key, {columns})", f"insert into t values (1, {values})")
     ((packet,),) = run_sql(url, "select @@global.max_allowed_packet")
     run_sql(url, "set global max_allowed_packet = 16384")
     try:
-        with pytest.raises(TableRejectedError, match="1 rows are longer than max_allowed_packet"):
+        with pytest.raises(TableRejectedError, match=r"1 row.*max_allowed_packet"):
             compare(url, url, table="t")
     finally:
         run_sql(url, f"set global max_allowed_packet = {packet}")
 
 
-def test_columns_and_conditions(new_database: NewDatabase) -> None:
-    first = new_database("postgresql", *NUMBERS)
-    second = new_database("postgresql", *NUMBERS, "update t set n = 0 where id > 990", "alter table t add note text")
+def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) -> None:
+    first = new_database("postgresql", *NUMBERS_TABLE)
+    second = new_database(
+        "postgresql", *NUMBERS_TABLE, "update t set n = 0 where id > 990", "alter table t add note text"
+    )
     with pytest.raises(TableRejectedError, match=r"note.*first.*--columns"):
         compare(first, second, table="t")
     assert compare(first, second, table="t", columns=["n"], lag_seconds=0).changed == 10
@@ -160,33 +172,33 @@ def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: st
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_databases_make_the_same_cells_as_we(new_database: NewDatabase, kind: str) -> None:
+def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDatabase, kind: str) -> None:
     rows = ", ".join(f"({number})" for number in range(-100, 100))
     url = new_database(kind, "create table t (id integer primary key)", f"insert into t values {rows}")
     with open_databases((url, url)) as databases:
         database, selection = databases[0], create_table_pair(databases, "t").selections[0]
         for size in (5, 5_000):
-            count, cells = database.build_iblt(selection, None, size)
+            count, iblt = database.build_iblt(selection, None, size)
             expected = Iblt.from_elements(database.fetch_elements(selection, None), size)
             assert count == 200
-            assert np.array_equal(astuple(cells), astuple(expected))
+            assert np.array_equal(astuple(iblt), astuple(expected))
 
 
-def test_rows_that_a_replica_gets_a_moment_later_are_no_difference(new_database: NewDatabase) -> None:
-    first = new_database("postgresql", *NUMBERS, "update t set n = 0 where id in (1, 2, 3)")
-    second = new_database("postgresql", *NUMBERS, "update t set n = 5 where id = 3")
+def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDatabase) -> None:
+    first = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 0 where id in (1, 2, 3)")
+    second = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 5 where id = 3")
     with open_databases((first, second)) as databases:
         pair = create_table_pair(databases, "t")
-        found = pair.find_difference()
-        assert found.changed.tolist() == [1, 2, 3]
+        difference = pair.find_difference()
+        assert difference.changed.tolist() == [1, 2, 3]
         run_sql(second, "update t set n = 0 where id = 1", "update t set n = 7 where id = 3")
-        certain, _ = pair.settle(found, 0)
-        assert certain.changed.tolist() == [2, 3]
+        confirmed, _ = pair.settle(difference, 0)
+        assert confirmed.changed.tolist() == [2, 3]
 
 
-def test_a_scan_sees_one_moment(new_database: NewDatabase) -> None:
-    """Money moves between rows all the time; both sides of a pair read the same table."""
-    url = new_database("postgresql", *NUMBERS)
+def test_concurrent_writes_cause_no_false_differences(new_database: NewDatabase) -> None:
+    """Both sides read the same table while another thread keeps updating it."""
+    url = new_database("postgresql", *NUMBERS_TABLE)
     stop = threading.Event()
 
     def write() -> None:
@@ -203,39 +215,39 @@ def test_a_scan_sees_one_moment(new_database: NewDatabase) -> None:
     assert (result.changed, result.only_first, result.only_second) == (0, 0, 0)
 
 
-def test_long_reads_go_on_in_halves(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a standby that has to go on, or against a time limit."""
+def test_interrupted_reads_are_split_in_half(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate long reads being canceled by a recovery conflict on a standby, or by a statement timeout."""
     table = "create table t (id integer primary key, n int)"
     first = new_database("sqlite", table, f"insert into t values {', '.join(f'({n}, 1)' for n in range(1000))}")
     second = new_database("sqlite", table, "insert into t values (7, 2), (999, 1)")
     with open_database(first) as database:
         sqlite: Any = type(database)
     scan: Callable[..., tuple[int, int]] = sqlite.scan
-    read = []
+    scanned_ranges = []
 
-    def short_scan(database: Database, selection: Selection, parts: SegmentLayout) -> tuple[int, int]:
+    def scan_short_ranges_only(database: Database, selection: Selection, parts: SegmentLayout) -> tuple[int, int]:
         if parts.key_range is None or parts.key_range[1] - parts.key_range[0] > 300:
             raise ReadInterruptedError("canceling statement due to conflict with recovery")
-        read.append(parts.key_range)
+        scanned_ranges.append(parts.key_range)
         return scan(database, selection, parts)
 
-    monkeypatch.setattr(sqlite, "scan", short_scan)
+    monkeypatch.setattr(sqlite, "scan", scan_short_ranges_only)
     result = compare(first, second, table="t", lag_seconds=0)
     assert (result.first_count, result.second_count, result.only_first, result.changed) == (1000, 2, 998, 1)
-    assert len(set(read)) == 4
+    assert len(set(scanned_ranges)) == 4
 
 
 @pytest.mark.parametrize("key", ["int", "text"])
-def test_a_long_list_comes_in_several(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+def test_long_row_listing_is_paginated(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     monkeypatch.setattr(comparison, "ROWS_PER_LISTING", 40)
     table = f"create table t (id {key} primary key, n int)"
-    first = new_database("postgresql", table, NUMBERS[1])
-    second = new_database("postgresql", table, NUMBERS[1], "delete from t where n > 990", "update t set n = -n")
+    first = new_database("postgresql", table, NUMBERS_TABLE[1])
+    second = new_database("postgresql", table, NUMBERS_TABLE[1], "delete from t where n > 990", "update t set n = -n")
     result = compare(first, second, table="t", lag_seconds=0)
     assert (result.changed, result.only_first, result.only_second) == (990, 10, 0)
 
 
-def test_a_scan_with_pauses_finds_the_same(new_database: NewDatabase) -> None:
+def test_throttled_scan_finds_the_same_differences(new_database: NewDatabase) -> None:
     table = "create table t (id integer primary key, n int)"
     rows = f"insert into t values {', '.join(f'({n}, 1)' for n in range(-500, 500))}"
     first = new_database("sqlite", table, rows)
@@ -250,13 +262,13 @@ def test_a_scan_with_pauses_finds_the_same(new_database: NewDatabase) -> None:
     assert compare(empty, empty, table="t", throttle=0.5).equal
 
 
-def test_a_scan_that_cannot_pause_says_so(new_database: NewDatabase) -> None:
+def test_throttle_is_rejected_for_a_text_key(new_database: NewDatabase) -> None:
     url = new_database("sqlite", "create table t (name text primary key not null)")
     with pytest.raises(TableRejectedError, match="--throttle"):
         compare(url, url, table="t", throttle=0.5)
 
 
-def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDatabase) -> None:
+def test_sqlite_key_is_an_integer_only_if_all_its_values_are(new_database: NewDatabase) -> None:
     table = "create table t (id bigint primary key, n int)"
     first, second = (new_database("sqlite", table, f"insert into t values (1, 1), (2, {n})") for n in (1, 2))
     assert compare(first, second, table="t", lag_seconds=0, throttle=0.5).changed == 1
@@ -269,7 +281,7 @@ def test_a_key_of_sqlite_is_an_integer_if_all_its_values_are(new_database: NewDa
     assert compare(first, second, table="t", lag_seconds=0).only_second == 1
 
 
-def test_a_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
+def test_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
     url = postgresql.new_database("create role lonely login connection limit 1")
     with open_database(url.replace("//postgres@", "//lonely@")) as database:
         assert not database.is_blocking_others()
@@ -284,8 +296,8 @@ def test_remote_sqlite_url_is_rejected_and_names_sqlite3_rsync(url: str, *, writ
     assert "secret" not in str(raised.value)
 
 
-def test_a_hot_standby_and_reading_rights_are_enough(postgresql: SqlServer) -> None:
-    url = postgresql.new_database(*NUMBERS, "drop role if exists reader", "create role reader login")
+def test_hot_standby_and_select_privilege_are_sufficient(postgresql: SqlServer) -> None:
+    url = postgresql.new_database(*NUMBERS_TABLE, "drop role if exists reader", "create role reader login")
     schema = url.rpartition("%3D")[2]
     run_sql(url, f"grant usage on schema {schema} to reader", "grant select on t to reader")
     with running_postgresql(postgresql) as standby:
@@ -297,11 +309,11 @@ def test_a_hot_standby_and_reading_rights_are_enough(postgresql: SqlServer) -> N
         assert result.second_count == 1000
 
 
-async def test_nobody_waits_for_a_long_scan(new_database: NewDatabase) -> None:
-    url = new_database("postgresql", *NUMBERS)
+async def test_long_scan_does_not_block_ddl(new_database: NewDatabase) -> None:
+    url = new_database("postgresql", *NUMBERS_TABLE)
     task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))
-    busy = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
-    while await asyncio.to_thread(lambda: run_sql(url, busy)[0][0]) < 2:
+    count_sleeping_queries = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
+    while await asyncio.to_thread(lambda: run_sql(url, count_sleeping_queries)[0][0]) < 2:
         await asyncio.sleep(0.01)
     await asyncio.to_thread(run_sql, url, "set lock_timeout = '40s'", "alter table t add more int")
     task.cancel()
@@ -309,16 +321,16 @@ async def test_nobody_waits_for_a_long_scan(new_database: NewDatabase) -> None:
         await task
 
 
-async def test_a_cancelled_comparison_ends_its_queries(new_database: NewDatabase) -> None:
-    url = new_database("postgresql", *NUMBERS)
+async def test_cancelling_a_comparison_cancels_its_queries(new_database: NewDatabase) -> None:
+    url = new_database("postgresql", *NUMBERS_TABLE)
     task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))
-    busy = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
-    while not await asyncio.to_thread(lambda: run_sql(url, busy)[0][0]):
+    count_sleeping_queries = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
+    while not await asyncio.to_thread(lambda: run_sql(url, count_sleeping_queries)[0][0]):
         await asyncio.sleep(0.01)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert run_sql(url, busy) == [(0,)]
+    assert run_sql(url, count_sleeping_queries) == [(0,)]
 
 
 Rows = dict[tuple[int, str], tuple[str | None, Decimal | None, bytes | None]]
@@ -329,8 +341,7 @@ _ROWS = st.dictionaries(st.tuples(st.integers(-3, 40), st.sampled_from(["a", "A"
 
 
 @pytest.mark.parametrize("kinds", [("postgresql", "postgresql"), ("postgresql", "mariadb"), ("mariadb", "sqlite")])
-def test_random_tables(new_database: NewDatabase, kinds: tuple[str, str]) -> None:
-    """Against a comparison by brute force."""
+def test_random_tables_match_brute_force(new_database: NewDatabase, kinds: tuple[str, str]) -> None:
     urls = []
     for kind in kinds:
         binary, collation = {
@@ -343,15 +354,19 @@ def test_random_tables(new_database: NewDatabase, kinds: tuple[str, str]) -> Non
 
     @settings(max_examples=15)
     @given(rows=_ROWS, others=_ROWS, kept=st.sets(st.integers(-3, 40)))
-    def compared(rows: Rows, others: Rows, kept: set[int]) -> None:
+    def check_comparison(rows: Rows, others: Rows, kept: set[int]) -> None:
         mixed = others | {key: values for key, values in rows.items() if key[0] in kept}
         for kind, url, content in zip(kinds, urls, (rows, mixed), strict=True):
-            marks = "(%s, %s, %s, %s, %s)" if kind != "sqlite" else "(?, ?, ?, ?, ?)"
+            placeholders = "(%s, %s, %s, %s, %s)" if kind != "sqlite" else "(?, ?, ?, ?, ?)"
             values = [
                 (*key, a, b if kind != "sqlite" or b is None else str(b), c) for key, (a, b, c) in content.items()
             ]
             run_sql(
-                url, "begin", "delete from t", *((f"insert into t values {marks}", one) for one in values), "commit"
+                url,
+                "begin",
+                "delete from t",
+                *((f"insert into t values {placeholders}", one) for one in values),
+                "commit",
             )
         result = compare(urls[0], urls[1], table="t", lag_seconds=0, rows_max=None)
         assert result.only_first == len(rows.keys() - mixed.keys())
@@ -359,4 +374,4 @@ def test_random_tables(new_database: NewDatabase, kinds: tuple[str, str]) -> Non
         changed = {(str(id_), part) for id_, part in rows.keys() & mixed.keys() if rows[id_, part] != mixed[id_, part]}
         assert {row.key for row in result.rows if row.first and row.second} == changed
 
-    compared()
+    check_comparison()

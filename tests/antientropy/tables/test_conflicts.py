@@ -21,5 +21,5 @@ from antientropy.tables.conflicts import parse_timestamp_micros
         ("1901-01-01", 0),
     ],
 )
-def test_times_in_all_forms(text: str | None, version: int) -> None:
+def test_supported_timestamp_formats_are_parsed(text: str | None, version: int) -> None:
     assert parse_timestamp_micros(text) == version

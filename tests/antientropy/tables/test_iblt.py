@@ -1,4 +1,4 @@
-"""Tables in real databases: what differs is found, whatever the databases."""
+"""Tests that differences are found between every pair of supported databases."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def test_each_difference_is_found(new_database: NewDatabase, first: str, second:
     )
     result = compare(a, new_database(second, ORDERS, fill, *changes), table="orders", lag_seconds=0)
     assert (result.changed, result.only_first, result.only_second) == (2, 1, 1)
-    found = {(row.first or row.second or {})["id"]: row for row in result.rows}
-    assert found["7"].columns == ("name",)
-    assert found["400"].columns == ("price",)
-    assert found["9"].second is None
-    assert found["900"].first is None
+    rows_by_id = {(row.first or row.second or {})["id"]: row for row in result.rows}
+    assert rows_by_id["7"].columns == ("name",)
+    assert rows_by_id["400"].columns == ("price",)
+    assert rows_by_id["9"].second is None
+    assert rows_by_id["900"].first is None

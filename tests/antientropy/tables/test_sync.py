@@ -1,4 +1,4 @@
-"""Tables in real databases are made equal, and nothing else is changed."""
+"""Tests that repair makes tables in real databases equal and changes nothing else."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ from sql_servers import NewDatabase, new_sqlite, run_sql
 
 from antientropy.cli.main import main
 from antientropy.cli.repair import format_summary
-from antientropy.tables import TableRejectedError, TableRepair, compare, repair, repair_async
-from antientropy.tables import sync as repairing
+from antientropy.tables import TableRejectedError, TableRepair, compare, repair, repair_async, sync
 from antientropy.tables.comparison import TablePair
 from antientropy.tables.dialects.mysql import parse_connection_options
 from antientropy.tables.dialects.writer import Writer
@@ -37,8 +36,8 @@ Rows = list[tuple[int, int]]
 KINDS = ("postgresql", "mariadb", "sqlite")
 
 
-def repaired(a: str, b: str, table: str = "t", **options: Any) -> TableRepair:
-    """As the first database has it, unless the options say otherwise."""
+def apply_repair(a: str, b: str, table: str = "t", **options: Any) -> TableRepair:
+    """Apply a repair, with the first database as the source unless the options choose otherwise."""
     if "newest" not in options:
         options.setdefault("source", "A")
     return repair(a, b, table=table, apply=True, lag_seconds=0, **options)
@@ -49,16 +48,16 @@ def is_equal(a: str, b: str, table: str = "t") -> bool:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_sql_that_is_shown_is_the_repair(new_database: NewDatabase, kind: str) -> None:
+def test_previewed_sql_repairs_the_table(new_database: NewDatabase, kind: str) -> None:
     schema = "create table t (id integer primary key, name varchar(20), price decimal(10, 2))"
     backslash = r"\\" if kind == "mariadb" else "\\"
     a = new_database(kind, schema, f"insert into t values (1, 'it''s', 1.50), (2, null, 2), (3, '{backslash}', 3)")
     b = new_database(kind, schema, "insert into t values (1, 'its', 1.50), (2, '', 2), (4, 'four', 4)")
-    before, shown = run_sql(b, "select * from t order by id"), io.StringIO()
-    result = repair(a, b, table="t", source="A", sql=shown, lag_seconds=0)
+    before, output = run_sql(b, "select * from t order by id"), io.StringIO()
+    result = repair(a, b, table="t", source="A", sql=output, lag_seconds=0)
     assert (result.inserted, result.updated, result.deleted, result.remaining) == (1, 2, 1, 4)
     assert run_sql(b, "select * from t order by id") == before
-    run_sql(b, *(statement for statement in shown.getvalue().split(";\n") if statement))
+    run_sql(b, *(statement for statement in output.getvalue().split(";\n") if statement))
     assert is_equal(a, b)
 
 
@@ -75,14 +74,14 @@ def test_rows_that_swap_a_unique_value_keep_their_children(new_database: NewData
         "insert into t values (1, 'x', 'b'), (2, 'y', 'b'), (3, 'z', 'b')",
         "insert into child values (1, 1), (2, 2)",
     )
-    # A column that is not compared survives as well.
-    assert repaired(a, b, columns=["code"]).completed
+    # Columns that are not compared are preserved too.
+    assert apply_repair(a, b, columns=["code"]).completed
     assert run_sql(b, "select * from t order by id") == [(1, "y", "b"), (2, "x", "b"), (3, "z", "b")]
     assert run_sql(b, "select * from child order by id") == [(1, 1), (2, 2)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_rows_that_others_need_are_left_and_named(new_database: NewDatabase, kind: str) -> None:
+def test_rows_blocked_by_foreign_keys_are_skipped_and_reported(new_database: NewDatabase, kind: str) -> None:
     schema = (
         "create table customer (id integer primary key, name varchar(9))",
         """create table t (id integer primary key, customer integer,
@@ -90,60 +89,60 @@ def test_rows_that_others_need_are_left_and_named(new_database: NewDatabase, kin
     )
     a = new_database(kind, *schema, "insert into customer values (1, 'ann'), (2, 'bob')", "insert into t values (1, 2)")
     b = new_database(kind, *schema, "insert into customer values (1, 'ann'), (3, 'eve')", "insert into t values (2, 3)")
-    shown = io.StringIO()
-    preview = repair(a, b, table="customer", source="A", sql=shown, lag_seconds=0)
-    assert "-- id 3 skipped: rows in " in shown.getvalue()
-    assert "delete" not in shown.getvalue()
+    output = io.StringIO()
+    preview = repair(a, b, table="customer", source="A", sql=output, lag_seconds=0)
+    assert "-- id 3 skipped: rows in " in output.getvalue()
+    assert "delete" not in output.getvalue()
     assert "1 inserted, 0 updated, 0 deleted, 1 row still differs\n  id 3: rows in" in format_summary(
         preview, applied=False
     )
-    result = repaired(a, b, "customer")
+    result = apply_repair(a, b, "customer")
     assert not result.completed
     assert result.unrepaired_rows == preview.unrepaired_rows
     assert (result.inserted, result.deleted, result.remaining) == (1, 0, 1)
     assert [(row.key, "reference it" in row.reason) for row in result.unrepaired_rows] == [({"id": "3"}, True)]
     assert run_sql(b, "select * from t") == [(2, 3)]
-    assert repaired(a, b).completed
-    assert repaired(a, b, "customer").completed
+    assert apply_repair(a, b).completed
+    assert apply_repair(a, b, "customer").completed
     run_sql(b, "delete from t", "delete from customer")
-    result = repaired(a, b)
+    result = apply_repair(a, b)
     assert (result.inserted, result.remaining) == (0, 1)
     assert "repair " in result.unrepaired_rows[0].reason
     assert run_sql(b, "select * from t") == []
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_rows_that_refer_to_each_other_go_together(new_database: NewDatabase, kind: str) -> None:
-    """Each names the one before, over several batches."""
+def test_self_referencing_rows_are_repaired_across_batches(new_database: NewDatabase, kind: str) -> None:
+    """Each row references the previous one, in a chain that is longer than one batch."""
     schema = "create table t (id integer primary key, parent integer, foreign key (parent) references t(id))"
     rows = ", ".join(f"({number}, {number - 1})" for number in range(2, ROWS_PER_BATCH + 100))
     a, b = (new_database(kind, schema, "insert into t values (1, null)") for _ in range(2))
     run_sql(b, f"insert into t values {rows}")
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
     run_sql(a, f"insert into t values {rows}")
     assert repair(a, b, table="t", source="A", lag_seconds=0).inserted == ROWS_PER_BATCH + 98
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
     assert run_sql(b, "select count(*), sum(parent) from t") == run_sql(a, "select count(*), sum(parent) from t")
 
 
-def test_the_sql_says_which_deletions_only_a_repair_manages(new_database: NewDatabase) -> None:
+def test_preview_marks_deletions_that_require_apply(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, parent integer references t)"
     a = new_database("sqlite", schema, "insert into t values (2, null)")
     b = new_database("sqlite", schema, "insert into t values (1, null), (2, 1)")
-    shown = io.StringIO()
-    preview = repair(a, b, table="t", source="A", sql=shown, lag_seconds=0)
-    (comment,) = [line for line in shown.getvalue().splitlines() if line.startswith("-- id 1 skipped: ")]
+    output = io.StringIO()
+    preview = repair(a, b, table="t", source="A", sql=output, lag_seconds=0)
+    (comment,) = [line for line in output.getvalue().splitlines() if line.startswith("-- id 1 skipped: ")]
     assert "--apply" in comment
     assert f"id 1: {comment.partition('skipped: ')[2]}" in format_summary(preview, applied=False)
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
 
 
-STOCK = (
+STOCK_SCHEMA = (
     "create table product (id integer primary key, stock integer)",
     "create table t (id integer primary key, product integer, n integer)",
     "insert into product values (1, 10)",
 )
-SOLD = {
+SALE_TRIGGERS = {
     "postgresql": """create function sold() returns trigger language plpgsql as
         $$begin update product set stock = stock - new.n where id = new.product; return new; end$$;
         create trigger sold after insert on t for each row execute function sold()""",
@@ -156,43 +155,41 @@ SOLD = {
 
 @pytest.mark.parametrize("kind", ["postgresql", "sqlite"])
 @pytest.mark.parametrize("tables", [("product", "t"), ("t", "product")])
-def test_a_stock_that_a_trigger_reduced_stays_reduced(
-    new_database: NewDatabase, kind: str, tables: tuple[str, str]
-) -> None:
-    a, b = (new_database(kind, *STOCK, SOLD[kind]) for _ in range(2))
+def test_repair_does_not_fire_triggers(new_database: NewDatabase, kind: str, tables: tuple[str, str]) -> None:
+    a, b = (new_database(kind, *STOCK_SCHEMA, SALE_TRIGGERS[kind]) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
     for table in tables:
-        assert repaired(a, b, table).completed
+        assert apply_repair(a, b, table).completed
     assert run_sql(b, "select stock from product") == [(7,)]
     run_sql(b, "insert into t values (2, 1, 3)")
-    assert run_sql(b, "select stock from product") == [(4,)], "the trigger is still there"
+    assert run_sql(b, "select stock from product") == [(4,)], "the trigger should still fire after the repair"
 
 
-def test_triggers_that_nobody_can_switch_off_are_refused(new_database: NewDatabase) -> None:
-    a, b = (new_database("mariadb", *STOCK, SOLD["mariadb"]) for _ in range(2))
+def test_triggers_that_cannot_be_disabled_are_rejected(new_database: NewDatabase) -> None:
+    a, b = (new_database("mariadb", *STOCK_SCHEMA, SALE_TRIGGERS["mariadb"]) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
     with pytest.raises(TableRejectedError, match="trigger, sold"):
-        repaired(a, b)
-    always = "alter table t enable always trigger sold"
-    a, b = (new_database("postgresql", *STOCK, SOLD["postgresql"], always) for _ in range(2))
+        apply_repair(a, b)
+    enable_always = "alter table t enable always trigger sold"
+    a, b = (new_database("postgresql", *STOCK_SCHEMA, SALE_TRIGGERS["postgresql"], enable_always) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
     with pytest.raises(TableRejectedError, match="disable trigger sold"):
-        repaired(a, b)
+        apply_repair(a, b)
     assert run_sql(b, "select * from t") == []
 
 
-def test_a_table_in_shards_is_refused(new_database: NewDatabase) -> None:
-    """Of Citus only its list of such tables is here."""
+def test_sharded_table_is_rejected(new_database: NewDatabase) -> None:
+    """The test simulates Citus by creating only its catalog of distributed tables."""
     schema = (
         "create table t (id int primary key)",
         "create table pg_dist_partition as select 't'::regclass logicalrelid",
     )
     a, b = new_database("postgresql", *schema, "insert into t values (1)"), new_database("postgresql", *schema)
     with pytest.raises(TableRejectedError, match="Citus"):
-        repaired(a, b)
+        apply_repair(a, b)
 
 
-def test_a_user_without_rights_over_triggers(new_database: NewDatabase) -> None:
+def test_user_who_cannot_disable_triggers_can_only_repair_tables_without_them(new_database: NewDatabase) -> None:
     schema = (
         "create table t (id integer primary key, code text unique, parent integer references t on delete cascade)",
         "create table guarded (id integer primary key)",
@@ -207,27 +204,27 @@ def test_a_user_without_rights_over_triggers(new_database: NewDatabase) -> None:
     run_sql(a, "insert into guarded values (1)")
     clerk = b.replace("postgres@", "clerk@")
     with pytest.raises(TableRejectedError, match="grant set on parameter session_replication_role"):
-        repaired(a, clerk, "guarded")
-    assert repaired(a, clerk).completed
+        apply_repair(a, clerk, "guarded")
+    assert apply_repair(a, clerk).completed
     assert run_sql(b, "select * from t order by id") == [(1, "a", None), (2, "b", 1)]
 
 
-def test_identities_computed_columns_and_sequences(new_database: NewDatabase) -> None:
+def test_identity_columns_generated_columns_and_sequences_stay_consistent(new_database: NewDatabase) -> None:
     schema = """create table t (id integer generated always as identity (increment by 10) primary key, n serial,
         price integer, twice integer generated always as (price * 2) stored)"""
     a, b = (new_database("postgresql", schema) for _ in range(2))
     run_sql(a, "insert into t (price) select * from generate_series(1, 5)")
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
     assert run_sql(b, "insert into t (price) values (6) returning id, n, twice") == [(51, 6, 12)]
 
 
-def test_a_key_of_zero_and_a_time_that_changes_by_itself(new_database: NewDatabase) -> None:
+def test_zero_key_and_auto_updated_timestamp_are_preserved(new_database: NewDatabase) -> None:
     schema = """create table t (id integer auto_increment primary key, n integer, other integer,
         at timestamp default '2020-01-01' on update current_timestamp)"""
     zero = "set sql_mode = 'NO_AUTO_VALUE_ON_ZERO'"
     a = new_database("mariadb", schema, zero, "insert into t values (0, 1, 1, '2021-01-01'), (7, 2, 2, '2021-01-01')")
     b = new_database("mariadb", schema, "insert into t values (7, 3, 3, '2022-02-02')")
-    assert repaired(a, b, columns=["n"]).completed
+    assert apply_repair(a, b, columns=["n"]).completed
     assert run_sql(b, "select id, n, other, cast(at as char) from t order by id") == [
         (0, 1, None, "2020-01-01 00:00:00"),
         (7, 2, 3, "2022-02-02 00:00:00"),
@@ -238,7 +235,7 @@ def test_a_key_of_zero_and_a_time_that_changes_by_itself(new_database: NewDataba
     ("kind", "key"),
     [("mariadb", "varchar(9)"), ("postgresql", "text collate ignoring_case"), ("sqlite", "text collate nocase")],
 )
-def test_two_spellings_of_a_key_are_one_row(new_database: NewDatabase, kind: str, key: str) -> None:
+def test_keys_that_differ_only_in_case_are_one_row(new_database: NewDatabase, kind: str, key: str) -> None:
     schema = [
         f"create table t (id {key} not null primary key, n integer)",
         f"create table child (t {key}, foreign key (t) references t(id) on delete cascade)",
@@ -249,16 +246,16 @@ def test_two_spellings_of_a_key_are_one_row(new_database: NewDatabase, kind: str
         )
     a = new_database(kind, *schema, "insert into t values ('Ann', 1), ('bob', 1)")
     b = new_database(kind, *schema, "insert into t values ('ann', 2), ('bob', 1)", "insert into child values ('ann')")
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
     assert run_sql(b, "select * from t order by n, id") == [("Ann", 1), ("bob", 1)]
     assert run_sql(b, "select * from child") == [("ann",)]
 
 
-DELETED = [("boolean", "'f'", "'t'"), ("text", "'N'", "'Y'"), ("datetime", "null", "'2026-05-01 10:00:00'")]
+SOFT_DELETE_COLUMNS = [("boolean", "'f'", "'t'"), ("text", "'N'", "'Y'"), ("datetime", "null", "'2026-05-01 10:00:00'")]
 
 
-@pytest.mark.parametrize(("type_", "live", "dead"), DELETED)
-def test_the_latest_row_wins_on_both_sides(new_database: NewDatabase, type_: str, live: str, dead: str) -> None:
+@pytest.mark.parametrize(("type_", "live", "dead"), SOFT_DELETE_COLUMNS)
+def test_latest_row_wins_on_both_sides(new_database: NewDatabase, type_: str, live: str, dead: str) -> None:
     schema = f"create table t (id integer primary key, name text, gone {type_}, updated_at datetime)"
     early, late = "'2026-01-01 10:00:00'", "'2026-01-01T10:00:00.5+00:00'"
     rows = ", ".join(f"({number}, 'old', {live}, {early})" for number in range(1, 5))
@@ -266,25 +263,25 @@ def test_the_latest_row_wins_on_both_sides(new_database: NewDatabase, type_: str
     run_sql(a, f"update t set gone = {dead}, updated_at = {late} where id = 1")
     run_sql(b, f"update t set name = 'b', updated_at = {late} where id = 2", "update t set name = 'c' where id = 3")
     run_sql(b, f"insert into t values (5, 'new', {live}, {early})")
-    result = repaired(a, b, newest="updated_at")
+    result = apply_repair(a, b, newest="updated_at")
     assert [(row.key, "--deleted" in row.reason) for row in result.unrepaired_rows] == [
         ({"id": "3"}, False),
         ({"id": "5"}, True),
     ]
-    result = repaired(a, b, newest="updated_at", deleted="gone")
+    result = apply_repair(a, b, newest="updated_at", deleted="gone")
     assert [(row.key, "same timestamp" in row.reason) for row in result.unrepaired_rows] == [({"id": "3"}, True)]
     for url in (a, b):
         expected = f"values (1, 'old', {dead}), (2, 'b', {live}), (4, 'old', {live}), (5, 'new', {live})"
         assert run_sql(url, "select id, name, gone from t where id <> 3 order by id") == run_sql(url, expected)
 
 
-def test_new_rows_with_the_same_number_are_both_kept(new_database: NewDatabase) -> None:
+def test_conflicting_inserts_with_the_same_generated_key_are_both_kept(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, what text, updated_at datetime)"
     a, b = (new_database("sqlite", schema, "insert into t values (1, 'old', '2026-01-01')") for _ in range(2))
     run_sql(a, "insert into t (what, updated_at) values ('piano for ann', '2026-01-02')")
     run_sql(b, "insert into t (what, updated_at) values ('violin for bob', '2026-01-03'), ('drum', '2026-01-03')")
     for _ in range(2):
-        result = repaired(a, b, newest="updated_at", deleted="updated_at")
+        result = apply_repair(a, b, newest="updated_at", deleted="updated_at")
         assert [(row.key, "different new rows" in row.reason) for row in result.unrepaired_rows] == [
             ({"id": "2"}, True),
             ({"id": "3"}, True),
@@ -292,14 +289,14 @@ def test_new_rows_with_the_same_number_are_both_kept(new_database: NewDatabase) 
     assert run_sql(a, "select what from t") == [("old",), ("piano for ann",)]
 
 
-def test_a_counter_is_no_time(new_database: NewDatabase) -> None:
+def test_counter_is_rejected_as_a_timestamp(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, version integer)"
     a, b = (new_database("sqlite", schema, f"insert into t values (1, {version}), (2, 1)") for version in (1, 7))
     with pytest.raises(TableRejectedError, match="invalid timestamp"):
-        repaired(a, b, newest="version")
+        apply_repair(a, b, newest="version")
 
 
-def test_nothing_is_left_in_the_database_and_exact_values_arrive(new_database: NewDatabase) -> None:
+def test_repair_copies_exact_values_and_leaves_the_schema_unchanged(new_database: NewDatabase) -> None:
     schema = (
         "create table t (book blob, tag, v, primary key (book, tag)) without rowid",
         """create trigger second before insert on t
@@ -313,40 +310,40 @@ def test_nothing_is_left_in_the_database_and_exact_values_arrive(new_database: N
     other = schema[0].replace("(book, tag)", "(tag, book)")
     b = new_database("sqlite", other, *schema[1:], "insert into t values (x'01', '1', 'old'), (x'03', '1', 'old')")
     before = run_sql(b, "select * from sqlite_schema")
-    assert repaired(a, b).completed
-    every = "select hex(book), typeof(tag), tag, typeof(v), hex(v) from t order by 1"
-    assert run_sql(b, every) == run_sql(a, every)
+    assert apply_repair(a, b).completed
+    select_all = "select hex(book), typeof(tag), tag, typeof(v), hex(v) from t order by 1"
+    assert run_sql(b, select_all) == run_sql(a, select_all)
     assert [row[:2] + row[4:] for row in run_sql(b, "select * from sqlite_schema")] == [
         row[:2] + row[4:] for row in before
     ]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_row_that_somebody_changes_meanwhile_is_not_overwritten(
+def test_concurrently_changed_row_is_skipped_and_retried(
     new_database: NewDatabase, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     schema = "create table t (id integer primary key, n integer)"
     a = new_database(kind, schema, "insert into t values (1, 1), (2, 1), (3, 1), (4, 1)")
     b = new_database(kind, schema, "insert into t values (1, 0), (2, 0), (3, 0), (5, 0)")
     write = Writer.write
-    left: list[dict[int, str]] = []
+    skipped_rows: list[dict[int, str]] = []
 
-    def write_late(self: Writer, *args: Any, **options: Any) -> dict[int, str]:
-        if not left:
+    def write_after_concurrent_change(self: Writer, *args: Any, **options: Any) -> dict[int, str]:
+        if not skipped_rows:
             run_sql(
                 b, "update t set n = 7 where id = 1", "delete from t where id = 2", "update t set n = 8 where id = 5"
             )
             run_sql(b, "insert into t values (4, 9)")
-        left.append(write(self, *args, **options))
-        return left[-1]
+        skipped_rows.append(write(self, *args, **options))
+        return skipped_rows[-1]
 
-    monkeypatch.setattr(Writer, "write", write_late)
-    assert repaired(a, b).completed, "in the end the first database is right"
-    assert [sorted(some) for some in left[:2]] == [[5], [1, 2, 4]]
+    monkeypatch.setattr(Writer, "write", write_after_concurrent_change)
+    assert apply_repair(a, b).completed, "a later pass should repair the skipped rows"
+    assert [sorted(skipped) for skipped in skipped_rows[:2]] == [[5], [1, 2, 4]]
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_rows_that_others_hold_are_left_to_them(new_database: NewDatabase, kind: str) -> None:
+def test_locked_rows_are_skipped(new_database: NewDatabase, kind: str) -> None:
     schema = "create table t (id integer primary key, n integer)"
     a = new_database(kind, schema, "insert into t values (1, 1), (2, 1), (3, 1)")
     b = new_database(kind, schema, "insert into t values (1, 0), (2, 0)")
@@ -354,13 +351,13 @@ def test_rows_that_others_hold_are_left_to_them(new_database: NewDatabase, kind:
     with closing(connection), closing(connection.cursor()) as cursor:
         cursor.execute("update t set n = 7 where id = 1")
         cursor.execute("insert into t values (3, 7)")
-        result = repaired(a, b)
+        result = apply_repair(a, b)
         assert [row.key for row in result.unrepaired_rows] == [{"id": "1"}, {"id": "3"}]
         connection.commit()
-    assert repaired(a, b).completed
+    assert apply_repair(a, b).completed
 
 
-def test_an_application_that_goes_on_writing_loses_nothing(new_database: NewDatabase) -> None:
+def test_concurrent_application_writes_are_not_lost(new_database: NewDatabase) -> None:
     rows = 200
     schema = "create table t (id integer primary key, n integer, updated_at timestamptz)"
     fill = f"insert into t select i, 0, '2026-01-01' from generate_series(1, {rows + 1}) i"
@@ -368,61 +365,61 @@ def test_an_application_that_goes_on_writing_loses_nothing(new_database: NewData
     stopped = threading.Event()
     counts = Counter[int]()
 
-    def count_up(side: int) -> None:
-        """Each side writes rows of its own."""
-        chance = random.Random(side)
+    def increment_rows(side: int) -> None:
+        """Increment random rows in one database. The two databases update disjoint rows."""
+        rng = random.Random(side)
         with psycopg.connect(urls[side], autocommit=True) as connection:
             while not stopped.is_set():
-                row = chance.randrange(side + 1, rows + 1, 2)
+                row = rng.randrange(side + 1, rows + 1, 2)
                 connection.execute("update t set n = n + 1, updated_at = clock_timestamp() where id = %s", (row,))
                 counts[row] += 1
 
     with ThreadPoolExecutor(2) as threads:
-        writers = [threads.submit(count_up, side) for side in range(2)]
+        writers = [threads.submit(increment_rows, side) for side in range(2)]
         try:
             for _ in range(3):
-                repaired(a, b, newest="updated_at")
+                apply_repair(a, b, newest="updated_at")
         finally:
             stopped.set()
         for writer in writers:
             writer.result()
-    assert repaired(a, b, newest="updated_at").completed
+    assert apply_repair(a, b, newest="updated_at").completed
     for url in urls:
         assert dict(run_sql(url, "select id, n from t where n > 0")) == dict(counts)
 
 
 @pytest.mark.process
-def test_a_repair_that_is_killed_twice_ends_equal(new_database: NewDatabase) -> None:
+def test_repair_converges_after_being_killed_twice(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, n integer)"
     fill = "insert into t select i, {} from generate_series(1, 15000) i"
     a, b = (new_database("postgresql", schema, fill.format(n)) for n in (1, 0))
     command = [sys.executable, "-m", "antientropy", "repair", a, b, "--table", "t", "--source", "A", "--apply"]
 
-    def is_written(least: int) -> bool:
-        return bool(run_sql(b, "select sum(n) from t")[0][0] >= least)
+    def is_written(rows_min: int) -> bool:
+        return bool(run_sql(b, "select sum(n) from t")[0][0] >= rows_min)
 
-    for least in (1, 10_000):
+    for rows_min in (1, 10_000):
         with subprocess.Popen([*command, "--lag", "0"]) as process:
-            wait_until(partial(is_written, least), "rows are written", 60.0)
+            wait_until(partial(is_written, rows_min), "rows are written", 60.0)
             process.kill()
     written = run_sql(b, "select count(*), sum(n) from t")
     assert written[0][0] == 15_000
-    assert written[0][1] % 5_000 == 0, "whole batches"
-    assert repaired(a, b).completed
+    assert written[0][1] % 5_000 == 0, "only complete batches should be committed"
+    assert apply_repair(a, b).completed
     assert is_equal(a, b)
 
 
-def test_a_condition_restricts_what_is_written(new_database: NewDatabase) -> None:
+def test_condition_restricts_what_is_written(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, region text, n integer)"
     a = new_database("sqlite", schema, "insert into t values (1, 'eu', 1), (2, 'us', 1), (3, 'eu', 1)")
     b = new_database("sqlite", schema, "insert into t values (1, 'us', 0), (2, 'eu', 0), (3, 'us', 0), (4, 'us', 0)")
     run_sql(b, "insert into t values (5, 'eu', 0)")
     # Rows 1 to 3 exist on both sides, though only one of them selects each.
-    assert repaired(a, b, where="region = 'eu'").completed
+    assert apply_repair(a, b, where="region = 'eu'").completed
     assert run_sql(b, "select * from t") == [(1, "eu", 1), (2, "us", 1), (3, "eu", 1), (4, "us", 0)]
 
 
-def test_the_command_says_what_it_did(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_command_reports_its_changes(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     schema = "create table t (id integer primary key, n integer)"
     a = new_database("sqlite", schema, "insert into t values (1, 1), (2, 2)")
     b = new_database("sqlite", schema, "insert into t values (2, 0)")
@@ -432,14 +429,14 @@ def test_the_command_says_what_it_did(new_database: NewDatabase, capsys: pytest.
     assert main([*command, "--source", "A", "--deleted", "n"]) == 2
     assert "--newest" in capsys.readouterr().err
     assert main([*command, "--source", "A"]) == 3
-    shown = capsys.readouterr()
-    assert """insert into "t" ("id", "n") values (1, 1);\nupdate "t" set "n" = 2 where "id" = 2;\n""" in shown.out
-    assert "nothing was changed; with --apply: 1 inserted, 1 updated, 0 deleted" in shown.err
+    output = capsys.readouterr()
+    assert """insert into "t" ("id", "n") values (1, 1);\nupdate "t" set "n" = 2 where "id" = 2;\n""" in output.out
+    assert "--apply: 1 inserted, 1 updated, 0 deleted" in output.err
     assert main([*command, "--source", "A", "--apply"]) == 0
     assert capsys.readouterr().out == "t: equal now: 1 inserted, 1 updated, 0 deleted\n"
 
 
-def test_long_sql_is_cut_on_the_screen(
+def test_long_sql_preview_is_truncated(
     new_database: NewDatabase, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     schema = "create table t (id integer primary key)"
@@ -450,39 +447,39 @@ def test_long_sql_is_cut_on_the_screen(
     assert written.count("insert into") == 2000
     capsys.readouterr()
     assert main(command) == 3
-    shown = capsys.readouterr()
-    assert written.startswith(shown.out)
-    assert 10 <= shown.out.count("insert into") <= 15
-    hidden = written.count("\n") - shown.out.count("\n")
-    assert f"... and {hidden:,} more lines" in shown.err
+    output = capsys.readouterr()
+    assert written.startswith(output.out)
+    assert 10 <= output.out.count("insert into") <= 15
+    hidden = written.count("\n") - output.out.count("\n")
+    assert f"... and {hidden:,} more lines" in output.err
     assert main([*command, "--sql", "-"]) == 3
     assert capsys.readouterr().out.count("insert into") == 2000
 
 
-async def test_a_cancelled_repair_stops_writing(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_repair_stops_writing(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     schema = "create table t (id integer primary key)"
     fill = (
         "insert into t with recursive c(i) as (select 1 union all select i + 1 from c where i < 12000) select i from c"
     )
     a, b = new_database("sqlite", schema, fill), new_database("sqlite", schema)
-    write, cancel, began, cancelled = Writer.write, TablePair.cancel, threading.Event(), threading.Event()
+    write, cancel, write_started, cancelled = Writer.write, TablePair.cancel, threading.Event(), threading.Event()
 
     def write_slowly(self: Writer, *args: Any, **options: Any) -> dict[int, str]:
-        began.set()
+        write_started.set()
         assert cancelled.wait(60)
         return write(self, *args, **options)
 
-    def cancel_first(self: TablePair) -> None:
+    def cancel_and_signal(self: TablePair) -> None:
         cancel(self)
         cancelled.set()
 
     monkeypatch.setattr(Writer, "write", write_slowly)
-    monkeypatch.setattr(TablePair, "cancel", cancel_first)
-    running = asyncio.create_task(repair_async(a, b, table="t", source="A", apply=True, lag_seconds=0))
-    assert await asyncio.to_thread(began.wait, 60)
-    running.cancel()
+    monkeypatch.setattr(TablePair, "cancel", cancel_and_signal)
+    task = asyncio.create_task(repair_async(a, b, table="t", source="A", apply=True, lag_seconds=0))
+    assert await asyncio.to_thread(write_started.wait, 60)
+    task.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await running
+        await task
     assert run_sql(b, "select count(*) from t") == [(ROWS_PER_BATCH,)]
 
 
@@ -496,9 +493,9 @@ TYPES = {
 
 
 @pytest.mark.parametrize("other", ["mariadb", "sqlite"])
-def test_values_of_all_types_go_there_and_come_back(new_database: NewDatabase, other: str) -> None:
+def test_values_of_all_types_round_trip_through_another_database(new_database: NewDatabase, other: str) -> None:
     a, b = (new_database("postgresql", f"create table t ({TYPES['postgresql']})") for _ in range(2))
-    between = new_database(other, f"create table t ({TYPES[other]})")
+    intermediate = new_database(other, f"create table t ({TYPES[other]})")
     row = (
         "7f3c0e0a-0000-4000-8000-000000000001",
         *(
@@ -514,37 +511,37 @@ def test_values_of_all_types_go_there_and_come_back(new_database: NewDatabase, o
     )
     values = ", ".join(["%s"] * len(row))
     run_sql(a, (f"insert into t values ({values})", row), "insert into t (id, name) values (gen_random_uuid(), '')")
-    assert repaired(a, between).completed
-    assert repaired(between, b).completed
+    assert apply_repair(a, intermediate).completed
+    assert apply_repair(intermediate, b).completed
     assert run_sql(a, "select * from t order by name") == run_sql(b, "select * from t order by name")
 
 
 ROWS = st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=8, unique_by=(itemgetter(0), itemgetter(1)))
 
 
-@given(right=ROWS, wrong=ROWS, parents=st.none() | st.randoms(use_true_random=False))
+@given(source_rows=ROWS, target_rows=ROWS, parents=st.none() | st.randoms(use_true_random=False))
 @settings(max_examples=8, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_what_differs_is_repaired_or_counted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, right: Rows, wrong: Rows, parents: random.Random | None
+def test_every_difference_is_repaired_or_counted_as_remaining(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source_rows: Rows, target_rows: Rows, parents: random.Random | None
 ) -> None:
-    """Each row has a unique value, and may refer to another row; batches are small."""
-    monkeypatch.setattr(repairing, "ROWS_PER_BATCH", 2)
-    # Threads would take most of the time.
+    """Each row has a unique value and may reference another row. Batches are kept small."""
+    monkeypatch.setattr(sync, "ROWS_PER_BATCH", 2)
+    # Run the queries sequentially, because thread overhead would dominate the test time.
     monkeypatch.setattr(
-        TablePair, "_run_on_both", lambda pair, question: tuple(map(question, pair.databases, pair.selections))
+        TablePair, "_run_on_both", lambda pair, query: tuple(map(query, pair.databases, pair.selections))
     )
     schema = "create table t (id integer primary key, code integer not null unique, parent integer references t)"
 
-    def filled(rows: Rows) -> str:
+    def create_database(rows: Rows) -> str:
         others = ["null", *(str(id_) for id_, _ in rows)]
         lines = [f"({id_}, {code}, {parents.choice(others) if parents else 'null'})" for id_, code in rows]
         return new_sqlite(tmp_path, schema, *([f"insert into t values {', '.join(lines)}"] if lines else []))
 
-    a, b = filled(right), filled(wrong)
-    every = "select * from t"
-    before, expected = set(run_sql(b, every)), set(run_sql(a, every))
-    result = repaired(a, b)
-    after = set(run_sql(b, every))
+    a, b = create_database(source_rows), create_database(target_rows)
+    select_all = "select * from t"
+    before, expected = set(run_sql(b, select_all)), set(run_sql(a, select_all))
+    result = apply_repair(a, b)
+    after = set(run_sql(b, select_all))
     assert after <= before | expected
     assert result.remaining == len({row[0] for row in after ^ expected})
     assert result.completed or parents

@@ -1,4 +1,4 @@
-"""Values that other tools take for equal, or for different, or that end them: each with its right result."""
+"""Tests for comparing edge-case values that other tools misclassify or crash on."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from sql_servers import NewDatabase
 from antientropy.tables import TableRejectedError, compare
 
 P, M, S = "postgresql", "mariadb", "sqlite"
-#: The databases, the type of the column in each, and values as SQL. Each pair of values must be equal.
-EQUAL = [
+#: Cases that must compare equal: (first database, column type, second database, column type, pairs of SQL values).
+EQUAL_CASES = [
     (P, "numeric", P, "numeric", [("1.0", "1.00"), ("100", "100"), ("-0.50", "-0.5"), ("'NaN'", "'NaN'")]),
     (P, "numeric", M, "decimal(20,4)", [("1.0", "1"), ("100", "100"), ("0", "0"), ("-0.05", "-0.05")]),
     (P, "integer", M, "decimal(10,0)", [("100", "100"), ("-7", "-7")]),
@@ -54,8 +54,8 @@ EQUAL = [
     (M, "decimal(10,2)", S, "decimal(10,2)", [("1.50", "1.5"), ("100", "100"), ("1.50", "'1.50'")]),
     (S, "integer", S, "real", [("1", "1.0")]),
 ]
-#: The same for values that must differ.
-DIFFERENT = [
+#: Cases that must compare as different, in the same format as `EQUAL_CASES`.
+DIFFERENT_CASES = [
     (P, "text", P, "text", [("null", "''"), ("''", "chr(1)"), ("'N'", "null"), ("'Ann'", "'ANN'"), ("'a '", "'a'")]),
     (P, "text", M, "varchar(9)", [("null", "''"), ("''", "char(1)"), ("'N'", "null"), ("'Ann'", "'ANN'")]),
     (P, "text", S, "text", [("null", "''"), ("'N'", "null"), ("'a'", "'a '"), ("'1'", "'1.0'")]),
@@ -84,30 +84,38 @@ DIFFERENT = [
 ]
 
 
-def _tables(new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]) -> tuple[str, str]:
+def _create_tables(
+    new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]
+) -> tuple[str, str]:
     first, first_type, second, second_type, pairs = cases
 
-    def made(kind: str, type_: str, values: list[str]) -> str:
+    def create_table(kind: str, type_: str, values: list[str]) -> str:
         rows = [f"insert into t values ({number}, {value})" for number, value in enumerate(values)]
         return new_database(kind, f"create table t (id integer primary key, v {type_} null)", *rows)
 
-    return made(first, first_type, [one for one, _ in pairs]), made(second, second_type, [other for _, other in pairs])
+    return create_table(first, first_type, [one for one, _ in pairs]), create_table(
+        second, second_type, [other for _, other in pairs]
+    )
 
 
-def _name(cases: object) -> str:
+def _format_case_id(cases: object) -> str:
     return re.sub(r"[^a-z0-9]+", "-", str(cases)[:60].lower())
 
 
-@pytest.mark.parametrize("cases", EQUAL, ids=_name)
-def test_equal_values(new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]) -> None:
-    result = compare(*_tables(new_database, cases), table="t", lag_seconds=0)
+@pytest.mark.parametrize("cases", EQUAL_CASES, ids=_format_case_id)
+def test_equivalent_values_compare_equal(
+    new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]
+) -> None:
+    result = compare(*_create_tables(new_database, cases), table="t", lag_seconds=0)
     assert result.rows == ()
     assert result.equal
 
 
-@pytest.mark.parametrize("cases", DIFFERENT, ids=_name)
-def test_different_values(new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]) -> None:
-    result = compare(*_tables(new_database, cases), table="t", lag_seconds=0)
+@pytest.mark.parametrize("cases", DIFFERENT_CASES, ids=_format_case_id)
+def test_different_values_are_detected(
+    new_database: NewDatabase, cases: tuple[str, str, str, str, list[tuple[str, str]]]
+) -> None:
+    result = compare(*_create_tables(new_database, cases), table="t", lag_seconds=0)
     assert [(row.first or {}).get("id") for row in result.rows] == [str(number) for number in range(len(cases[4]))]
     assert all(row.columns == ("v",) for row in result.rows)
 
@@ -116,9 +124,9 @@ def test_different_values(new_database: NewDatabase, cases: tuple[str, str, str,
     ("first", "first_type", "second", "second_type"),
     [(P, "timestamp", M, "int"), (P, "bytea", M, "varchar(9)"), (P, "date", P, "timestamp"), (P, "inet", M, "int")],
 )
-def test_what_cannot_be_compared_is_refused_by_name(
+def test_incompatible_column_is_rejected_by_name(
     new_database: NewDatabase, first: str, first_type: str, second: str, second_type: str
 ) -> None:
-    urls = _tables(new_database, (first, first_type, second, second_type, []))
+    urls = _create_tables(new_database, (first, first_type, second, second_type, []))
     with pytest.raises(TableRejectedError, match=r"column v .*--columns"):
         compare(*urls, table="t")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from full_disk import with_files_of_at_most
+from full_disk import build_file_size_limit_prefix
 
 from gossiper_tools.kvstore.client import KeyValue, KeyValueClient
 from gossiper_tools.kvstore.coordinator import Consistency, Mutation
@@ -246,7 +246,7 @@ def test_full_disk_fails_writes_but_the_node_stays_up(
     one = node_factory(replication_factor=2)
     two = node_factory(start=False, replication_factor=2, seeds=[one.peers])
     # Writes beyond the file size limit fail until the test lifts the limit.
-    two.prefix = with_files_of_at_most(1024)
+    two.prefix = build_file_size_limit_prefix(1024)
     two.start()
     eventually(lambda: one.alive_count() == two.alive_count() == 2)
 
