@@ -1,7 +1,8 @@
-"""Whole clusters from a seed, in virtual time and with faults; ``python -m tests.simulation --help`` runs them.
+"""Deterministic simulation of clusters under faults, in virtual time. Run ``python -m tests.simulation --help``.
 
-The nodes are real, only clock, disk and network are simulated: gossipers alone, or nodes of the key-value store with
-gossip, replication and repair. A seed decides everything: what is published and written, and which faults happen. While
-they run, every step of every engine is compared with what the owners really wrote (``observer``), and every row with
-what clients really wrote (``rows``). Then the faults end, and all has to come to rest (``convergence``).
+The nodes are real, and only the clock, disk and network are simulated. A node is either a standalone gossiper or a
+key-value store node with gossip, replication and repair. The seed determines everything: what is published and
+written, and which faults are injected. During a run, every engine step is checked against what the endpoint owners
+actually wrote (``observer``), and every row against what clients actually wrote (``rows``). Then fault injection stops,
+and the cluster must converge (``convergence``).
 """

@@ -1,4 +1,4 @@
-"""Clients and operators of the store during a run, and the last look at all rows."""
+"""The client and operator workload of a store simulation, and the final check of all rows."""
 
 from __future__ import annotations
 
@@ -22,31 +22,31 @@ from tests.simulation.store import PROPAGATION_DELAY_SECONDS, StoreMachine
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
-#: The last repair may meet one of the schedule, or a replica that still starts: it is asked for again.
-_REPAIR_TRIES: Final = 20
+#: The final repair is retried, because it may collide with a scheduled repair or find a replica still starting.
+_REPAIR_ATTEMPTS_MAX: Final = 20
 _REPAIR_PAUSE_SECONDS: Final = 5.0
-#: Repairs of everything after the last write, until no deletion may be left: one to record what all have, one for each
-#: other node that coordinates, so that it learns what may go; and the pause for the purge itself.
-_PURGE_TRIES: Final = 8
+#: The number of full-range repairs after which no tombstone may remain. One records what all replicas hold, and each
+#: other coordinator needs one to learn what it may purge. The pause below leaves time for the purge itself.
+_PURGE_ATTEMPTS_MAX: Final = 8
 _PURGE_SECONDS: Final = 5.0
 
 
-Act = Callable[[StoreMachine, Random], Coroutine[None, None, None]]
+Action = Callable[[StoreMachine, Random], Coroutine[None, None, None]]
 
 
-def _running(machine: StoreMachine) -> tuple[KvStoreNode, Process]:
-    """The node on a machine, and its process.
+def _get_running_node(machine: StoreMachine) -> tuple[KvStoreNode, Process]:
+    """Return the node that runs on ``machine``, and its process.
 
     Raises:
-        StoppingError: nothing runs there.
+        StoppingError: If no node is running there.
     """
     if machine.running is None or machine.process is None:
-        raise StoppingError(f"nothing runs at {machine.endpoint}")
+        raise StoppingError(f"no node is running at {machine.endpoint}")
     return machine.running, machine.process
 
 
 class Clients:
-    """All clients of one run."""
+    """The simulated clients of one run."""
 
     def __init__(self, world: World, rows: Rows) -> None:
         self._world = world
@@ -58,26 +58,26 @@ class Clients:
         return [machine for machine in machines if isinstance(machine, StoreMachine)]
 
     async def run(self, seconds: float) -> None:
-        """Read, write and repair for so long."""
+        """Issue reads, writes and repairs for ``seconds``."""
         swarm = self._world.swarm
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._often(self._operate, swarm.operations_per_second, seconds), name="clients")
-            group.create_task(self._often(self._repair, swarm.repairs_per_second, seconds), name="repairs")
+            group.create_task(self._run_at_rate(self._operate, swarm.operations_per_second, seconds), name="clients")
+            group.create_task(self._run_at_rate(self._repair, swarm.repairs_per_second, seconds), name="repairs")
 
-    async def _often(self, act: Act, rate: float, seconds: float) -> None:
-        rng = self._world.stream(act.__name__)
-        until = asyncio.get_running_loop().time() + seconds
+    async def _run_at_rate(self, action: Action, rate: float, seconds: float) -> None:
+        rng = self._world.create_rng(action.__name__)  # renaming an action changes the run that every seed produces
+        deadline = asyncio.get_running_loop().time() + seconds
         async with asyncio.TaskGroup() as group:
             while rate:
                 await asyncio.sleep(rng.expovariate(rate))
-                if asyncio.get_running_loop().time() >= until:
+                if asyncio.get_running_loop().time() >= deadline:
                     return
-                group.create_task(act(rng.choice(self._machines), Random(rng.random())), name=act.__name__)
+                group.create_task(action(rng.choice(self._machines), Random(rng.random())), name=action.__name__)
 
     # -- reads and writes --------------------------------------------------------------------------------------------
 
     async def _operate(self, machine: StoreMachine, rng: Random) -> None:
-        """Some requests for one key, each at any node as soon as the one before it was answered."""
+        """Send a few requests for one key, one after another, each to a random node."""
         key = b"key%d" % rng.randrange(self._world.swarm.keys)
         await self._request(machine, key, rng)
         while rng.random() < 0.7:
@@ -92,26 +92,26 @@ class Clients:
                 kind = await self._write(machine, key, rng)
         except (KvStoreError, KilledError) as error:
             self._world.counts["client failed"] += 1
-            self._world.tell(f"{key!r} at {machine.endpoint}: {type(error).__name__}")
+            self._world.log(f"{key!r} at {machine.endpoint}: {type(error).__name__}")
         else:
             self._world.counts[kind] += 1
 
     async def read(self, machine: StoreMachine, key: bytes) -> None:
-        """Read a key with a quorum, and check what comes."""
-        node, process = _running(machine)
-        expected = self._rows.expected(key)
+        """Read ``key`` at quorum and check the result."""
+        node, process = _get_running_node(machine)
+        expected = self._rows.get_expected_ranks(key)
         row = await process.run(node.coordinator.read(key, Consistency.QUORUM))
         self._rows.check_read(key, row, expected, f"read at {machine.endpoint}")
-        self._rows.was_read(row)
+        self._rows.record_read(row)
 
     async def _write(self, machine: StoreMachine, key: bytes, rng: Random) -> str:
-        node, process = _running(machine)
-        mutation = self._rows.next_mutation(key, rng, self._world.swarm.deletes)
-        expected = self._rows.expected(key)
+        node, process = _get_running_node(machine)
+        mutation = self._rows.next_mutation(key, rng, self._world.swarm.delete_fraction)
+        expected = self._rows.get_expected_ranks(key)
         version = await process.run(node.coordinator.write([mutation]))
-        self._rows.acknowledged(mutation, version, expected)
+        self._rows.record_acknowledged(mutation, version, expected)
         kind = "delete" if mutation.deleted else "put"
-        self._world.tell(f"{kind} {key!r} at {machine.endpoint}: version {version}")
+        self._world.log(f"{kind} {key!r} at {machine.endpoint}: version {version}")
         return kind
 
     # -- repairs -----------------------------------------------------------------------------------------------------
@@ -131,78 +131,81 @@ class Clients:
             force=rng.random() < 0.1,
             strategy=rng.choice([Strategy.AUTO, Strategy.AUTO, *Strategy]),
         )
-        # Every fourth one is cancelled on its way, as Ctrl-C does it.
+        # One repair in four is cancelled partway through, as if by Ctrl-C.
         updates_max = rng.randint(1, 12) if rng.random() < 0.25 else None
         try:
-            last_update = await self._follow(machine, options, updates_max)
+            last_update = await self._run_repair(machine, options, updates_max)
         except (AntiEntropyError, KvStoreError, KilledError) as error:
             outcome = type(error).__name__
         else:
-            outcome = "nothing" if last_update is None else last_update.state.value
+            outcome = "no updates" if last_update is None else last_update.state.value
         self._world.counts[f"repair: {outcome}"] += 1
-        self._world.tell(f"repair at {machine.endpoint}: {outcome}")
+        self._world.log(f"repair at {machine.endpoint}: {outcome}")
 
-    async def _follow(
+    async def _run_repair(
         self, machine: StoreMachine, options: RepairOptions, updates_max: int | None = None
     ) -> RepairUpdate | None:
-        node, process = _running(machine)
+        node, process = _get_running_node(machine)
 
-        async def follow() -> RepairUpdate | None:
-            last: RepairUpdate | None = None
+        async def consume_updates() -> RepairUpdate | None:
+            last_update: RepairUpdate | None = None
             async with aclosing(node.repair.repair(KEYSPACE, options)) as updates:
                 count = 0
                 async for update in updates:
-                    last, count = update, count + 1
+                    last_update, count = update, count + 1
                     if count == updates_max:
                         break
-            return last
+            return last_update
 
-        return await process.run(follow())
+        return await process.run(consume_updates())
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- final checks ------------------------------------------------------------------------------------------------
 
-    async def check_end(self) -> None:
-        """After the last fault: nothing is lost, repairs succeed and leave nothing to do, deletions are purged.
+    async def check_final_state(self) -> None:
+        """Check that after the last fault no write is lost, repair makes the replicas equal, and tombstones are purged.
 
         Raises:
-            Violation: something is not so.
+            Violation: If any of these checks fails.
         """
-        rng = self._world.stream("end")
+        rng = self._world.create_rng("end")
         for key in self._rows.keys:
             await self.read(self._machines[0], key)
-        # A repair vouches for writes that are older than this.
+        # A repair only covers writes that are older than the propagation delay.
         await asyncio.sleep(2 * PROPAGATION_DELAY_SECONDS)
-        await self._repair_everything(rng.choice(self._machines))
-        for _ in range(_PURGE_TRIES):
-            differing = (await self._repair_everything(rng.choice(self._machines))).statistics.rows_differing
-            if differing:
-                raise Violation("replicas_differ", f"{differing} rows right after a repair of everything")
+        await self._repair_all_ranges(rng.choice(self._machines))
+        for _ in range(_PURGE_ATTEMPTS_MAX):
+            differing_count = (await self._repair_all_ranges(rng.choice(self._machines))).statistics.rows_differing
+            if differing_count:
+                raise Violation("replicas_differ", f"{differing_count} rows differ right after a repair of all ranges")
             await asyncio.sleep(_PURGE_SECONDS)
-            deletions = [_running(machine)[0].store.tombstone_count for machine in self._machines]
-            if not any(deletions):
+            tombstone_counts = [_get_running_node(machine)[0].store.tombstone_count for machine in self._machines]
+            if not any(tombstone_counts):
                 break
         else:
             raise Violation(
-                "never_purged", f"after {_PURGE_TRIES} repairs of everything {deletions} deletions are left"
+                "never_purged",
+                f"{tombstone_counts} tombstones remain after {_PURGE_ATTEMPTS_MAX} repairs of all ranges",
             )
-        contents = [{row.key: row for row in _running(machine)[0].store.scan()} for machine in self._machines]
+        contents = [{row.key: row for row in _get_running_node(machine)[0].store.scan()} for machine in self._machines]
         for machine, content in zip(self._machines, contents, strict=True):
             if content != contents[0]:
                 raise Violation("replicas_differ", f"{machine.endpoint} and {self._machines[0].endpoint}")
             for key in self._rows.keys:
-                self._rows.check_read(key, content.get(key), self._rows.expected(key), f"end at {machine.endpoint}")
-        self._world.tell(f"end: {sorted((key, row.version) for key, row in contents[0].items())}")
+                self._rows.check_read(
+                    key, content.get(key), self._rows.get_expected_ranks(key), f"end at {machine.endpoint}"
+                )
+        self._world.log(f"end: {sorted((key, row.version) for key, row in contents[0].items())}")
 
-    async def _repair_everything(self, machine: StoreMachine) -> RepairUpdate:
-        outcome = "never began"
-        for _ in range(_REPAIR_TRIES):
+    async def _repair_all_ranges(self, machine: StoreMachine) -> RepairUpdate:
+        outcome = "not started"
+        for _ in range(_REPAIR_ATTEMPTS_MAX):
             try:
-                last = await self._follow(machine, RepairOptions())
+                last_update = await self._run_repair(machine, RepairOptions())
             except AntiEntropyError as error:
                 outcome = f"{type(error).__name__}: {error}"
             else:
-                if last is not None and last.state is RepairState.COMPLETED:
-                    return last
-                outcome = "nothing" if last is None else f"{last.state.value}: {last.message}"
+                if last_update is not None and last_update.state is RepairState.COMPLETED:
+                    return last_update
+                outcome = "no updates" if last_update is None else f"{last_update.state.value}: {last_update.message}"
             await asyncio.sleep(_REPAIR_PAUSE_SECONDS)
         raise Violation("never_repaired", f"{machine.endpoint}, after the last fault: {outcome}")

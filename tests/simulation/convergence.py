@@ -1,7 +1,7 @@
-"""The checks after the faults have ended for a core of machines: all must have the same view, and a true one.
+"""Convergence checks: once faults stop for a core of machines, they must all reach the same, correct view.
 
-Healing everything would hide what goes wrong for ever while something is broken. So the rest of the cluster stays as it
-is: crashed, paused, cut off both ways or one way. The core has to agree all the same.
+Healing the entire cluster would hide bugs that persist only while something is broken. The machines outside the core
+therefore stay crashed, paused or partitioned in one or both directions, and the core must converge regardless.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from tests.simulation.machine import Machine
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
-#: Rounds within which everybody in the core knows what its owners had said, and holds all of it alive.
+#: The number of rounds within which every core node must learn the state of the others and consider them alive.
 AGREE_ROUNDS_MAX: Final = 20
-#: Rounds within which nobody in the core holds a silent node alive, and all is equal.
-REST_ROUNDS_MAX: Final = 100
-#: Rounds for which the core then has to stay as it is.
-STAY_ROUNDS: Final = 5
+#: The number of rounds within which all views must be equal, and no core node may consider a silent node alive.
+CONVERGENCE_ROUNDS_MAX: Final = 100
+#: The number of consecutive rounds for which the core must stay converged.
+STABLE_ROUNDS: Final = 5
 
 
 def choose_core(world: World, rng: Random) -> list[Machine]:
-    """At least half of the machines, among them a seed: without one, who has a new address finds nobody."""
+    """Choose at least half of the machines, including a seed, which a node with a new address needs to find peers."""
     machines = [machine for machine in world.machines if machine not in world.retired]
     if world.options.store:
         return machines
@@ -37,69 +37,73 @@ def choose_core(world: World, rng: Random) -> list[Machine]:
     return [seed, *rng.sample(others, rng.randint(len(machines) // 2, len(others)))]
 
 
-async def come_to_rest(world: World, core: list[Machine]) -> None:
-    """Look at the core once per round until it agrees and goes on agreeing.
+async def wait_for_convergence(world: World, core: list[Machine]) -> None:
+    """Check the core once per round until it has converged and stays converged.
 
-    In time, everybody knows what the owners had said when the faults ended. Then everything has to be equal for a
-    while; values that expire may delay that.
+    Within ``AGREE_ROUNDS_MAX`` rounds, every node must know what the owners had published when the faults stopped. All
+    views must then be equal for several rounds, which expiring values may delay.
 
     Raises:
-        Violation: it does not.
+        Violation: If the core does not converge in time.
     """
     await asyncio.sleep(2.0)
-    engines = [_engine(world, machine) for machine in core]
-    wanted = {engine.config.endpoint: (engine.generation, engine.local.states_version) for engine in engines}
-    since = 0
-    for number in range(1, REST_ROUNDS_MAX + 1):
+    engines = [_get_engine(world, machine) for machine in core]
+    target_versions = {engine.config.endpoint: (engine.generation, engine.local.states_version) for engine in engines}
+    stable_rounds = 0
+    for round_number in range(1, CONVERGENCE_ROUNDS_MAX + 1):
         await asyncio.sleep(1.0)
-        engines = [_engine(world, machine) for machine in core]
-        behind = next(_behind(engines, wanted), None)
-        if behind is not None and number >= AGREE_ROUNDS_MAX:
-            raise Violation(*behind)
-        unequal = behind or next(_unequal(engines), None) or next(_silent_but_alive(world, engines), None)
-        since = since + 1 if unequal is None else 0
-        if since == STAY_ROUNDS:
-            world.tell(f"at rest after {number} rounds")
+        engines = [_get_engine(world, machine) for machine in core]
+        lag = next(_find_lagging_peers(engines, target_versions), None)
+        if lag is not None and round_number >= AGREE_ROUNDS_MAX:
+            raise Violation(*lag)
+        difference = (
+            lag or next(_find_unequal_views(engines), None) or next(_find_silent_live_peers(world, engines), None)
+        )
+        stable_rounds = stable_rounds + 1 if difference is None else 0
+        if stable_rounds == STABLE_ROUNDS:
+            world.log(f"converged after {round_number} rounds")
             return
-    raise Violation(*(unequal or ("never_at_rest", "the core goes on changing")))
+    raise Violation(*(difference or ("never_at_rest", "the state of the core keeps changing")))
 
 
 Difference = tuple[str, str]
-"""The invariant that it breaks, and where."""
+"""The name of a violated invariant, and a description of the violation."""
 
 
-def _engine(world: World, machine: Machine) -> GossipEngine:
+def _get_engine(world: World, machine: Machine) -> GossipEngine:
     observer = world.observers.get(machine.endpoint)
     if machine.node is None or observer is None or observer.engine.stopped:
         raise Violation("core_not_running", machine.endpoint)
     return observer.engine
 
 
-def _behind(engines: list[GossipEngine], wanted: dict[str, tuple[int, int]]) -> Iterator[Difference]:
-    """Who does not know the others as far as ``wanted`` says, or does not hold them alive."""
+def _find_lagging_peers(
+    engines: list[GossipEngine], target_versions: dict[str, tuple[int, int]]
+) -> Iterator[Difference]:
+    """Yield a difference for each peer that an engine knows below its target version or does not consider alive."""
     for engine in engines:
         table, observer = engine.state.table, engine.config.endpoint
-        for endpoint, mark in wanted.items():
+        for endpoint, target_version in target_versions.items():
             slot = table.find_slot(endpoint)
-            known = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
-            if slot is None or known < mark:
-                yield "core_unknown", f"{observer} knows {known} of {endpoint}, not {mark}"
+            known_version = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
+            if slot is None or known_version < target_version:
+                yield "core_unknown", f"{observer} knows {endpoint} up to {known_version}, expected {target_version}"
             elif endpoint != observer and table.liveness[slot] != LivenessCode.ALIVE:
-                yield "core_not_alive", f"{observer} holds {endpoint} {LIVENESS[table.liveness[slot]]}"
+                yield "core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"
 
 
-def _unequal(engines: list[GossipEngine]) -> Iterator[Difference]:
-    """Endpoints of which the first engine and another one do not hold the same."""
-    first, *others = (_view(engine) for engine in engines)
+def _find_unequal_views(engines: list[GossipEngine]) -> Iterator[Difference]:
+    """Yield a difference for each endpoint on which the first engine and another engine disagree."""
+    first, *others = (_get_view(engine) for engine in engines)
     for engine, view in zip(engines[1:], others, strict=True):
         for endpoint in sorted(first.keys() | view.keys()):
             if first.get(endpoint) != view.get(endpoint):
                 names = f"{engines[0].config.endpoint} and {engine.config.endpoint}"
-                yield "unequal", f"{names} do not know the same of {endpoint}"
+                yield "unequal", f"{names} disagree about {endpoint}"
 
 
-def _view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, VersionedValue]]]:
-    """Generation, version and values of each endpoint, without deletions: an engine may keep them for longer."""
+def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, VersionedValue]]]:
+    """Return each endpoint's generation, version and values, omitting tombstones, which engines may keep longer."""
     table = engine.state.table
     return {
         table.get_endpoint(slot): (
@@ -108,7 +112,7 @@ def _view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versioned
             {
                 key: value
                 for key, value in table.states[slot].items()
-                # Of a member that is gone for good, a restart keeps little.
+                # A restart preserves only a few values of a member that has left or was removed.
                 if not value.deleted and (table.expire_ms[slot] == NO_EXPIRY or key == ApplicationState.STATUS)
             },
         )
@@ -117,11 +121,11 @@ def _view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versioned
     }
 
 
-def _silent_but_alive(world: World, engines: list[GossipEngine]) -> Iterator[Difference]:
-    """Whom a core node holds alive although nothing runs there."""
+def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterator[Difference]:
+    """Yield a difference for each endpoint that a core node considers alive although no node is running there."""
     running = {machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused}
     for engine in engines:
         for slot in engine.state.live_slots().tolist():
             endpoint = engine.state.table.get_endpoint(slot)
             if endpoint not in running:
-                yield "silent_but_alive", f"{engine.config.endpoint} holds {endpoint} alive"
+                yield "silent_but_alive", f"{engine.config.endpoint} considers {endpoint} alive"

@@ -1,4 +1,4 @@
-"""A machine with a clock and a disk, on which a node runs, or not."""
+"""A simulated machine with a clock and a disk, which runs at most one node."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import Any, Final, Protocol
 from gossiper import AsyncGossiper, GossipConfig, GossipError
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper_tools.kvstore.errors import KvStoreError
-from peerkit.tls.ca import issue
+from peerkit.tls.ca import issue_certificate
 from peerkit.tls.credentials import NODE, OPERATOR, Tls
 from peerkit.tls.signatures import sign_order
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
-#: Work in threads, mostly fsync.
+#: The minimum and maximum duration of a job in a worker thread, which is usually an fsync.
 _THREAD_SECONDS: Final = (0.0002, 0.004)
 
 
@@ -26,22 +26,22 @@ class Node(Protocol):
     """A program that runs on a machine."""
 
     async def start(self) -> Any:
-        """Start, or raise why that is not possible."""
+        """Start the node, or raise an error that explains why it cannot start."""
 
     async def stop(self) -> None:
-        """Stop as an operator does."""
+        """Stop the node gracefully."""
 
 
 class Machine:
-    """One machine, for a gossiper alone; :class:`~tests.simulation.store.StoreMachine` has a whole node.
+    """A machine that runs a standalone gossiper. :class:`~tests.simulation.store.StoreMachine` runs a store node.
 
     Args:
-        number: 1, 2, ...
-        network: Of all.
-        directory: Its files.
-        rng: Of this machine alone.
-        settings: Of the node.
-        authority: Directory of what makes its certificates, and that of an operator; None: no TLS.
+        number: The machine's number, starting at 1.
+        network: The network that all machines share.
+        directory: The directory that holds the machine's files.
+        rng: The machine's private random number generator.
+        settings: The configuration of the node.
+        authority: The directory of the CA that issues node and operator certificates, or None to disable TLS.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class Machine:
         rng: Random,
         settings: dict[str, Any],
         *,
-        authority: Path | None = None,
+        ca_directory: Path | None = None,
     ) -> None:
         self.number = number
         self.endpoint = f"10.0.0.{number}:7000"
@@ -61,76 +61,76 @@ class Machine:
         self.directory = directory
         self.slow_disk_seconds = 0.0
         self.node: Node | None = None
-        """None: nothing runs, or not yet."""
+        """The running node, or None if the machine is idle or the node is still starting."""
         self.process: Process | None = None
         self.replaces: str | None = None
-        """Whose place the next node takes."""
+        """The endpoint or host id of the node that the next node to start here replaces."""
         self.paused = False
         self.network = network
         self.rng = rng
         self.settings = settings
-        self.authority = authority
-        self._runs = 0
-        self._moves = 0
-        self._busy = asyncio.Lock()
+        self.ca_directory = ca_directory
+        self._run_count = 0
+        self._move_count = 0
+        self._lifecycle_lock = asyncio.Lock()
 
     @property
     def gossip_directory(self) -> Path:
-        """Where the files of the gossiper are."""
+        """The gossiper's data directory."""
         return self.directory / "gossip"
 
     @property
-    def idle(self) -> bool:
-        """True when nothing runs here, nor starts or ends."""
-        return self.node is None and not self._busy.locked()
+    def is_idle(self) -> bool:
+        """Whether no node is running, starting or stopping on this machine."""
+        return self.node is None and not self._lifecycle_lock.locked()
 
     @property
     def member(self) -> AsyncGossiper | None:
-        """The gossiper that runs here, alone or in a node."""
+        """The gossiper that runs on this machine, standalone or inside a store node."""
         return self.node if isinstance(self.node, AsyncGossiper) else None
 
-    def make_node(self, process: Process) -> Node:
-        """A node that has not started. Called in its process."""
+    def create_node(self, process: Process) -> Node:
+        """Create a node without starting it. This is called from within the node's process."""
         config = GossipConfig(
             listen=self.endpoint,
             data_dir=self.gossip_directory,
             host_id=self.host_id,
             replace=self.replaces,
             random_seed=self.rng.getrandbits(63),
-            tls=self._certificate(),
+            tls=self._get_certificate(),
             **self.settings,
         )
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
-    def _certificate(self) -> Path | None:
-        if self.authority is None:
+    def _get_certificate(self) -> Path | None:
+        if self.ca_directory is None:
             return None
         host = self.endpoint.partition(":")[0]
-        target = self.authority / f"{self.host_id} {host}"
+        target = self.ca_directory / f"{self.host_id} {host}"
         if not target.exists():
-            issue(self.authority, target, NODE, name=self.host_id, hosts=[host])
+            issue_certificate(self.ca_directory, target, NODE, name=self.host_id, hosts=[host])
         return target
 
-    def signed(self, order: str) -> str:
-        """An order as an operator gives it here."""
-        if self.authority is None:
+    def sign_as_operator(self, order: str) -> str:
+        """Return ``order`` signed by the operator, or an empty string if TLS is disabled."""
+        if self.ca_directory is None:
             return ""
-        return sign_order(Tls(self.authority / OPERATOR), order, int(self.clock.now().wall) + 60)
+        return sign_order(Tls(self.ca_directory / OPERATOR), order, int(self.clock.now().wall) + 60)
 
-    async def end_node(self, node: Any) -> None:
-        """Give back what a killed node has open."""
+    async def discard_node(self, node: Any) -> None:
+        """Release the resources of a killed node."""
         await node.abort()
 
     async def start(self) -> Exception | None:
-        """Start a node unless one runs; why that was not possible, or None."""
-        async with self._busy:
+        """Start a node unless one is running. Return the error that prevented it from starting, if any."""
+        async with self._lifecycle_lock:
             if self.node is not None:
                 return None
-            self._runs += 1
-            process = self.process = Process(f"{self.endpoint} run {self._runs}", self._thread_seconds)
+            self._run_count += 1
+            process = self.process = Process(f"{self.endpoint} run {self._run_count}", self._draw_thread_seconds)
 
             async def start() -> Node:
-                node = self.make_node(process)
+                node = self.create_node(process)
                 await node.start()
                 return node
 
@@ -138,72 +138,72 @@ class Machine:
                 self.node = await process.run(start())
             except (KvStoreError, GossipError, KilledError) as error:
                 self.network.kill(self.endpoint)
-                await process.end_tasks()
+                await process.cancel_tasks()
                 self.close_disk()
                 return error
             self.replaces = None
             return None
 
     async def stop(self) -> None:
-        """Stop the node as an operator does."""
-        async with self._busy:
+        """Stop the node gracefully."""
+        async with self._lifecycle_lock:
             node, process, self.node = self.node, self.process, None
             if node is None or process is None:
                 return
-            self._go_on(process)
+            self._resume_if_paused(process)
             await process.run(node.stop())
             self.network.kill(self.endpoint)
-            await process.end_tasks()
+            await process.cancel_tasks()
             process.alive = False
             self.close_disk()
 
-    async def crash(self, *, lose: bool = False) -> None:
-        """The process is killed. ``lose``: the power fails, and what was being written has not reached the disk."""
-        async with self._busy:
+    async def crash(self, *, lose_writes: bool = False) -> None:
+        """Kill the process. With ``lose_writes``, simulate a power failure that also discards pending disk writes."""
+        async with self._lifecycle_lock:
             node, process, self.node = self.node, self.process, None
             if node is None or process is None:
                 return
-            self._go_on(process)
-            process.kill(self.rng, lose=lose)
-            self.network.kill(self.endpoint, host=lose)
-            kept = self.directory.with_suffix(".kept")
-            shutil.copytree(self.directory, kept)
-            await self.end_node(node)
-            await process.end_tasks()
+            self._resume_if_paused(process)
+            process.kill(self.rng, lose_writes=lose_writes)
+            self.network.kill(self.endpoint, host=lose_writes)
+            disk_snapshot = self.directory.with_suffix(".kept")
+            shutil.copytree(self.directory, disk_snapshot)
+            await self.discard_node(node)
+            await process.cancel_tasks()
             self.close_disk()
             shutil.rmtree(self.directory)
-            kept.rename(self.directory)
+            disk_snapshot.rename(self.directory)
 
     def renew(self) -> None:
-        """Make what starts next a new node, with an empty directory."""
+        """Assign a new host id and clear the data directory, so that the next start creates a new node."""
         self.host_id = str(uuid.UUID(int=self.rng.getrandbits(128), version=4))
         shutil.rmtree(self.gossip_directory, ignore_errors=True)
 
     def move(self) -> None:
-        """Give it a new address; the old one leads nowhere from now on."""
-        self._moves += 1
-        self.endpoint = f"10.0.{self._moves}.{self.number}:7000"
+        """Assign a new address to the machine, which leaves the old address unreachable."""
+        self._move_count += 1
+        self.endpoint = f"10.0.{self._move_count}.{self.number}:7000"
 
     def close_disk(self) -> None:
-        """Nobody uses the disk any more."""
+        """Release any open storage after the process has exited."""
 
     def pause(self) -> None:
-        """The process stands still, as after SIGSTOP."""
+        """Suspend the process, as SIGSTOP does."""
         if self.process is not None and self.node is not None:
             self.paused = True
             self.process.pause()
             self.network.hang(self.endpoint)
 
     def resume(self) -> None:
-        """It goes on."""
+        """Resume the process if it is paused."""
         if self.process is not None:
-            self._go_on(self.process)
+            self._resume_if_paused(self.process)
 
-    def _go_on(self, process: Process) -> None:
+    def _resume_if_paused(self, process: Process) -> None:
         if self.paused:
             self.paused = False
             self.network.resume(self.endpoint)
             process.resume()
 
-    def _thread_seconds(self) -> float:
+    def _draw_thread_seconds(self) -> float:
         return self.rng.uniform(*_THREAD_SECONDS) + self.slow_disk_seconds

@@ -1,4 +1,4 @@
-"""The in-memory network with faults that are drawn from the seed."""
+"""An in-memory network that injects faults derived from the seed."""
 
 from __future__ import annotations
 
@@ -13,56 +13,56 @@ from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 from tests.simulation.process import current_process
 from tests.simulation.violation import Report, Violation
 
-#: A message may be late by so much: less than any delay of propagation that repair is told.
+#: The maximum extra delay of a message. It is less than any propagation delay that repair is configured with.
 LAG_SECONDS_MAX: Final = 3.0
-#: Reasons for which an honest node may refuse an honest message.
-REFUSALS_EXPECTED: Final = frozenset({"not_running", "wrong_receiver"})
+#: The reasons for which a correct node may reject a valid message.
+EXPECTED_REJECTION_REASONS: Final = frozenset({"not_running", "wrong_receiver"})
 
 
 @dataclass(slots=True)
 class Links:
-    """Probabilities per message, and the ordinary latency."""
+    """The per-message fault probabilities and the normal latency of all links."""
 
     loss: float = 0.0
     lag: float = 0.0
-    """Of being late."""
+    """The probability that a message is delayed."""
     repeat: float = 0.0
-    """Of arriving twice."""
+    """The probability that a message is delivered twice."""
     repeat_seconds_max: float = LAG_SECONDS_MAX
-    """When the copy comes at the latest; whoever listens there then gets it."""
+    """The maximum delay of a duplicate, which is delivered to whichever node is listening at that time."""
     latency_seconds: tuple[float, float] = (0.001, 0.01)
 
 
 class SimulatedNetwork(MemoryNetwork):
-    """All links of one run."""
+    """The network that connects all machines of one run."""
 
     def __init__(self, rng: Random, report: Report) -> None:
-        super().__init__(self._draw)
+        super().__init__(self._draw_fault)
         self._report = report
         self._rng = rng
         self.links = Links()
         self.slow_seconds: dict[str, float] = {}
-        """Added to the latency of all that an endpoint sends and gets."""
-        self.calm: frozenset[str] = frozenset()
-        """Links among these endpoints are sound, whatever ``links`` says."""
+        """The extra latency of all messages to and from each endpoint."""
+        self.reliable_endpoints: frozenset[str] = frozenset()
+        """The endpoints among which links are reliable, regardless of ``links``."""
         self.counts: Counter[str] = Counter()
-        """Faults that messages met."""
+        """The number of injected message faults, by kind."""
 
-    def cut_off(self, inside: Iterable[str], outside: Iterable[str], ways: str, *, heal: bool = False) -> None:
-        """Cut or heal the links between two groups: ``both`` ways, ``out`` (of the first) or ``in``."""
+    def cut_off(self, inside: Iterable[str], outside: Iterable[str], direction: str, *, heal: bool = False) -> None:
+        """Cut or heal the links between two groups, in direction "both", "out" (from ``inside``) or "in"."""
         outside = list(outside)
         change = self.heal if heal else self.cut
         for endpoint in inside:
             for other in outside:
-                if ways != "in":
+                if direction != "in":
                     change(endpoint, other, both=False)
-                if ways != "out":
+                if direction != "out":
                     change(other, endpoint, both=False)
 
-    def _draw(self, crossing: Crossing) -> Fault:
+    def _draw_fault(self, crossing: Crossing) -> Fault:
         rng, links = self._rng, self.links
         seconds = rng.uniform(*links.latency_seconds)
-        if crossing.origin in self.calm and crossing.destination in self.calm:
+        if crossing.origin in self.reliable_endpoints and crossing.destination in self.reliable_endpoints:
             return Fault(FaultKind.DELAY, seconds)
         draw = rng.random()
         if draw < links.loss:
@@ -78,19 +78,20 @@ class SimulatedNetwork(MemoryNetwork):
         return Fault(FaultKind.DELAY, seconds)
 
     async def call(self, source: str, target: str, service: str, method: str, data: bytes) -> bytes:
-        """As every network does it; a killed process reaches nobody."""
+        """Make a unary call unless the calling process was killed, and report an unexpected rejection."""
         _check_alive()
         try:
             return await super().call(source, target, service, method, data)
         except PeerProtocolError as error:
-            if error.reason not in REFUSALS_EXPECTED:
-                self._report(Violation("honest_message_refused", f"{target} refuses a {method} of {source}: {error}"))
+            if error.reason not in EXPECTED_REJECTION_REASONS:
+                detail = f"{target} rejected a {method} from {source}: {error}"
+                self._report(Violation("honest_message_refused", detail))
             raise
 
     def stream(
         self, source: str, target: str, service: str, method: str, requests: AsyncGenerator[bytes, None]
     ) -> AsyncGenerator[bytes, None]:
-        """The same."""
+        """Open a streaming call unless the calling process was killed."""
         _check_alive()
         return super().stream(source, target, service, method, requests)
 

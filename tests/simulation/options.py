@@ -1,7 +1,7 @@
-"""The options of a run, and the settings that are drawn from its seed.
+"""The options of a run, and the settings that are derived from its seed.
 
-Not only the faults, also their probabilities are drawn from the seed, and each kind is left out of many seeds
-altogether: a fault that is always there hides what happens only without it (swarm testing, Groce and others, 2012).
+The seed determines not only the faults but also their rates. Many seeds omit a kind of fault entirely, because a fault
+that is always present hides bugs that only occur without it (swarm testing, Groce et al., 2012).
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ NODES_MAX: Final = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """One run. Everything else follows from ``seed``."""
+    """The options of one run. All other settings are derived from ``seed``."""
 
     seed: int
     store: bool = False
-    """Whole nodes of the key-value store instead of gossipers alone."""
+    """Whether to run key-value store nodes instead of standalone gossipers."""
     lmdb: bool = False
-    """Rows in LMDB instead of memory: slower."""
+    """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
-    """Members have certificates, and sign what they publish; without a store only."""
+    """Whether members have certificates and sign what they publish. This has no effect with ``store``."""
     nodes: int | None = None
-    """None: drawn."""
+    """The initial number of nodes, or None to derive it from the seed."""
     seconds: float = 45.0
-    """Virtual time with faults; healing follows."""
+    """The virtual duration of the fault phase, which is followed by healing."""
 
     def command(self) -> str:
-        """The command that runs exactly this again."""
-        words = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
-        words += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
-        words += [] if self.nodes is None else ["--nodes", str(self.nodes)]
-        return shlex.join([*words, "--seconds", f"{self.seconds:.17g}"])
+        """Return the shell command that reproduces this run."""
+        arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
+        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
+        arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
+        return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
 
 class Rate(NamedTuple):
-    """How often a fault happens: in this share of all seeds, between so many times per second."""
+    """The fraction of seeds in which a fault is enabled, and the range of its rate per second."""
 
     share: float
-    least: float
-    most: float
+    rate_min: float
+    rate_max: float
 
 
 GOSSIP_RATES: Final[Mapping[str, Rate]] = {
@@ -83,57 +83,56 @@ STORE_RATES: Final[Mapping[str, Rate]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Swarm:
-    """The settings that a seed draws."""
+    """The settings that are derived from a seed."""
 
     nodes: int
     seeds: int
     rates: Mapping[str, float]
-    """Of each kind of fault, per second; 0: not in this seed."""
-    clock_seconds_max: float
-    """How wrong a wall clock may be."""
+    """The rate per second of each kind of fault, or 0 if it is disabled for this seed."""
+    clock_error_seconds_max: float
+    """The maximum error of a wall clock."""
     fault_seconds_max: float
-    """How long a fault lasts at most."""
-    stay_down: float
-    """Share of those that crash or stop and do not come back before the faults end."""
+    """The maximum duration of a fault."""
+    stay_down_fraction: float
+    """The fraction of crashed or stopped nodes that stay down until the fault phase ends."""
     damage: float
-    """Share of those whose files are lost or damaged meanwhile, or whose address changes."""
-    plain: float
-    """Share of members that know nothing of compact digests: of an older version."""
+    """The fraction of restarting nodes whose files are lost or corrupted, or whose address changes."""
+    plain_digest_fraction: float
+    """The fraction of members that, like an older version, do not support compact digests."""
     detection: str
-    """How members notice that others are gone; see ``GossipConfig.failure_detection``."""
+    """The failure detection mode, as in ``GossipConfig.failure_detection``."""
     keys: int
     operations_per_second: float
-    """Of clients of the store."""
-    deletes: float
+    """The rate of client operations on the store."""
+    delete_fraction: float
     repairs_per_second: float
     repair_period_seconds: float
-    clocks_apart_seconds: float
-    """From the right time, at the start. What clocks decide wrongly shows when they differ by about as much as a call
-    takes."""
+    clock_skew_seconds: float
+    """The maximum initial clock offset. Clock-related bugs appear when the skew is about the latency of a call."""
 
 
-def draw(options: Options, rng: Random) -> Swarm:
-    """Expand a seed. The order of the draws is part of what a seed means."""
+def draw_swarm(options: Options, rng: Random) -> Swarm:
+    """Derive the settings of a run. Changing the order of the random draws changes the run of every seed."""
 
-    def rate(share: float, least: float, most: float) -> float:
-        chosen, exponent = rng.random(), rng.random()
-        return least * math.exp(exponent * math.log(most / least)) if chosen < share else 0.0
+    def draw_rate(share: float, rate_min: float, rate_max: float) -> float:
+        selector, exponent = rng.random(), rng.random()
+        return rate_min * math.exp(exponent * math.log(rate_max / rate_min)) if selector < share else 0.0
 
     nodes = rng.choice([3, 3, 3, 4, 5] if options.store else [3, 4, 5, 6])
     return Swarm(
         nodes=options.nodes or nodes,
         seeds=rng.choice([1, 2, 3]),
-        rates={name: rate(*each) for name, each in (STORE_RATES if options.store else GOSSIP_RATES).items()},
-        clock_seconds_max=1.0 if options.store else rng.choice([2.0, 3_600.0]),
+        rates={name: draw_rate(*bounds) for name, bounds in (STORE_RATES if options.store else GOSSIP_RATES).items()},
+        clock_error_seconds_max=1.0 if options.store else rng.choice([2.0, 3_600.0]),
         fault_seconds_max=rng.choice([5.0, 25.0, 60.0]),
-        stay_down=0.0 if options.store else rng.uniform(0.0, 0.3),
+        stay_down_fraction=0.0 if options.store else rng.uniform(0.0, 0.3),
         damage=0.0 if options.store else rng.choice([0.0, 0.2, 0.6]),
-        plain=rng.choice([0.0, 0.0, 0.2, 0.6]),
+        plain_digest_fraction=rng.choice([0.0, 0.0, 0.2, 0.6]),
         detection=rng.choice(["monitors", "monitors", "heartbeats"]),
         keys=rng.choice([3, 8, 40, 200]),
         operations_per_second=rng.uniform(2.0, 20.0),
-        deletes=rng.uniform(0.05, 0.5),
-        repairs_per_second=rate(0.8, 0.05, 0.3),
-        repair_period_seconds=rate(0.7, 5.0, 30.0),
-        clocks_apart_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
+        delete_fraction=rng.uniform(0.05, 0.5),
+        repairs_per_second=draw_rate(0.8, 0.05, 0.3),
+        repair_period_seconds=draw_rate(0.7, 5.0, 30.0),
+        clock_skew_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
     )

@@ -1,4 +1,4 @@
-"""The truth of gossip, known to no node: all that the owner of each endpoint really said, by generation."""
+"""The ground truth for gossip: everything that the owner of each endpoint actually wrote, by generation."""
 
 from __future__ import annotations
 
@@ -17,90 +17,94 @@ States = Mapping[str, VersionedValue]
 
 @dataclass(slots=True)
 class Generation:
-    """One generation of an owner: its heartbeat and its values."""
+    """The heartbeat and value history of one generation of an endpoint."""
 
     heartbeat: int = 0
     states_version: int = 0
     gc_version: int = 0
-    """Deletions up to this version are gone at the owner."""
-    written: dict[str, list[VersionedValue]] = field(default_factory=dict)
-    """All values of each key, in the order of their versions."""
+    """The version up to which the owner has purged its tombstones."""
+    values_by_key: dict[str, list[VersionedValue]] = field(default_factory=dict)
+    """Every value written to each key, in version order."""
     removals: list[States] = field(default_factory=list)
-    """The states that operators imposed who removed the endpoint; its owner never had this generation."""
+    """The states written by operators who removed the endpoint. The owner never ran such a generation."""
 
-    made_at: dict[int, float] = field(default_factory=dict)
-    """When each heartbeat was made."""
+    heartbeat_times: dict[int, float] = field(default_factory=dict)
+    """The monotonic time at which each heartbeat was produced."""
     process: Process | None = field(default_factory=current_process)
-    """Who speaks in it."""
+    """The process that runs this generation."""
 
-    def beat(self, heartbeat: int, now: Now) -> None:
-        """The owner is at this heartbeat."""
+    def record_heartbeat(self, heartbeat: int, now: Now) -> None:
+        """Record that the owner has reached ``heartbeat``."""
         if heartbeat > self.heartbeat:
             self.heartbeat = heartbeat
-            self.made_at[heartbeat] = now.monotonic
+            self.heartbeat_times[heartbeat] = now.monotonic
 
     def value_at(self, key: str, version: int) -> VersionedValue | None:
-        """The value of ``key`` at ``version``."""
-        values = self.written.get(key, [])
-        at = bisect_right(values, version, key=lambda value: value.version)
-        return values[at - 1] if at else None
+        """Return the value of ``key`` as of ``version``."""
+        values = self.values_by_key.get(key, [])
+        index = bisect_right(values, version, key=lambda value: value.version)
+        return values[index - 1] if index else None
 
 
 class Owners:
-    """All generations of all endpoints."""
+    """The history of every generation of every endpoint."""
 
     def __init__(self) -> None:
         self.generations: dict[str, dict[int, Generation]] = {}
         self.suspicions: set[tuple[str, int, str]] = set()
-        """Who said itself that an endpoint is silent: (endpoint, generation, observer)."""
+        """The suspicions that observers have sent first-hand, as (endpoint, generation, observer)."""
 
-    def of(self, endpoint: str, generation: int) -> Generation | None:
-        """One generation; None: nobody ever began it."""
+    def get_generation(self, endpoint: str, generation: int) -> Generation | None:
+        """Return the history of a generation, or None if it was never started."""
         return self.generations.get(endpoint, {}).get(generation)
 
     def was_removed(self, endpoint: str) -> bool:
-        """True when an operator has ever removed this endpoint."""
+        """Return True if an operator has ever removed ``endpoint``."""
         return any(generation.removals for generation in self.generations.get(endpoint, {}).values())
 
-    def begin(self, endpoint: str, generation: int) -> Generation:
-        """The owner begins a generation, which must be a new one."""
+    def start_generation(self, endpoint: str, generation: int) -> Generation:
+        """Record the start of a generation, which must not have been used before."""
         generations = self.generations.setdefault(endpoint, {})
         if generation in generations:
-            raise Violation("generation_reused", f"{endpoint} begins generation {generation} again")
+            raise Violation("generation_reused", f"{endpoint} reused generation {generation}")
         generations[generation] = Generation()
         return generations[generation]
 
-    def wrote(
+    def record_write(
         self, endpoint: str, generation: int, heartbeat: int, states_version: int, gc_version: int, states: States
     ) -> None:
-        """Take over what the owner's own row says after it has changed."""
-        where = f"{endpoint} generation {generation}"
-        known = self.of(endpoint, generation) or self.begin(endpoint, generation)
-        if heartbeat < known.heartbeat or states_version < known.states_version or gc_version < known.gc_version:
-            raise Violation("owner_went_back", where)
+        """Check and record the contents of an owner's local slot after a change."""
+        location = f"{endpoint} generation {generation}"
+        history = self.get_generation(endpoint, generation) or self.start_generation(endpoint, generation)
+        if heartbeat < history.heartbeat or states_version < history.states_version or gc_version < history.gc_version:
+            raise Violation("owner_went_back", location)
         if tick_of(states_version) > heartbeat:
-            raise Violation("version_ahead_of_tick", f"{where}: version {states_version} at tick {heartbeat}")
+            raise Violation("version_ahead_of_tick", f"{location}: version {states_version} at tick {heartbeat}")
         for key, value in states.items():
             if value.version > states_version:
-                raise Violation("version_ahead", f"{where}: {key} {value.version} above {states_version}")
-            if value.version > known.states_version:
-                known.written.setdefault(key, []).append(value)
-            elif known.value_at(key, states_version) != value:
-                raise Violation("owner_rewrote", f"{where}: {key} at version {value.version}")
-        known.states_version, known.gc_version = states_version, gc_version
+                raise Violation("version_ahead", f"{location}: {key} {value.version} above {states_version}")
+            if value.version > history.states_version:
+                history.values_by_key.setdefault(key, []).append(value)
+            elif history.value_at(key, states_version) != value:
+                raise Violation("owner_rewrote", f"{location}: {key} at version {value.version}")
+        history.states_version, history.gc_version = states_version, gc_version
 
-    def removed(self, endpoint: str, generation: int, heartbeat: int, states: States) -> None:
-        """An operator removed an endpoint, in a generation that is not its owner's; another one may do so at once."""
+    def record_removal(self, endpoint: str, generation: int, heartbeat: int, states: States) -> None:
+        """Record a removal, which uses a generation of its own. Several operators may remove a node concurrently."""
         if ApplicationState.REMOVED_BY not in states:
-            raise Violation("only_the_owner_writes", f"{endpoint} {generation} is nobody's removal")
-        known = self.of(endpoint, generation)
-        if known is not None and not known.removals:
-            raise Violation("generation_reused", f"{endpoint} is removed in {generation}, which was used before")
-        removals = [*(known.removals if known else ()), states]
-        imposed = self.generations.setdefault(endpoint, {})[generation] = Generation(heartbeat, removals=removals)
-        # The one with the greatest version holds, whole: what it does not name is gone.
-        for removal in sorted(removals, key=lambda each: each[ApplicationState.STATUS].version):
-            version = imposed.states_version = imposed.gc_version = removal[ApplicationState.STATUS].version
-            for key in sorted(imposed.written.keys() | removal.keys()):
+            raise Violation("only_the_owner_writes", f"{endpoint} generation {generation} has no REMOVED_BY state")
+        history = self.get_generation(endpoint, generation)
+        if history is not None and not history.removals:
+            raise Violation("generation_reused", f"the removal of {endpoint} reused generation {generation}")
+        removals = [*(history.removals if history else ()), states]
+        removal_history = self.generations.setdefault(endpoint, {})[generation] = Generation(
+            heartbeat, removals=removals
+        )
+        # The removal with the highest version replaces the full state, so keys that it omits are deleted.
+        for removal in sorted(removals, key=lambda removal_states: removal_states[ApplicationState.STATUS].version):
+            version = removal_history.states_version = removal_history.gc_version = removal[
+                ApplicationState.STATUS
+            ].version
+            for key in sorted(removal_history.values_by_key.keys() | removal.keys()):
                 value = removal.get(key, VersionedValue(version, "", deleted=True))
-                imposed.written.setdefault(key, []).append(value)
+                removal_history.values_by_key.setdefault(key, []).append(value)

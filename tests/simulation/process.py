@@ -1,8 +1,8 @@
-"""Processes in virtual time: which tasks, timers and work in threads belong to which node, so that it can be killed.
+"""Simulated processes, which track the tasks, timers and thread jobs of a node so that it can be paused or killed.
 
-A process is a mark in the context of its tasks: every task and timer that one of them makes has it too. When a process
-is killed, work in threads that has not begun never happens, and its tasks are cancelled. Whatever they do while they
-end reaches neither disk nor network, as these ask whether the process is alive.
+The current process is stored in a context variable, so every task and timer inherits it from its creator. When a
+process is killed, its pending thread jobs are dropped and its tasks are cancelled. Their cleanup code has no effect on
+the disk or the network, because both check that the process is alive.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _PROCESS: Final[contextvars.ContextVar[Process | None]] = contextvars.ContextVar("process", default=None)
-#: A cancelled task may take so long to end; longer is a defect.
-_END_SECONDS: Final = 300.0
+#: The time allowed for a cancelled task to finish. Taking longer is a bug.
+_CANCEL_TIMEOUT_SECONDS: Final = 300.0
 
 
 def current_process() -> Process | None:
-    """The process whose code is running."""
+    """Return the process whose code is currently running, if any."""
     return _PROCESS.get()
 
 
 class KilledError(Exception):
-    """The process was killed before its work was done; whatever the work raised on its way out means nothing."""
+    """The process was killed before the operation finished. Any error that the operation raised is discarded."""
 
 
 class Process:
-    """One run of a node, from its start to its end.
+    """One run of a node, from start to exit.
 
     Args:
-        name: For people.
-        thread_seconds: Draws how long a piece of work in a thread takes.
+        name: A human-readable name.
+        thread_seconds: A function that returns the duration of the next thread job.
     """
 
     def __init__(self, name: str, thread_seconds: Callable[[], float]) -> None:
@@ -55,70 +55,70 @@ class Process:
         return asyncio.get_running_loop().create_task(coroutine, name=name, context=self._context.copy())
 
     async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The same, and wait for it; whoever stops waiting cancels it.
+        """Run a coroutine as a task of this process and return its result. Cancelling the caller cancels the task.
 
         Raises:
-            KilledError: the process ended meanwhile.
+            KilledError: If the process exited in the meantime.
         """
         task = self.spawn(coroutine)
-        waiting = asyncio.current_task()
+        caller_task = asyncio.current_task()
         try:
             return await task
         except (Exception, asyncio.CancelledError):
-            if self.alive or (waiting is not None and waiting.cancelling()):
+            if self.alive or (caller_task is not None and caller_task.cancelling()):
                 raise
             raise KilledError(self.name) from None
         finally:
             if not task.done():
                 task.cancel()
 
-    def kill(self, rng: Random, *, lose: bool) -> None:
-        """The power fails: no later work in threads happens, nor anything on disk or network.
+    def kill(self, rng: Random, *, lose_writes: bool) -> None:
+        """Kill the process, so that it runs no further thread jobs and can no longer use the disk or the network.
 
         Args:
-            rng: Draws how much of the work that had begun still reached the disk.
-            lose: Nothing of it did.
+            rng: The generator that decides how many of the pending thread jobs still complete.
+            lose_writes: Whether to drop all pending jobs, as in a power failure.
         """
-        loop = _loop()
+        loop = _get_loop()
         loop.resume(self)
         pending = [job for job in self.jobs if not job.done()]
-        kept = 0 if lose else rng.randint(0, len(pending))
-        for job in pending[:kept]:
+        completed_count = 0 if lose_writes else rng.randint(0, len(pending))
+        for job in pending[:completed_count]:
             loop.finish_job(job)
         self.alive = False
-        for job in pending[kept:]:
+        for job in pending[completed_count:]:
             loop.drop_job(job)
 
-    async def end_tasks(self) -> None:
-        """Cancel what still runs, and wait for its end."""
-        own = asyncio.current_task()
-        while tasks := [task for task in self.tasks if task is not own]:
+    async def cancel_tasks(self) -> None:
+        """Cancel the remaining tasks and wait for them to finish."""
+        current_task = asyncio.current_task()
+        while tasks := [task for task in self.tasks if task is not current_task]:
             for task in tasks:
                 task.cancel()
-            _done, pending = await asyncio.wait(tasks, timeout=_END_SECONDS)
+            _done, pending = await asyncio.wait(tasks, timeout=_CANCEL_TIMEOUT_SECONDS)
             if pending:
                 names = ", ".join(sorted(task.get_name() for task in pending))
-                raise AssertionError(f"{self.name}: {names} did not end when cancelled")
+                raise AssertionError(f"{self.name}: {names} did not finish after being cancelled")
 
     def pause(self) -> None:
-        """Stand still, as SIGSTOP does: no task and no timer of this process runs until :meth:`resume`."""
-        _loop().pause(self)
+        """Suspend all tasks and timers of this process until :meth:`resume` is called, as SIGSTOP does."""
+        _get_loop().pause(self)
 
     def resume(self) -> None:
-        """Go on: what came due meanwhile runs now."""
-        _loop().resume(self)
+        """Resume the process, and run the callbacks that became due while it was paused."""
+        _get_loop().resume(self)
 
 
 class ProcessLoop(VirtualEventLoop):
-    """A loop of virtual time that knows whose tasks are whose."""
+    """A virtual-time event loop that tracks which process each task belongs to."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._paused: dict[Process, list[asyncio.Handle]] = {}
-        """Callbacks that wait until a process goes on."""
+        """The deferred callbacks of each paused process."""
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """As every loop does."""
+        """Create a task and register it with its process."""
         task = super().create_task(coro, **options)
         context: contextvars.Context | None = options.get("context")
         process = _PROCESS.get() if context is None else context.get(_PROCESS)
@@ -128,7 +128,7 @@ class ProcessLoop(VirtualEventLoop):
         return task
 
     def run_in_executor(self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """As on a loop of virtual time, in a time that the process draws."""
+        """Schedule a thread job, with a virtual duration that the current process chooses."""
         process = _PROCESS.get()
         self.thread_seconds = 0.0 if process is None else process.thread_seconds()
         future = super().run_in_executor(_executor, func, *args)
@@ -138,42 +138,43 @@ class ProcessLoop(VirtualEventLoop):
         return future
 
     def finish_job(self, future: asyncio.Future[Any]) -> None:
-        """Do a piece of work now."""
+        """Run a pending thread job immediately."""
         job = self._jobs.get(future)
         if job is not None:
             job()
 
     def drop_job(self, future: asyncio.Future[Any]) -> None:
-        """Never do a piece of work."""
+        """Cancel a pending thread job without running it."""
         self._jobs.pop(future, None)
         future.cancel()
 
     def pause(self, process: Process) -> None:
-        """See :meth:`Process.pause`."""
+        """Start deferring the callbacks of ``process``."""
         self._paused.setdefault(process, [])
 
     def resume(self, process: Process) -> None:
-        """See :meth:`Process.resume`."""
+        """Schedule the deferred callbacks of ``process``, and stop deferring new ones."""
         self._ready.extend(self._paused.pop(process, ()))
 
     def _process_events(self, event_list: list[Any]) -> None:
-        """Called in each turn before timers that are due join what is ready: take aside what is of paused processes."""
+        """Defer the callbacks of paused processes. Each loop iteration calls this before it collects due timers."""
         if not self._paused:
             return
-        scheduled: list[asyncio.TimerHandle] = self._scheduled  # type: ignore[attr-defined] # of the base class
+        scheduled: list[asyncio.TimerHandle] = self._scheduled  # type: ignore[attr-defined] # private in asyncio
         while scheduled and scheduled[0].when() < self.time() + self._clock_resolution:
             handle = heapq.heappop(scheduled)
-            handle._scheduled = False  # type: ignore[attr-defined] # as the base class does it
+            handle._scheduled = False  # type: ignore[attr-defined] # mirrors the base class
             self._ready.append(handle)
         ready = list(self._ready)
         self._ready.clear()
-        for each in ready:
-            context: contextvars.Context = each._context  # type: ignore[attr-defined] # there is no public way
-            self._paused.get(context.get(_PROCESS), self._ready).append(each)  # type: ignore[arg-type] # None: nobody's
+        for callback in ready:
+            context: contextvars.Context = callback._context  # type: ignore[attr-defined] # no public accessor
+            queue = self._paused.get(context.get(_PROCESS), self._ready)  # type: ignore[arg-type] # may be None
+            queue.append(callback)
 
 
 class ProcessRunner:
-    """Runs one coroutine on a :class:`ProcessLoop`; a context manager."""
+    """A context manager that runs a coroutine on a :class:`ProcessLoop`."""
 
     def __init__(self, *, limit_seconds: float) -> None:
         self.loop = ProcessLoop(limit_seconds=limit_seconds)
@@ -185,7 +186,7 @@ class ProcessRunner:
     def __exit__(self, *_: object) -> None:
         for process in list(self.loop._paused):
             self.loop.resume(process)
-        # More than once: what drives the faults starts the nodes again that it had stopped, also when it is cancelled.
+        # Repeat, because a fault task may restart the nodes that it stopped even while it is being cancelled.
         while tasks := asyncio.all_tasks(self.loop):
             for task in tasks:
                 task.cancel()
@@ -194,11 +195,11 @@ class ProcessRunner:
         self.loop.close()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run it to its end; return or raise what it does."""
+        """Run ``coroutine`` to completion and return its result."""
         return self._runner.run(coroutine)
 
 
-def _loop() -> ProcessLoop:
+def _get_loop() -> ProcessLoop:
     loop = asyncio.get_running_loop()
     assert isinstance(loop, ProcessLoop)
     return loop

@@ -1,13 +1,13 @@
-"""The truth of the store: all that clients wrote, and the checks of every row that is sent, stored or read.
+"""The ground truth for the store: everything that clients wrote, and checks of every row sent, stored or read.
 
-Every value follows from the seed and the number of its operation, so that a row that is found anywhere can be checked
-without having been remembered. "Newer" is by (version, digest), as the last write wins. Of each key, in real time:
+Each value is derived from the seed and the operation number, so any row can be validated without being remembered.
+Rows are ordered by (version, digest), and the last write wins. For each key, in real-time order:
 
-* a write wins over all that was acknowledged or read before it began;
-* a quorum read, and the end, shows the newest that was acknowledged or read before it began, or something newer;
-* a deleted row has returned when such a read, or the end, shows a value older than an acknowledged deletion;
-* what one replica holds of a key never becomes older, not even after its deletion has been purged;
-* a row that nobody ever wrote, or with another value than was written, is damage.
+* A write wins over every row that was acknowledged or read before the write started.
+* A quorum read, and the final state, is at least as new as every row that was acknowledged or read before it started.
+* A deleted row is resurrected if such a read, or the final state, has a value older than an acknowledged deletion.
+* The row that a replica holds never becomes older, even after its tombstone has been purged.
+* A row that was never written, or whose value differs from the one written, is corrupt.
 """
 
 from __future__ import annotations
@@ -21,39 +21,39 @@ from antientropy.core.rows import Row
 from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.violation import Report, Violation
 
-Place = tuple[int, bytes]
-"""Version and digest of a row: of two rows with one key the greater one wins."""
-FIRST: Final[Place] = (0, b"")
+Rank = tuple[int, bytes]
+"""The version and digest of a row. Of two rows with the same key, the one with the higher rank wins."""
+LOWEST_RANK: Final[Rank] = (0, b"")
 
 
-def place_of(row: Row) -> Place:
-    """Where it stands among the rows of its key."""
+def rank_of(row: Row) -> Rank:
+    """Return the rank of ``row`` among the rows with the same key."""
     return row.version, row.digest
 
 
-def value_of(seed: int, operation: int) -> bytes:
-    """The value that an operation writes: 9 to 300 bytes, which name the operation."""
+def generate_value(seed: int, operation: int) -> bytes:
+    """Return the value that an operation writes: 9 to 300 bytes, starting with the operation number."""
     digest = hashlib.sha256(f"{seed}/{operation}".encode()).digest()
     return b"%08d:" % operation + digest[: digest[0] % 33] * (1 + digest[1] % 9)
 
 
 @dataclass(slots=True)
 class KeyHistory:
-    """All that clients did with one key."""
+    """The history of client operations on one key."""
 
     operations: set[int] = field(default_factory=set)
     deletions: int = 0
-    """Deletions that were tried."""
-    acknowledged: Place = FIRST
-    """The greatest place that was acknowledged, or read."""
-    acknowledged_delete: Place = FIRST
-    """The same, of deletions only."""
-    issued: dict[Place, Row] = field(default_factory=dict)
+    """The number of attempted deletions."""
+    acknowledged: Rank = LOWEST_RANK
+    """The highest rank that was acknowledged or read."""
+    acknowledged_delete: Rank = LOWEST_RANK
+    """The highest rank of an acknowledged deletion."""
+    issued_rows: dict[Rank, Row] = field(default_factory=dict)
     """Every row that a coordinator has sent."""
 
 
 class Rows:
-    """All rows that clients of one run have written."""
+    """The record of all rows that clients wrote in one run, and the checks against it."""
 
     def __init__(self, seed: int, report: Report) -> None:
         self._seed = seed
@@ -61,80 +61,84 @@ class Rows:
         self._operations = 0
         self.keys: dict[bytes, KeyHistory] = {}
 
-    def next_mutation(self, key: bytes, rng: Random, deletes: float) -> Mutation:
-        """Draw the next write of a client to a key."""
+    def next_mutation(self, key: bytes, rng: Random, delete_fraction: float) -> Mutation:
+        """Generate the next write to ``key``, which is a deletion with probability ``delete_fraction``."""
         history = self.keys.setdefault(key, KeyHistory())
-        if rng.random() < deletes:
+        if rng.random() < delete_fraction:
             history.deletions += 1
             return Mutation(key, deleted=True)
         self._operations += 1
         history.operations.add(self._operations)
-        return Mutation(key, value_of(self._seed, self._operations))
+        return Mutation(key, generate_value(self._seed, self._operations))
 
-    def acknowledged(self, mutation: Mutation, version: int, expected: tuple[Place, Place]) -> None:
-        """A client was told that its write is done; ``expected``: as it was when the write began."""
+    def record_acknowledged(self, mutation: Mutation, version: int, expected: tuple[Rank, Rank]) -> None:
+        """Check and record an acknowledged write. ``expected`` holds the expected ranks from when it started."""
         history = self.keys[mutation.key]
-        place = place_of(Row(mutation.key, version, mutation.value, mutation.deleted))
-        if place <= expected[0]:
-            detail = f"{mutation.key!r}: version {version} loses against {expected[0][0]}, which was there before"
+        rank = rank_of(Row(mutation.key, version, mutation.value, mutation.deleted))
+        if rank <= expected[0]:
+            detail = f"{mutation.key!r}: version {version} loses to the earlier write with version {expected[0][0]}"
             self._report(Violation("lost_write", detail))
-        history.acknowledged = max(history.acknowledged, place)
+        history.acknowledged = max(history.acknowledged, rank)
         if mutation.deleted:
-            history.acknowledged_delete = max(history.acknowledged_delete, place)
-        if place not in history.issued:
+            history.acknowledged_delete = max(history.acknowledged_delete, rank)
+        if rank not in history.issued_rows:
             self._report(
                 Violation("phantom_version", f"{mutation.key!r}: version {version} was never sent to a replica")
             )
 
-    def sent(self, row: Row, *, by_repair: bool = False) -> None:
-        """A row is sent to a replica, or is about to be applied by one."""
+    def record_sent(self, row: Row, *, by_repair: bool = False) -> None:
+        """Check and record a row that is being sent to a replica, or that a replica is about to apply."""
         history = self.keys.get(row.key)
         if history is None:
-            self._report(Violation("phantom_row", f"nobody has ever written {row.key!r}, but a replica is given it"))
-        elif place_of(row) not in history.issued:
+            self._report(Violation("phantom_row", f"a replica received {row.key!r}, which no client wrote"))
+        elif rank_of(row) not in history.issued_rows:
             number = int(row.value[:8]) if row.value[:8].isdigit() else -1
             if row.deleted and not history.deletions:
-                self._report(Violation("phantom_row", f"nobody has ever deleted {row.key!r}"))
-            elif not row.deleted and (number not in history.operations or row.value != value_of(self._seed, number)):
-                self._report(Violation("damaged_row", f"{row.key!r} version {row.version}: no value of this seed"))
+                self._report(Violation("phantom_row", f"a replica received a tombstone for undeleted key {row.key!r}"))
+            elif not row.deleted and (
+                number not in history.operations or row.value != generate_value(self._seed, number)
+            ):
+                self._report(Violation("damaged_row", f"{row.key!r} version {row.version}: no client wrote this value"))
             elif by_repair:
                 self._report(
-                    Violation("phantom_row", f"repair brings {row.key!r} version {row.version}, which nobody wrote")
+                    Violation("phantom_row", f"repair sent {row.key!r} version {row.version}, which no client wrote")
                 )
-            history.issued[place_of(row)] = row
+            history.issued_rows[rank_of(row)] = row
 
-    def stored(self, row: Row, greatest: Place) -> None:
-        """A replica holds this row now; ``greatest`` is the place of the newest that it ever held of the key."""
-        if place_of(row) < greatest:
-            detail = f"a replica has version {row.version} of {row.key!r} now, and has had {greatest[0]}"
+    def check_stored(self, row: Row, highest_rank: Rank) -> None:
+        """Check that a replica's current ``row`` is not older than the newest row it ever held for that key."""
+        if rank_of(row) < highest_rank:
+            detail = f"a replica has version {row.version} of {row.key!r}, but previously had {highest_rank[0]}"
             self._report(Violation("older_row", detail))
 
-    def expected(self, key: bytes) -> tuple[Place, Place]:
-        """The least that a read must show that begins now: the greatest place acknowledged, and that of deletions."""
+    def get_expected_ranks(self, key: bytes) -> tuple[Rank, Rank]:
+        """Return the lower bounds for a read that starts now: the highest acknowledged rank, and that of a deletion."""
         history = self.keys.get(key, KeyHistory())
         return history.acknowledged, history.acknowledged_delete
 
-    def check_read(self, key: bytes, row: Row | None, expected: tuple[Place, Place], where: str) -> None:
-        """Report what was read unless it is as new as was known when the read began."""
+    def check_read(self, key: bytes, row: Row | None, expected: tuple[Rank, Rank], location: str) -> None:
+        """Report a violation if the result of a read is older than ``expected`` or was never written."""
         acknowledged, acknowledged_delete = expected
-        issued = self.keys.get(key, KeyHistory()).issued
-        seen = f"{where}: {key!r} " + ("is gone" if row is None else f"has version {row.version}")
+        issued_rows = self.keys.get(key, KeyHistory()).issued_rows
+        description = f"{location}: {key!r} " + ("is absent" if row is None else f"has version {row.version}")
         if row is None:
-            # A deletion that was purged shows as nothing.
-            place = max((place for place, each in issued.items() if each.deleted), default=FIRST)
+            # A purged tombstone reads as an absent row.
+            rank = max((rank for rank, issued_row in issued_rows.items() if issued_row.deleted), default=LOWEST_RANK)
         else:
-            place = place_of(row)
-            if place not in issued:
-                self._report(Violation("damaged_row", f"{seen}, which is not what was written"))
+            rank = rank_of(row)
+            if rank not in issued_rows:
+                self._report(Violation("damaged_row", f"{description}, which is not what was written"))
                 return
-            if not row.deleted and place < acknowledged_delete:
-                self._report(Violation("returned_row", f"{seen} again; version {acknowledged_delete[0]} deleted it"))
+            if not row.deleted and rank < acknowledged_delete:
+                self._report(
+                    Violation("returned_row", f"{description} again; version {acknowledged_delete[0]} deleted it")
+                )
                 return
-        if place < acknowledged:
-            self._report(Violation("lost_write", f"{seen}; version {acknowledged[0]} was acknowledged or read"))
+        if rank < acknowledged:
+            self._report(Violation("lost_write", f"{description}; version {acknowledged[0]} was acknowledged or read"))
 
-    def was_read(self, row: Row | None) -> None:
-        """A client was shown this row: nobody may be shown an older one from now on."""
+    def record_read(self, row: Row | None) -> None:
+        """Record that a client has read ``row``, so that no later read may return an older one."""
         if row is not None:
             history = self.keys[row.key]
-            history.acknowledged = max(history.acknowledged, place_of(row))
+            history.acknowledged = max(history.acknowledged, rank_of(row))

@@ -1,4 +1,4 @@
-"""One seed from beginning to end: faults, then a core without faults that has to come to rest."""
+"""The run of one seed: a fault phase, after which a fault-free core of machines must converge."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from unittest.mock import patch
 
 from gossiper.testing.virtual_loop import running_virtual_loop
 from tests.simulation.clients import Clients
-from tests.simulation.convergence import choose_core, come_to_rest
-from tests.simulation.faults import heal, make_faults
-from tests.simulation.observer import observed
+from tests.simulation.convergence import choose_core, wait_for_convergence
+from tests.simulation.faults import heal, inject_faults
+from tests.simulation.observer import observe_engines
 from tests.simulation.options import Options
 from tests.simulation.process import ProcessRunner
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
-#: Virtual time beyond that of the faults in which everything must have ended.
+#: The virtual time after the fault phase within which the run must finish.
 _END_SECONDS: Final = 3_600.0
-#: The computer sleeps for so long after the start of gossipers, and they meet again.
+#: How long all standalone gossipers are suspended after they start, and how long they then get to reconnect.
 _SUSPENDED_SECONDS: Final = 60.0
-_MEET_SECONDS: Final = 5.0
+_RECONNECT_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,28 +37,28 @@ class SeedResult:
     violation: Violation | None
     nodes: int
     counts: dict[str, int]
-    """Faults, operations and what became of them."""
+    """The number of faults and operations, by kind and outcome."""
     messages: int
     digest: str
-    """Equal for equal runs."""
+    """A hash of the run, which is equal for identical runs."""
     trace: tuple[str, ...]
-    """The last lines."""
+    """The last lines of the trace."""
 
 
 def run_seed(options: Options) -> SeedResult:
-    """Run one seed; the same options always give the same result."""
+    """Run one seed. The same options always produce the same result."""
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
-        _quiet(),
+        _disable_logging_and_fsync(),
         ProcessRunner(limit_seconds=options.seconds + _END_SECONDS) as runner,
     ):
         world = World(options, Path(directory))
-        with observed(world.owners, world.report) as world.observers:
+        with observe_engines(world.owners, world.report) as world.observers:
             try:
-                runner.run(_until_found(world))
+                runner.run(_run_until_violation(world))
             except* Violation as group:
-                world.report(_first(group))
-            except* Exception:  # noqa: BLE001 - whatever the code under test raises is a finding of this seed
+                world.report(_get_first_violation(group))
+            except* Exception:  # noqa: BLE001 - any exception from the code under test is a finding for this seed
                 world.report(Violation("internal_error", traceback.format_exc(limit=-8)))
         return SeedResult(
             violation=world.violation,
@@ -70,47 +70,50 @@ def run_seed(options: Options) -> SeedResult:
         )
 
 
-async def _until_found(world: World) -> None:
-    """Play to the end, or to the first violation."""
-    playing, broken = asyncio.create_task(_play(world)), asyncio.create_task(world.broken.wait())
-    await asyncio.wait({playing, broken}, return_when=asyncio.FIRST_COMPLETED)
-    if playing.done():
-        playing.result()
+async def _run_until_violation(world: World) -> None:
+    """Run the simulation until it finishes or an invariant is violated."""
+    run_task, violation_task = (
+        asyncio.create_task(_run_phases(world)),
+        asyncio.create_task(world.violation_found.wait()),
+    )
+    await asyncio.wait({run_task, violation_task}, return_when=asyncio.FIRST_COMPLETED)
+    if run_task.done():
+        run_task.result()
 
 
-async def _play(world: World) -> None:
+async def _run_phases(world: World) -> None:
     for _ in range(world.swarm.nodes):
         world.add_machine()
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
     if not world.options.store:
-        # Compact digests tell only of generations that began a minute ago, or before.
+        # Compact digests only cover generations that are at least a minute old.
         running_virtual_loop().stall(_SUSPENDED_SECONDS)
-        await asyncio.sleep(_MEET_SECONDS)
+        await asyncio.sleep(_RECONNECT_SECONDS)
     clients = Clients(world, world.rows)
     async with asyncio.TaskGroup() as group:
-        group.create_task(make_faults(world, world.options.seconds), name="faults")
+        group.create_task(inject_faults(world, world.options.seconds), name="faults")
         if world.options.store:
             group.create_task(clients.run(world.options.seconds), name="clients")
-    core = choose_core(world, world.stream("core"))
+    core = choose_core(world, world.create_rng("core"))
     await heal(world, core)
-    await come_to_rest(world, core)
+    await wait_for_convergence(world, core)
     if world.options.store:
-        await clients.check_end()
+        await clients.check_final_state()
     await asyncio.gather(*(machine.stop() for machine in world.machines))
     await world.network.close()
-    leaked = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
-    if len(leaked) > 2:
-        world.report(Violation("leaked_task", ", ".join(sorted(leaked))))
+    leaked_tasks = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+    if len(leaked_tasks) > 2:
+        world.report(Violation("leaked_task", ", ".join(sorted(leaked_tasks))))
 
 
-def _first(group: BaseExceptionGroup[Violation]) -> Violation:
+def _get_first_violation(group: BaseExceptionGroup[Violation]) -> Violation:
     first = group.exceptions[0]
-    return _first(first) if isinstance(first, BaseExceptionGroup) else first
+    return _get_first_violation(first) if isinstance(first, BaseExceptionGroup) else first
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
-    """Log nothing, and do not wait for the disk of this machine."""
+def _disable_logging_and_fsync() -> Iterator[None]:
+    """Disable logging, and skip fsync so that the run does not wait for the real disk."""
     logger = logging.getLogger()
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)

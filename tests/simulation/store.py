@@ -1,4 +1,4 @@
-"""A machine with a whole node of the key-value store: its clock, its disk and its connections are simulated."""
+"""A machine that runs a key-value store node with a simulated clock, disk and network."""
 
 from __future__ import annotations
 
@@ -26,25 +26,24 @@ from antientropy.stores.memory import MemoryRowStore
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryTransport
-from gossiper_tools.kvstore import environment as surroundings
-from gossiper_tools.kvstore.bootstrap import MARK, NOBODY
+from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, NO_OWNER
 from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
-from gossiper_tools.kvstore.environment import Register, Stop
-from gossiper_tools.kvstore.errors import BY_REASON, KvStoreError, UnreachableError
+from gossiper_tools.kvstore.environment import Environment, Register, Stop
+from gossiper_tools.kvstore.errors import ERRORS_BY_REASON, KvStoreError, UnreachableError
 from gossiper_tools.kvstore.node import KvStoreNode
 from gossiper_tools.kvstore.peers import ReplicaService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
-from gossiper_tools.kvstore.wire import rows_of
+from gossiper_tools.kvstore.wire import rows_from_pb
 from peerkit.rpc.admission import OnMalformed
 from tests.simulation.machine import Machine, Node
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import Process
-from tests.simulation.rows import FIRST, Place, Rows, place_of
+from tests.simulation.rows import LOWEST_RANK, Rank, Rows, rank_of
 
-#: A write arrives within 2 s or never, but for a copy from the network, and clocks are off by up to 2 s.
+#: A write arrives within 2 s or never, unless the network duplicates it, and clocks differ by up to 2 s.
 PROPAGATION_DELAY_SECONDS: Final = 10.0
-#: Delays that fit into a run.
+#: Repair settings with delays short enough to fit into a run.
 _REPAIR_SETTINGS: Final[dict[str, Any]] = {
     "bytes_per_second": None,
     "rpc_timeout_seconds": 5.0,
@@ -56,16 +55,16 @@ _REPAIR_SETTINGS: Final[dict[str, Any]] = {
     "purge_interval_seconds": 2.0,
     "vouch_step_seconds": 1.0,
 }
-#: The name of replication on the network.
+#: The name of the replication service on the simulated network.
 _REPLICATION: Final = "replication"
 
 
-class StoreMachine(Machine, surroundings.Machine):
-    """Also the surroundings of its node.
+class StoreMachine(Machine, Environment):
+    """A machine that runs a store node and also serves as that node's ``Environment``.
 
     Args:
-        rows: All that clients wrote.
-        lmdb: Keep rows in LMDB instead of memory.
+        rows: The record of everything that clients wrote.
+        lmdb: Whether to store rows in LMDB instead of in memory.
     """
 
     def __init__(
@@ -81,42 +80,42 @@ class StoreMachine(Machine, surroundings.Machine):
     ) -> None:
         super().__init__(number, network, directory, rng, settings)
         self.random = rng
-        self.is_whole = True
-        """All that was acknowledged here is still here, or here again."""
+        self.has_all_rows = True
+        """Whether the machine still holds, or has recovered, every row that it acknowledged."""
         self.sends_rows = True
-        """False: the rows of its writes do not reach other replicas."""
+        """Whether the rows of the writes that this node coordinates reach other replicas."""
         self._rows = rows
         self._lmdb = lmdb
         self._memory = MemoryRowStore()
-        self._greatest: dict[bytes, Place] = {}
+        self._highest_ranks: dict[bytes, Rank] = {}
         self._handles: list[StoreHandle] = []
 
     @property
     def running(self) -> KvStoreNode | None:
-        """The node that runs here."""
+        """The store node that is running on this machine, if any."""
         return self.node if isinstance(self.node, KvStoreNode) else None
 
     @property
     def member(self) -> AsyncGossiper | None:
-        """The gossiper of the node that runs here."""
+        """The gossiper of the running store node, if any."""
         return None if self.running is None else self.running.gossiper
 
-    def make_node(self, process: Process) -> Node:
-        """As for a gossiper alone."""
-        config = PromptConfig(
+    def create_node(self, process: Process) -> Node:
+        """Create a store node without starting it."""
+        config = ShortDelayConfig(
             data_dir=self.directory,
             listen_peers=self.endpoint,
             listen_clients=self.endpoint.replace("7000", "9042"),
             listen_admin="127.0.0.1:7199",
             **{"replace": self.replaces, **self.settings},
         )
-        return KvStoreNode(config, machine=self)
+        return KvStoreNode(config, environment=self)
 
-    async def end_node(self, node: KvStoreNode) -> None:
-        """As for a gossiper alone: what is left of a killed node can do no harm any more, and no good."""
+    async def discard_node(self, node: KvStoreNode) -> None:
+        """Release the resources of a killed node, which can no longer affect the disk or the network."""
         assert self.process is not None
         await node.gossiper.abort()
-        await self.process.end_tasks()
+        await self.process.cancel_tasks()
 
         async def discard() -> None:
             with suppress(Exception, asyncio.CancelledError):
@@ -127,75 +126,75 @@ class StoreMachine(Machine, surroundings.Machine):
     # -- the disk ----------------------------------------------------------------------------------------------------
 
     def close_disk(self) -> None:
-        """Give back what a killed process would not have had to."""
+        """Close the stores that the operating system would have closed for a killed process."""
         for handle in self._handles:
             handle.release()
         self._handles.clear()
 
     def lose_rows(self) -> None:
-        """Put in a new disk for the rows."""
+        """Discard all rows, as if the disk had been replaced."""
         self._memory = MemoryRowStore()
-        self._greatest = {}
+        self._highest_ranks = {}
         shutil.rmtree(self.directory / "rows", ignore_errors=True)
-        self.is_whole = False
+        self.has_all_rows = False
 
     def renew(self) -> None:
-        """Make what starts next a new node, with an empty directory."""
+        """Assign a new host id and discard all data, so that the next start creates a new node."""
         super().renew()
         self.lose_rows()
 
-    def applied(self, row: Row) -> None:
-        """The disk holds this row now."""
-        greatest = self._greatest.get(row.key, FIRST)
-        self._rows.stored(row, greatest)
-        self._greatest[row.key] = max(place_of(row), greatest)
+    def record_applied(self, row: Row) -> None:
+        """Check and record a row that is now stored on this machine."""
+        highest_rank = self._highest_ranks.get(row.key, LOWEST_RANK)
+        self._rows.check_stored(row, highest_rank)
+        self._highest_ranks[row.key] = max(rank_of(row), highest_rank)
 
-    # -- what a node takes from outside of its process; see gossiper_tools.kvstore.environment.Machine ----------------------------------
+    # -- implementation of gossiper_tools.kvstore.environment.Environment --------------------------------------------
 
-    def wall(self) -> float:
-        """The wall clock, which may be wrong."""
+    def wall_clock(self) -> float:
+        """Return the machine's wall-clock time, which may be skewed."""
         return self.clock.now().wall
 
     def open_store(self, config: KvStoreConfig) -> LmdbRowStore:
-        """The rows, for one run of the node."""
+        """Open the row store for one run of the node."""
         assert self.process is not None
         store = LmdbRowStore(self.directory / "rows", durable=False) if self._lmdb else self._memory
         handle = StoreHandle(store, self.process, self, self._rows)
         self._handles.append(handle)
         return cast("LmdbRowStore", handle)
 
-    def gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
-        """A gossiper on the simulated network, which reaches the two services too."""
+    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
+        """Create a gossiper on the simulated network, and register the replication and repair services there."""
 
-        async def answer(method: str, data: bytes, _source: str) -> bytes:
+        async def handle_request(method: str, data: bytes, _source: str) -> bytes:
             request = getattr(pb, f"{method}Request").FromString(data)
             response: Message = await getattr(replicas, method)(request, _Context())
             return response.SerializeToString()
 
-        self.network.serve(self.endpoint, _REPLICATION, answer)
-        repair_transport.serve(self.network, self.endpoint, repair.peers)
+        self.network.serve(self.endpoint, _REPLICATION, handle_request)
+        repair_transport.serve(self.network, self.endpoint, repair.peer_service)
         config = replace(config, random_seed=self.rng.getrandbits(63), host_id=self.host_id)
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
-    def replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
-        """Calls over the simulated network."""
+    def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
+        """Create a replica transport that uses the simulated network."""
         return SimulatedReplicaTransport(self, self._rows)
 
-    def repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
-        """A repair service on the simulated network."""
+    def create_repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
+        """Create a repair service that uses the simulated network."""
         return RepairService(
-            {KEYSPACE: PromptReplica(store, tree_depth=self.rng.choice([1, 2, 3]))},
+            {KEYSPACE: SynchronousReplica(store, tree_depth=self.rng.choice([1, 2, 3]))},
             membership,
             config,
             transport=repair_transport.MemoryTransport(self.network, self.endpoint),
             random=Random(self.rng.random()),
-            clock=self.wall,
+            clock=self.wall_clock,
         )
 
     async def listen(
         self, name: str, config: KvStoreConfig, services: Sequence[Register], on_malformed: OnMalformed
     ) -> tuple[str, Stop]:
-        """Nothing listens: clients of a simulation ask the coordinator of a node."""
+        """Return a dummy listener, because simulated clients call the node's coordinator directly."""
 
         async def stop() -> None:
             pass
@@ -203,35 +202,35 @@ class StoreMachine(Machine, surroundings.Machine):
         return f"{name}.{self.endpoint}", stop
 
 
-class PromptConfig(KvStoreConfig):
-    """Settings of a node whose repairs have delays that fit into a run."""
+class ShortDelayConfig(KvStoreConfig):
+    """A node configuration whose repair delays are short enough to fit into a run."""
 
     def repair_config(self) -> RepairConfig:
-        """As every node has it, with other delays."""
+        """Return the usual repair configuration with shorter delays."""
         return replace(super().repair_config(), **_REPAIR_SETTINGS)
 
 
-class PromptReplica(Replica):
-    """A replica whose index is made anew while virtual time stands still, and never because it has outgrown its depth.
+class SynchronousReplica(Replica):
+    """A replica that rebuilds its index without advancing virtual time, and never because it outgrew its depth.
 
-    When a real thread is done would be a matter of chance.
+    Waiting for the background thread keeps runs deterministic, because a real thread finishes at an arbitrary time.
     """
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
-        """As every replica does it, but done on return."""
-        done = super().rebuild(epoch, tree_depth=tree_depth)
-        done.exception()
-        return done
+        """Rebuild the index, and block until the rebuild has finished."""
+        future = super().rebuild(epoch, tree_depth=tree_depth)
+        future.exception()
+        return future
 
     def open_in_background(self) -> Future[None]:
-        """The same."""
-        done = super().open_in_background()
-        done.exception()
-        return done
+        """Open the replica, and block until it is ready."""
+        future = super().open_in_background()
+        future.exception()
+        return future
 
 
 class StoreHandle:
-    """The rows of a machine as one run of its node sees them: a dead process changes nothing."""
+    """A proxy for a machine's row store that rejects all access once the owning process is dead."""
 
     def __init__(self, store: Any, process: Process, machine: StoreMachine, rows: Rows) -> None:
         self._store = store
@@ -241,31 +240,31 @@ class StoreHandle:
         self._released = False
 
     def apply(self, rows: Iterable[Row], **options: Any) -> int:
-        """See :class:`antientropy.stores.base.RowStore`."""
+        """Apply ``rows`` to the store, and check both the incoming and the resulting rows."""
         self._check_alive()
         rows = list(rows)
         for row in rows:
-            self._rows.sent(row, by_repair=bool(options.get("from_repair")))
-        applied = int(self._store.apply(rows, **options))
-        for stored in self._store.get_many([row.key for row in rows]):
-            if stored is not None:
-                self._machine.applied(stored)
-        return applied
+            self._rows.record_sent(row, by_repair=bool(options.get("from_repair")))
+        applied_count = int(self._store.apply(rows, **options))
+        for check_stored in self._store.get_many([row.key for row in rows]):
+            if check_stored is not None:
+                self._machine.record_applied(check_stored)
+        return applied_count
 
-    def write_mark(self, name: str, value: bytes) -> None:
-        """See :class:`antientropy.stores.base.RowStore`."""
+    def write_metadata(self, name: str, value: bytes) -> None:
+        """Write a metadata entry, and use the bootstrap checkpoint to track whether the machine has all its rows."""
         self._check_alive()
-        self._store.write_mark(name, value)
-        if name == MARK:
-            self._machine.is_whole = not value.startswith(NOBODY.encode())
+        self._store.write_metadata(name, value)
+        if name == CHECKPOINT_KEY:
+            self._machine.has_all_rows = not value.startswith(NO_OWNER.encode())
 
     def close(self) -> None:
-        """Give the rows back."""
+        """Close the store, unless the process is dead."""
         if self._process.alive:
             self.release()
 
     def release(self) -> None:
-        """Close, dead or alive."""
+        """Close the store, even if the process is dead."""
         if not self._released:
             self._released = True
             if isinstance(self._store, MemoryRowStore):
@@ -275,30 +274,30 @@ class StoreHandle:
 
     def _check_alive(self) -> None:
         if not self._process.alive or self._released:
-            raise StoreClosedError("the power has failed")
+            raise StoreClosedError("the simulated process is dead or has closed its store")
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._store, name)
         if not callable(value):
             return value
 
-        def guarded(*arguments: Any, **options: Any) -> Any:
+        def call_if_alive(*arguments: Any, **options: Any) -> Any:
             self._check_alive()
             return value(*arguments, **options)
 
-        return guarded
+        return call_if_alive
 
 
 class _Context:
-    """The part of the context of gRPC that the service uses."""
+    """A stand-in for the part of the gRPC servicer context that the replica service uses."""
 
     async def abort(self, _code: object, details: str, trailing_metadata: tuple[tuple[str, str], ...]) -> NoReturn:
-        """As on the wire: only the class and the text of an error travel."""
-        raise BY_REASON.get(trailing_metadata[0][1], KvStoreError)(details)
+        """Raise the error as a client would see it, with only its class and message preserved."""
+        raise ERRORS_BY_REASON.get(trailing_metadata[0][1], KvStoreError)(details)
 
 
 class SimulatedReplicaTransport(ReplicaTransport):
-    """Calls over the simulated network."""
+    """A replica transport that uses the simulated network."""
 
     def __init__(self, machine: StoreMachine, rows: Rows) -> None:
         super().__init__()
@@ -306,24 +305,24 @@ class SimulatedReplicaTransport(ReplicaTransport):
         self._rows = rows
 
     async def call(self, endpoint: str, method: str, request: Message, timeout_seconds: float) -> Any:
-        """As the Protocol says."""
+        """Call ``method`` on the replica at ``endpoint``, and return its response."""
         if isinstance(request, pb.ApplyRowsRequest):
-            for row in rows_of(request.rows):
-                self._rows.sent(row)
+            for row in rows_from_pb(request.rows):
+                self._rows.record_sent(row)
         data, machine = request.SerializeToString(), self._machine
         try:
             async with asyncio.timeout(timeout_seconds):
                 if isinstance(request, pb.ApplyRowsRequest) and not machine.sends_rows:
                     await asyncio.Event().wait()
-                answer = await machine.network.call(machine.endpoint, endpoint, _REPLICATION, method, data)
+                response_data = await machine.network.call(machine.endpoint, endpoint, _REPLICATION, method, data)
         except TimeoutError:
-            raise UnreachableError(f"no answer from {endpoint} in time") from None
+            raise UnreachableError(f"the request to {endpoint} timed out") from None
         except ConnectionError as error:
             raise UnreachableError(str(error)) from None
-        return getattr(pb, f"{method}Response").FromString(answer)
+        return getattr(pb, f"{method}Response").FromString(response_data)
 
     def reconnect(self, endpoint: str) -> None:
-        """There are no connections."""
+        """Do nothing, because the simulated network has no connections."""
 
     async def close(self) -> None:
-        """There are no connections."""
+        """Do nothing, because the simulated network has no connections."""

@@ -1,4 +1,4 @@
-"""The simulation finds bugs: one guard at a time is taken out of the code, and a seed must catch it."""
+"""Mutation tests for the simulation: each removes one safeguard from the product, and a seed must detect the bug."""
 
 from __future__ import annotations
 import __future__
@@ -7,13 +7,14 @@ import asyncio
 import inspect
 import sys
 import textwrap
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
 from played_nodes import SimulatedNodes, run_scenario
 
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.rows import Row
 from antientropy.maintenance import Maintenance
 from antientropy.stores.memory import MemoryRowStore
@@ -34,55 +35,94 @@ from gossiper_tools.kvstore.versions import version_at
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed
 
-#: Tried after the seed that is known to find a bug: a change elsewhere may have another thing happen in that one.
-OTHER_SEEDS = range(12)
+#: Fallback seeds, tried after a bug's known seed, because an unrelated change can alter the course of that run.
+FALLBACK_SEEDS = range(12)
 
 
-class Removal:
-    """A function, and what is put in the place of a guard: pairs of old and new text."""
+class SourcePatch:
+    """A change to the source text of one function, given as pairs of old and new text."""
 
-    def __init__(self, owner: Any, function: str, *texts: tuple[str, str]) -> None:
+    def __init__(self, owner: Any, function_name: str, *replacements: tuple[str, str]) -> None:
         self.owner = owner
-        self.function = function
-        self.texts = texts
+        self.function_name = function_name
+        self.replacements = replacements
 
-    def plant(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        original = getattr(self.owner, self.function)
+    def apply(self, monkeypatch: pytest.MonkeyPatch, errors: list[Exception]) -> None:
+        """Install the patched function, and append to ``errors`` any exception that indicates an outdated patch."""
+        name = self.function_name
+        original = getattr(self.owner, name)
         source = textwrap.dedent(inspect.getsource(original))
-        for old, new in self.texts:
-            assert source.count(old) == 1, f"{self.function} has no longer exactly one {old!r}: plant this bug anew"
+        for old, new in self.replacements:
+            assert source.count(old) == 1, f"expected exactly one {old!r} in {name}; update this patch"
             source = source.replace(old, new)
         namespace: dict[str, Any] = dict(vars(sys.modules[original.__module__]))
         exec(compile(source, "<planted>", "exec", flags=__future__.annotations.compiler_flag), namespace)
-        # Other modules have imported a function by its name.
+        patched_function = record_patch_errors(namespace[name], errors)
+        # Also patch the modules that imported the function by name.
         for owner in (self.owner, *list(sys.modules.values())):
-            if getattr(owner, self.function, None) is original:
-                monkeypatch.setattr(owner, self.function, namespace[self.function])
+            if getattr(owner, name, None) is original:
+                monkeypatch.setattr(owner, name, patched_function)
 
 
-class Planted:
-    """A guard, a seed that finds that it is missing, and by which invariant."""
+def record_patch_errors(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
+    """Wrap ``function`` so that errors caused by an outdated name or signature are also appended to ``errors``."""
 
-    def __init__(self, guard: str, seed: int, caught_by: str, *removals: Removal, seconds: float = 0) -> None:
-        self.guard = guard
+    @contextmanager
+    def record_errors() -> Iterator[None]:
+        try:
+            yield
+        except (NameError, AttributeError, TypeError) as error:
+            errors.append(error)
+            raise
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        with record_errors():
+            return await function(*args, **kwargs)
+
+    return call_async if inspect.iscoroutinefunction(function) else record_errors()(function)
+
+
+ApplyPatch = Callable[[SourcePatch], None]
+
+
+@pytest.fixture
+def apply_patch(monkeypatch: pytest.MonkeyPatch) -> Iterator[ApplyPatch]:
+    """Provide a function that applies a patch, and fail the test if the patched code is broken.
+
+    The product survives many internal errors, so a patch that merely raises NameError could otherwise cause the
+    expected violation and count as a detected bug.
+
+    Yields:
+        A function that applies a patch until the end of the test.
+    """
+    errors: list[Exception] = []
+    yield lambda patch: patch.apply(monkeypatch, errors)
+    assert not errors, f"the patched code raised {errors[0]!r}; update the patch"
+
+
+class PlantedBug:
+    """A safeguard, the patches that remove it, and the seed and invariant that detect its absence."""
+
+    def __init__(self, safeguard: str, seed: int, invariant: str, *patches: SourcePatch, seconds: float = 0) -> None:
+        self.safeguard = safeguard
         self.seed = seed
-        self.caught_by = caught_by
-        self.removals = removals
+        self.invariant = invariant
+        self.patches = patches
         self.seconds = seconds
 
 
-GOSSIP = (
-    Planted(
+GOSSIP_BUGS = (
+    PlantedBug(
         "no gaps: a delta from above states_version does not advance it",
         0,
         "no_gap",
-        Removal(state, "merge_delta", (" if state.from_version <= known_version else known_version", "")),
+        SourcePatch(state, "merge_delta", (" if state.from_version <= known_version else known_version", "")),
     ),
-    Planted(
-        "no gaps: a first partial state does not count as whole",
+    PlantedBug(
+        "no gaps: an initial partial state does not count as a full state",
         10,
         "no_gap",
-        Removal(
+        SourcePatch(
             ClusterState,
             "_install",
             ("if full_state.states_version:", "if True:"),
@@ -92,156 +132,158 @@ GOSSIP = (
             ),
         ),
     ),
-    Planted(
-        "generation fence: an ECHO answered in another generation is void",
+    PlantedBug(
+        "generation fence: a probe reply from another generation is ignored",
         9,
         "alive_unconfirmed",
-        Removal(ClusterState, "handle_probe_reply", ("generation != int(table.generation[slot]) or ", "")),
+        SourcePatch(ClusterState, "handle_probe_reply", ("generation != int(table.generation[slot]) or ", "")),
     ),
-    Planted(
-        "an absent value is only taken above states_version",
+    PlantedBug(
+        "a value for an absent key is only accepted above states_version",
         6,
         "no_gap",
-        Removal(state, "merge_delta", ("if value.version > known_version", "if True")),
+        SourcePatch(state, "merge_delta", ("if value.version > known_version", "if True")),
     ),
-    Planted(
-        "shutdown fence: a generation that says that it stopped is not alive",
+    PlantedBug(
+        "shutdown fence: a generation that announced its shutdown is not alive",
         1,
         "stopped_generation_lives",
-        Removal(
+        SourcePatch(
             EndpointTable,
             "set_states",
             ("self.is_stopped[slot] = status in STOPPED_STATUSES", "self.is_stopped[slot] = False"),
         ),
     ),
-    Planted(
+    PlantedBug(
         "version check: an older value does not replace a newer one",
         0,
         "version_went_back",
-        Removal(
+        SourcePatch(
             state,
             "merge_delta",
             ("if value.version > known_version", "if True"),
             ("or value.version > values[key].version", "or True"),
         ),
     ),
-    Planted(
+    PlantedBug(
         "an older generation is ignored",
         31,
         "generation_went_back",
-        Removal(
+        SourcePatch(
             ClusterState,
             "_apply_one",
             ("if state.generation > known_generation:", "if state.generation != known_generation:"),
         ),
     ),
-    Planted(
-        "local pause: after standing still nobody is convicted",
+    PlantedBug(
+        "local pause: no peer is convicted right after a local pause",
         0,
         "conviction_after_pause",
-        Removal(GossipEngine, "_run_round", ("if paused_seconds > max(", "if False and paused_seconds > max(")),
+        SourcePatch(GossipEngine, "_run_round", ("if paused_seconds > max(", "if False and paused_seconds > max(")),
     ),
-    Planted(
-        "ECHO retry: neither a failed nor an overdue ECHO blocks the next",
+    PlantedBug(
+        "probe retry: a failed or overdue probe does not block the next one",
         0,
         "core_not_alive",
-        Removal(
+        SourcePatch(
             GossipEngine,
             "_handle_send_failure",
             ("self.state.handle_probe_failure(slot, event.request.generation)", "pass"),
         ),
     ),
-    Planted(
-        "a node outruns a greater generation of itself",
+    PlantedBug(
+        "a node supersedes a higher generation of its own endpoint",
         11,
         "core_not_alive",
-        Removal(
+        SourcePatch(
             LocalEndpoint,
             "supersede_generation",
             ("if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):", "if True:"),
         ),
     ),
-    Planted(
+    PlantedBug(
         "a new generation is greater than the one on disk",
         11,
         "core_not_running",
-        Removal(versions, "next_generation", ("(persisted_generation or 0) + GENERATION_STEP", "0")),
+        SourcePatch(versions, "next_generation", ("(persisted_generation or 0) + GENERATION_STEP", "0")),
     ),
-    Planted(
+    PlantedBug(
         "quarantine: a replaced generation does not come back",
         3,
         "removed_generation_lives",
-        Removal(Quarantine, "is_rejected", ("rejected_generation is not None and", "False and")),
+        SourcePatch(Quarantine, "is_rejected", ("rejected_generation is not None and", "False and")),
     ),
-    Planted(
-        "what others say of the node itself does not change its row",
+    PlantedBug(
+        "gossip about the local node does not change its slot",
         11,
         "only_the_owner_writes",
-        Removal(ClusterState, "_apply_one", ("if state.endpoint == self.endpoint:", "if False:")),
+        SourcePatch(ClusterState, "_apply_one", ("if state.endpoint == self.endpoint:", "if False:")),
     ),
-    Planted(
-        "a heartbeat does not go back",
+    PlantedBug(
+        "a heartbeat never decreases",
         0,
         "heartbeat_went_back",
-        Removal(
+        SourcePatch(
             ClusterState,
             "apply_heartbeats",
             ("(heartbeats > table.heartbeat[slots])", "(heartbeats != table.heartbeat[slots])"),
         ),
     ),
-    Planted(
-        "nobody is alive before an ECHO was answered",
+    PlantedBug(
+        "a peer is not alive until it has replied to a probe",
         0,
         "alive_unconfirmed",
-        Removal(ClusterState, "_install", ("else LivenessCode.UNKNOWN", "else LivenessCode.ALIVE")),
+        SourcePatch(ClusterState, "_install", ("else LivenessCode.UNKNOWN", "else LivenessCode.ALIVE")),
     ),
-    Planted(
-        "columns: rosters are equal, not only of equal length",
+    PlantedBug(
+        "compact digests: rosters must match by hash, not only by length",
         68,
         "heartbeat_invented",
-        Removal(compact, "compare_compact", (" or roster.digest != compact.roster_hash", "")),
+        SourcePatch(compact, "compare_compact", (" or roster.digest != compact.roster_hash", "")),
     ),
-    Planted(
-        "columns: the heartbeat of a superseded generation is not taken",
+    PlantedBug(
+        "compact digests: the heartbeat of a superseded generation is ignored",
         24,
         "heartbeat_invented",
-        Removal(compact, "_zero_superseded", ("column[roster.superseded] = 0", "pass")),
+        SourcePatch(compact, "_zero_superseded", ("column[roster.superseded] = 0", "pass")),
     ),
-    Planted(
-        "who knows less than the dropped tombstones gets the whole state",
+    PlantedBug(
+        "a peer that is behind the purged tombstones receives the full state",
         6,
         "no_gap",
-        Removal(EndpointTable, "build_state", ("reset = from_version < int(self.gc_version[slot])", "reset = False")),
+        SourcePatch(
+            EndpointTable, "build_state", ("reset = from_version < int(self.gc_version[slot])", "reset = False")
+        ),
     ),
-    Planted(
-        "a conviction takes the words of enough monitors, and names those who said them",
+    PlantedBug(
+        "a conviction requires enough monitor votes and lists the voters",
         0,
         "conviction_without_agreement",
-        Removal(
+        SourcePatch(
             Monitors,
             "decide",
             ("and self.count_votes(endpoint) >= self.required_votes(len(self.find_monitors(slot)))", ""),
             ("tuple(suspicion.observer for suspicion in suspicions)", "tuple(self.find_monitors(slot))"),
         ),
     ),
-    Planted(
-        "a tick has sixteen versions, the rest waits for the next",
+    PlantedBug(
+        "a tick has sixteen versions, and further updates wait for the next tick",
         0,
         "version_ahead_of_tick",
-        Removal(
+        SourcePatch(
             LocalEndpoint,
             "next_version",
             ("return last_version + 1 if (last_version + 1) % COUNTERS_PER_TICK else None", "return last_version + 1"),
         ),
     ),
-    Planted(
-        "nothing is published after the last words",
+    PlantedBug(
+        "nothing is published after the shutdown announcement",
         38,
         "honest_entry_refused",
-        Removal(LocalEndpoint, "_check_not_final", ("if ", "if False and ")),
+        SourcePatch(LocalEndpoint, "_check_not_final", ("if ", "if False and ")),
     ),
 )
-PURGED_EARLY = Removal(
+EARLY_PURGE_PATCH = SourcePatch(
     Maintenance,
     "_purge_batch",
     (
@@ -249,168 +291,168 @@ PURGED_EARLY = Removal(
         "tombstones.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
     ),
 )
-STORE = (
-    Planted(
+STORE_BUGS = (
+    PlantedBug(
         "two majorities share a replica",
         0,
         "lost_write",
-        Removal(coordinator, "compute_majority", ("total // 2 + 1", "max(1, total // 2)")),
+        SourcePatch(coordinator, "compute_majority", ("total // 2 + 1", "max(1, total // 2)")),
     ),
-    Planted(
+    PlantedBug(
         "a quorum read takes the newest row",
         1,
         "lost_write",
-        Removal(coordinator.Coordinator, "_reconcile", ("or (row != current and row.wins_over(current))", "")),
+        SourcePatch(coordinator.Coordinator, "_reconcile", ("or (row != current and row.wins_over(current))", "")),
     ),
-    Planted(
-        "a write is dated after all that a majority knows",
+    PlantedBug(
+        "a write gets a higher version than any that a majority holds",
         1,
         "lost_write",
-        Removal(
+        SourcePatch(
             coordinator.Coordinator, "_write_batch", ("1 + max(newest[mutation.key] for mutation in mutations)", "0")
         ),
     ),
-    Planted(
-        "a majority has the row that a read shows",
+    PlantedBug(
+        "a row is stored on a majority before a read returns it",
         1,
         "lost_write",
-        Removal(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")),
+        SourcePatch(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")),
     ),
-    Planted(
-        "the smaller side of a broken network replaces nobody",
+    PlantedBug(
+        "the minority side of a partition cannot replace a node",
         928,
         "returned_row",
-        Removal(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
-        # Five minutes do not fit into a run. This alone breaks nothing in that seed.
-        Removal(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),
+        SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
+        # The five-minute timeout does not fit into a run. This patch alone causes no violation with this seed.
+        SourcePatch(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),
         seconds=45,
     ),
-    Planted(
+    PlantedBug(
         "rows are applied by compare-and-set",
         4,
         "older_row",
-        Removal(
+        SourcePatch(
             MemoryRowStore,
             "_put",
             ("(stored.row.version, stored.digest) <= (old.row.version, old.digest)", "stored.digest == old.digest"),
         ),
     ),
-    Planted("a deletion is purged when all have been repaired", 0, "never_repaired", PURGED_EARLY),
-    Planted(
-        "who may hold what purged deletions had deleted is refused",
+    PlantedBug("a tombstone is purged only after all replicas are repaired", 0, "never_repaired", EARLY_PURGE_PATCH),
+    PlantedBug(
+        "a stale replica is rejected",
         4,
         "older_row",
-        PURGED_EARLY,
-        Removal(deletes, "find_stale_buckets", ("& ~empty", "& False")),
+        EARLY_PURGE_PATCH,
+        SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),
     ),
 )
 
 
-@pytest.mark.parametrize("planted", GOSSIP, ids=lambda planted: planted.guard)
-def test_a_guard_that_is_taken_out_of_gossip_is_found(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(planted, monkeypatch, store=False)
+@pytest.mark.parametrize("bug", GOSSIP_BUGS, ids=lambda bug: bug.safeguard)
+def test_planted_gossip_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
+    assert_detected(bug, apply_patch, store=False)
 
 
-@pytest.mark.parametrize("planted", STORE, ids=lambda planted: planted.guard)
-def test_a_guard_that_is_taken_out_of_the_store_is_found(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(planted, monkeypatch, store=True)
+@pytest.mark.parametrize("bug", STORE_BUGS, ids=lambda bug: bug.safeguard)
+def test_planted_store_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
+    assert_detected(bug, apply_patch, store=True)
 
 
-def find(planted: Planted, monkeypatch: pytest.MonkeyPatch, *, store: bool) -> None:
-    for removal in planted.removals:
-        removal.plant(monkeypatch)
-    found: list[str] = []
-    seconds = planted.seconds or (30 if store else 45)
-    for seed in (planted.seed, *OTHER_SEEDS):
+def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool) -> None:
+    """Plant ``bug``, and fail unless a seed violates the expected invariant."""
+    for patch in bug.patches:
+        apply_patch(patch)
+    outcomes: list[str] = []
+    seconds = bug.seconds or (30 if store else 45)
+    for seed in (bug.seed, *FALLBACK_SEEDS):
         violation = run_seed(Options(seed=seed, store=store, seconds=seconds)).violation
-        if violation is not None and violation.invariant == planted.caught_by:
+        if violation is not None and violation.invariant == bug.invariant:
             return
-        found.append(str(violation))
-    pytest.fail(f"not found, but {found}")
+        outcomes.append(str(violation))
+    pytest.fail(f"no seed violated {bug.invariant}; got {outcomes}")
 
 
-def test_a_member_that_returns_with_a_longer_interval_is_judged_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The simulation has one interval for all, so that it does not find this one."""
+def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch: ApplyPatch) -> None:
+    """The simulation cannot detect this bug, because all its nodes use the same interval."""
 
-    async def times_dead() -> int:
+    async def count_down_samples() -> int:
         async with MemoryCluster(interval_seconds=0.1, failure_detection="heartbeats") as cluster:
             observer, member = [await cluster.start_node() for _ in range(2)]
             await asyncio.sleep(30.0)
             await cluster.kill(member)
             member = await cluster.restart(member, interval_seconds=2.0)
             await cluster.converged()
-            times = 0
+            down_count = 0
             for _ in range(600):
                 await asyncio.sleep(0.1)
-                times += not observer.is_alive(member.endpoint)
-            return times
+                down_count += not observer.is_alive(member.endpoint)
+            return down_count
 
-    assert run(times_dead()) == 0
-    Removal(ClusterState, "_install", ("self.detector.windows.reset(_as_slots(slot))", "pass")).plant(monkeypatch)
-    assert run(times_dead()) > 0
+    assert run(count_down_samples()) == 0
+    apply_patch(SourcePatch(ClusterState, "_install", ("self.detector.windows.reset(_as_slots(slot))", "pass")))
+    assert run(count_down_samples()) > 0
 
 
-def test_a_store_that_has_lost_its_rows_answers_no_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gets them back so soon that seeds seldom find this one."""
-    answers: list[object] = []
+def test_store_that_lost_its_rows_rejects_reads(apply_patch: ApplyPatch) -> None:
+    """Seeds rarely detect this bug, because the node recovers its rows quickly."""
+    read_results: list[object] = []
 
-    async def history(nodes: SimulatedNodes) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         await nodes.stop(3)
         await nodes.put(1, b"city", b"Paris")
         await nodes.machines[2].crash()
         nodes.machines[2].lose_rows()
         await nodes.start(3)
-        await nodes.wait_until_alive(1, 3)  # so that it is told that 1 stops
+        await nodes.wait_until_alive(1, 3)  # so that node 3 receives the shutdown announcement of node 1
         await nodes.stop(1)
         await nodes.start(2)
         await nodes.wait_until_alive(2, 3)
-        answers.append(await nodes.get(3, b"city"))
+        read_results.append(await nodes.get(3, b"city"))
 
-    run_scenario(history)
-    Removal(Bootstrap, "check_readable", ("if self.reason:", "if False:")).plant(monkeypatch)
-    run_scenario(history)
-    assert isinstance(answers[0], str), "an error"
-    assert answers[1] is None, "the acknowledged write is lost"
+    run_scenario(scenario)
+    apply_patch(SourcePatch(Bootstrap, "check_readable", ("if self.reason:", "if False:")))
+    run_scenario(scenario)
+    assert isinstance(read_results[0], str), "with the safeguard, the read should fail"
+    assert read_results[1] is None, "without the safeguard, the acknowledged write should be lost"
 
 
-def test_what_was_read_once_is_read_from_then_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write that failed has reached one replica."""
-    answers: list[list[object]] = []
+def test_quorum_reads_are_monotonic(apply_patch: ApplyPatch) -> None:
+    """A failed write has reached only one replica. Once a read has returned it, every later read must too."""
+    read_results: list[list[object]] = []
 
-    async def history(nodes: SimulatedNodes) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         nodes[1].store.apply([Row(b"city", version_at(nodes.machines[1].wall_clock()), b"Paris")])
-        answers.append([await nodes.get(number, b"city") for number in (1, 2)])
+        read_results.append([await nodes.get(number, b"city") for number in (1, 2)])
 
-    run_scenario(history)
-    Removal(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")).plant(monkeypatch)
-    run_scenario(history)
-    assert answers == [[b"Paris", b"Paris"], [b"Paris", None]]
+    run_scenario(scenario)
+    apply_patch(SourcePatch(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")))
+    run_scenario(scenario)
+    assert read_results == [[b"Paris", b"Paris"], [b"Paris", None]]
 
 
-def test_two_sides_of_a_broken_network_never_both_have_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The smaller one replaces a node that lives on the other."""
-    monkeypatch.setattr(
-        "gossiper_tools.kvstore.bootstrap.BOOTSTRAP_TIMEOUT_SECONDS", 20.0
-    )  # then it does without the others' rows
-    writing_sides: list[list[int]] = []
+def test_only_one_side_of_partition_has_majority(apply_patch: ApplyPatch, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The minority side tries to replace a node that is still running on the other side."""
+    # After this timeout, the replacement starts serving without the rows of the unreachable replicas.
+    monkeypatch.setattr("gossiper_tools.kvstore.bootstrap.BOOTSTRAP_TIMEOUT_SECONDS", 20.0)
+    writable_nodes: list[list[int]] = []
 
-    async def history(nodes: SimulatedNodes) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
-        lives_elsewhere = nodes[2].gossiper.host_id
+        live_host_id = nodes[2].gossiper.host_id
         nodes.cut_off([1, 4], [2, 3])
         while len(nodes[1].membership.placement().alive) > 1:
             await asyncio.sleep(1.0)
-        await nodes.get_start_error(4, replace=lives_elsewhere)
+        await nodes.get_start_error(4, replace=live_host_id)
         await asyncio.sleep(60.0)
-        writing_sides.append([])
+        writable_nodes.append([])
         for number in (1, 3):
             with suppress(KvStoreError):
                 await nodes.put(number, b"city", b"Paris")
-                writing_sides[-1].append(number)
+                writable_nodes[-1].append(number)
 
-    run_scenario(history)
-    Removal(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")).plant(monkeypatch)
-    run_scenario(history)
-    assert writing_sides == [[3], [1, 3]]
+    run_scenario(scenario)
+    apply_patch(SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")))
+    run_scenario(scenario)
+    assert writable_nodes == [[3], [1, 3]]

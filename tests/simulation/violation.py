@@ -1,4 +1,4 @@
-"""Violations: the findings of a simulation."""
+"""The exception that reports a violated invariant."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 
-class Violation(Exception):  # noqa: N818 - it names what happened; it is no error of the caller
-    """Something has happened that must never happen. ``invariant`` is a short name, such as ``no_gap``."""
+class Violation(Exception):  # noqa: N818 - a finding of the simulation, not an error by the caller
+    """An invariant was violated. ``invariant`` is its short name, such as ``no_gap``."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(invariant, detail)
@@ -19,4 +19,4 @@ class Violation(Exception):  # noqa: N818 - it names what happened; it is no err
 
 
 Report: TypeAlias = Callable[[Violation], None]
-"""Takes a violation where raising it would only be one more error of the code under test."""
+"""A callback that reports a violation from a place where the code under test would catch an exception."""

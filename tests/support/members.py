@@ -1,14 +1,14 @@
-"""Clusters of whole members in virtual time, for tests that read like a story::
+"""Clusters of real members in virtual time, for scenario tests such as this one::
 
     @cluster_of(3)
-    async def test_a_dead_member_comes_back(cluster: Members) -> None:
+    async def test_crashed_member_rejoins(cluster: Members) -> None:
         a, b, c = cluster.nodes
         await cluster.crash(c)
         c = await cluster.restart(c)
-        await cluster.see(c, "alive", "NORMAL")
+        await cluster.wait_for_view(c, "alive", "NORMAL")
 
-Every story also checks the order of all events, and that no member had an internal error or left a task behind.
-With ``WITH_TLS=1`` in the environment members have certificates, and sign what they publish.
+Every scenario also checks the order of all events, and that no member had an internal error or leaked a task.
+If ``WITH_TLS=1`` is set in the environment, members have certificates and sign what they publish.
 """
 
 from __future__ import annotations
@@ -64,29 +64,29 @@ Subject = AsyncGossiper | str
 def cluster_of(
     size: int, *, thread_seconds: float = 0.0, **config: Any
 ) -> Callable[[Callable[Concatenate[Members, P], Awaitable[None]]], Callable[P, None]]:
-    """Run a test on a cluster of ``size`` members that know each other.
+    """Return a decorator that runs a test on a converged cluster of ``size`` members.
 
     Args:
-        size: 0 is fine for a test that starts them itself.
-        thread_seconds: virtual time that reading and writing files takes.
-        config: as for :class:`MemoryCluster`.
+        size: The number of members to start. Pass 0 if the test starts its own.
+        thread_seconds: The virtual time that each file read or write takes.
+        config: Settings that are passed to :class:`MemoryCluster`.
     """
 
-    def decorate(story: Callable[Concatenate[Members, P], Awaitable[None]]) -> Callable[P, None]:
-        @functools.wraps(story)
+    def decorate(scenario: Callable[Concatenate[Members, P], Awaitable[None]]) -> Callable[P, None]:
+        @functools.wraps(scenario)
         def test(*args: P.args, **kwargs: P.kwargs) -> None:
-            async def whole() -> None:
+            async def run_scenario() -> None:
                 async with Members(**config) as cluster:
                     for _ in range(size):
                         await cluster.start_node()
                     await cluster.converged()
-                    await story(cluster, *args, **kwargs)
+                    await scenario(cluster, *args, **kwargs)
                 cluster.check()
 
-            run(whole(), thread_seconds=thread_seconds)
+            run(run_scenario(), thread_seconds=thread_seconds)
 
-        signature = inspect.signature(story)
-        # Pytest takes the remaining parameters for fixtures.
+        signature = inspect.signature(scenario)
+        # Hide the cluster parameter, so that pytest treats only the remaining ones as fixtures.
         cast("Any", test).__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
         return test
 
@@ -94,21 +94,21 @@ def cluster_of(
 
 
 class Members(MemoryCluster):
-    """A cluster that records all events, and what its members see of each other."""
+    """An in-memory cluster that records all events and offers assertions on how members see each other."""
 
     def __init__(self, **config: Any) -> None:
         super().__init__(**config)
-        self._recorded: dict[AsyncGossiper, list[Event]] = {}
+        self._events: dict[AsyncGossiper, list[Event]] = {}
         self._readers: list[asyncio.Task[None]] = []
-        self._while_paused: dict[AsyncGossiper, list[EngineEvent]] = {}
+        self._deferred_events: dict[AsyncGossiper, list[EngineEvent]] = {}
         self._authorities: dict[str, Authority] = {}
 
     async def start_node(self, *args: Any, **config_changes: Any) -> AsyncGossiper:
-        """As that of :class:`MemoryCluster`."""
+        """Start a node and record its events."""
         return self._record(await super().start_node(*args, **config_changes))
 
     async def restart(self, gossiper: AsyncGossiper, **config_changes: Any) -> AsyncGossiper:
-        """As that of :class:`MemoryCluster`."""
+        """Restart a node and record the events of the new instance."""
         return self._record(await super().restart(gossiper, **config_changes))
 
     async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
@@ -120,7 +120,7 @@ class Members(MemoryCluster):
             self._authorities[cluster] = Authority(Path(self._directory.name) / f"tls {cluster}", cluster)
         authority = self._authorities[cluster]
         host = parse_endpoint(config.advertise or endpoint)[0]
-        # Without a host id it is the one of its directory, or a new one.
+        # Without a configured host id, the identity belongs to the data directory, or is new if there is none.
         name = f"{host_id or config.data_dir or uuid.uuid4()} {host}".replace("/", "_")
         tls = authority.directory / name
         if not tls.exists():
@@ -139,11 +139,11 @@ class Members(MemoryCluster):
         return member
 
     def _record(self, member: AsyncGossiper) -> AsyncGossiper:
-        events = self._recorded[member] = []
+        events = self._events[member] = []
 
         async def read() -> None:
             async for event in member.events():
-                events.append(event)  # noqa: PERF401 - read by others meanwhile
+                events.append(event)  # noqa: PERF401 - the list is read while it grows
 
         self._readers.append(asyncio.create_task(read(), name=f"events of {member.endpoint}"))
         return member
@@ -151,11 +151,11 @@ class Members(MemoryCluster):
     # -- faults -------------------------------------------------------------------------------------------------------
 
     async def crash(self, *members: AsyncGossiper) -> None:
-        """Kill members, and wait until all others hold them dead."""
+        """Kill ``members``, and wait until all other members consider them down."""
         for member in members:
             await self.kill(member)
         for member in members:
-            await self.see(member, "down")
+            await self.wait_for_view(member, "down")
 
     def split(self, *groups: Iterable[AsyncGossiper]) -> None:
         """Cut all links between groups of members."""
@@ -164,67 +164,71 @@ class Members(MemoryCluster):
                 self.network.cut(a.endpoint, b.endpoint)
 
     async def heal(self) -> None:
-        """Heal all links, and wait until all agree."""
+        """Heal all links, and wait until the cluster has converged."""
         self.network.faults = None
         self.network.heal_all()
         await self.converged()
 
     def pause(self, member: AsyncGossiper) -> None:
-        """Let a member stand still as SIGSTOP does."""
+        """Suspend ``member``, as SIGSTOP does."""
         self.network.hang(member.endpoint)
-        kept = self._while_paused[member] = []
+        deferred_events = self._deferred_events[member] = []
 
-        def keep(event: EngineEvent) -> None:
-            if not isinstance(event, RoundDue) or event not in kept:  # a timer that was missed many times fires once
-                kept.append(event)
+        def defer(event: EngineEvent) -> None:
+            if (
+                not isinstance(event, RoundDue) or event not in deferred_events
+            ):  # missed timer ticks are coalesced into one
+                deferred_events.append(event)
 
-        cast("Any", member._runner).report = keep
+        cast("Any", member._runner).report = defer
 
     def resume(self, member: AsyncGossiper) -> None:
-        """End a pause."""
+        """Resume a paused member, and deliver the events that were deferred."""
         del cast("Any", member._runner).report
-        for event in self._while_paused.pop(member):
+        for event in self._deferred_events.pop(member):
             member._runner.dispatch(event)
         self.network.resume(member.endpoint)
 
-    # -- what members see ---------------------------------------------------------------------------------------------
+    # -- views --------------------------------------------------------------------------------------------------------
 
-    def words(self, observer: AsyncGossiper, subject: Subject) -> set[str]:
-        """Liveness and status of ``subject`` as ``observer`` sees them: {"alive", "NORMAL"}; or {"missing"}."""
-        view = observer.member(_endpoint(subject))
+    def get_labels(self, observer: AsyncGossiper, subject: Subject) -> set[str]:
+        """Return the liveness and status that ``observer`` sees, such as {"alive", "NORMAL"}, or {"missing"}."""
+        view = observer.member(_get_endpoint(subject))
         if view is None or not view.generation:
             return {"missing"}
         return {"alive" if view.alive else view.liveness.value, view.status}
 
-    def _unseen(self, subject: Subject, words: tuple[str, ...], by: Iterable[AsyncGossiper]) -> list[str]:
-        observers = tuple(by) or tuple(node for node in self.nodes if node.endpoint != _endpoint(subject))
+    def _find_view_mismatches(
+        self, subject: Subject, labels: tuple[str, ...], by: Iterable[AsyncGossiper]
+    ) -> list[str]:
+        observers = tuple(by) or tuple(node for node in self.nodes if node.endpoint != _get_endpoint(subject))
         return [
-            f"{observer.endpoint} sees {_endpoint(subject)} {seen}, not {words}"
+            f"{observer.endpoint} sees {_get_endpoint(subject)} as {seen}, expected {labels}"
             for observer in observers
-            if observer not in self._while_paused and not (seen := self.words(observer, subject)) >= set(words)
+            if observer not in self._deferred_events and not (seen := self.get_labels(observer, subject)) >= set(labels)
         ]
 
-    async def see(
-        self, subject: Subject, *words: str, by: Iterable[AsyncGossiper] = (), within_seconds: float | None = None
+    async def wait_for_view(
+        self, subject: Subject, *labels: str, by: Iterable[AsyncGossiper] = (), within_seconds: float | None = None
     ) -> None:
-        """Wait until all others (or those of ``by``) see ``subject`` so; for the words see :meth:`words`."""
+        """Wait until the members in ``by`` (default: all others) see ``subject`` with ``labels`` (see get_labels)."""
         by = tuple(by)
-        await self._wait(lambda: self._unseen(subject, words, by), within_seconds)
-        await asyncio.sleep(0.01)  # the events of it are read
+        await self._wait(lambda: self._find_view_mismatches(subject, labels, by), within_seconds)
+        await asyncio.sleep(0.01)  # let the readers record the resulting events
 
-    async def still_see(
-        self, subject: Subject, *words: str, by: Iterable[AsyncGossiper] = (), seconds: float = 20.0
+    async def assert_view_stays(
+        self, subject: Subject, *labels: str, by: Iterable[AsyncGossiper] = (), seconds: float = 20.0
     ) -> None:
-        """Let time pass in which all others (or those of ``by``) see ``subject`` so."""
+        """Assert that the members in ``by`` (default: all others) see ``subject`` with ``labels`` for ``seconds``."""
         by = tuple(by)
-        await self.still(lambda: self._unseen(subject, words, by), seconds)
+        await self.assert_no_differences(lambda: self._find_view_mismatches(subject, labels, by), seconds)
 
-    async def still_agree(self, seconds: float = 15.0) -> None:
-        """Let time pass in which all members hold each other alive and know the same values."""
-        await self.still(self.differences, seconds)
+    async def assert_stays_converged(self, seconds: float = 15.0) -> None:
+        """Assert that all members consider each other alive and agree on all values for ``seconds``."""
+        await self.assert_no_differences(self.differences, seconds)
 
-    async def still(self, differences: Callable[[], list[str]], seconds: float) -> None:
-        """Let time pass in which there are no ``differences``."""
+    async def assert_no_differences(self, differences: Callable[[], list[str]], seconds: float) -> None:
+        """Assert that ``differences`` keeps returning an empty list for ``seconds``."""
         end = asyncio.get_running_loop().time() + seconds
         while asyncio.get_running_loop().time() < end:
             assert differences() == [], (asyncio.get_running_loop().time(), differences())
@@ -232,96 +236,96 @@ class Members(MemoryCluster):
 
     # -- events -------------------------------------------------------------------------------------------------------
 
-    def told(self, observer: AsyncGossiper, subject: Subject) -> list[str]:
-        """The events of ``subject`` that ``observer`` was told: ["joined", "alive", "dead: convicted"]."""
+    def get_events(self, observer: AsyncGossiper, subject: Subject) -> list[str]:
+        """Return the events that ``observer`` received about ``subject``, such as ["joined", "dead: convicted"]."""
         ignored = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped
         return [
             type(event).__name__.removeprefix("Endpoint").lower()
             + (f": {event.reason}" if isinstance(event, EndpointDead | EndpointForgotten) else "")
-            for event in self._recorded[observer]
-            if not isinstance(event, ignored) and event.endpoint == _endpoint(subject)
+            for event in self._events[observer]
+            if not isinstance(event, ignored) and event.endpoint == _get_endpoint(subject)
         ]
 
     def check(self) -> None:
-        """Fail if events came in an impossible order, something raised, or a task is left."""
-        for member, events in self._recorded.items():
+        """Fail if events arrived in an impossible order, a member had an internal error, or a task was leaked."""
+        for member, events in self._events.items():
             check_order(events, member.endpoint)
             assert member.metrics.value("gossiper_internal_errors_total") == 0
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-def _endpoint(subject: Subject) -> str:
+def _get_endpoint(subject: Subject) -> str:
     return subject if isinstance(subject, str) else subject.endpoint
 
 
-def check_order(events: Iterable[Event], local: str = "") -> None:
-    """Fail if a subscriber was told something impossible, such as the death of a member that was not alive.
+def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
+    """Fail if a subscriber received an impossible sequence of events, such as the death of a member that was not alive.
 
     Args:
-        events: of one subscription.
-        local: the endpoint of the observer, which never joins.
+        events: The events of one subscription.
+        local_endpoint: The observer's own endpoint, for which there is no join event.
     """
-    generations = {local: 0}
+    generations = {local_endpoint: 0}
     alive: set[str] = set()
-    gone: set[str] = set()
+    departed: set[str] = set()
     for event in events:
         if isinstance(event, LocalStopped | EventsMissed | UserEvent | Query):
             continue
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:
-            continue  # it was gone before the subscription began
-        assert (endpoint in generations) != isinstance(event, EndpointJoined), f"joins once, and first: {event}"
+            continue  # the member left or was removed before the subscription started
+        assert (endpoint in generations) != isinstance(event, EndpointJoined), f"must join first, and once: {event}"
         if isinstance(event, EndpointForgotten):
-            assert endpoint not in alive, f"forgotten alive: {event}"
+            assert endpoint not in alive, f"forgotten while alive: {event}"
             del generations[endpoint]
-            gone.discard(endpoint)
+            departed.discard(endpoint)
             continue
-        before, generation = generations.get(endpoint, 0), event.new.generation
-        assert generation >= before, f"the generation went back from {before}: {event}"
+        previous_generation, generation = generations.get(endpoint, 0), event.new.generation
+        assert generation >= previous_generation, f"the generation decreased from {previous_generation}: {event}"
         if isinstance(event, EndpointReplaced) and event.old.endpoint != endpoint:
-            assert event.old.endpoint in generations, f"replaced, but never told: {event}"
+            assert event.old.endpoint in generations, f"replaced an endpoint that never joined: {event}"
             del generations[event.old.endpoint]
             alive.discard(event.old.endpoint)
-            gone.discard(event.old.endpoint)
+            departed.discard(event.old.endpoint)
         elif isinstance(event, EndpointRestarted | EndpointReplaced):
-            assert generation > before, f"no new generation: {event}"
-            gone.discard(endpoint)
-            if event.new.liveness.value != "down":  # else its death is told next
+            assert generation > previous_generation, f"no new generation: {event}"
+            departed.discard(endpoint)
+            if event.new.liveness.value != "down":  # otherwise an EndpointDead event follows
                 alive.discard(endpoint)
         elif isinstance(event, EndpointAlive):
-            assert endpoint not in alive | gone, f"alive twice, or after it was gone: {event}"
+            assert endpoint not in alive | departed, f"marked alive twice, or after departing: {event}"
             alive.add(endpoint)
         elif isinstance(event, EndpointDead):
             assert endpoint in alive, f"dead, but was not alive: {event}"
             alive.remove(endpoint)
         elif isinstance(event, EndpointLeft | EndpointRemoved):
-            assert endpoint not in alive | gone, f"gone twice, or alive: {event}"
-            gone.add(endpoint)
+            assert endpoint not in alive | departed, f"departed twice, or while alive: {event}"
+            departed.add(endpoint)
         generations[endpoint] = generation
 
 
-def on_link(
+def fault_on_link(
     origin: AsyncGossiper, destination: AsyncGossiper, kind: str, fault: Fault
 ) -> Callable[[Crossing], Fault | None]:
-    """For ``network.faults``: a fault of all messages of one kind (syn, ack, ack2, echo_request) on one link."""
+    """Return a ``network.faults`` hook that applies ``fault`` to syn, ack, ack2 or echo_request messages on a link."""
     method, is_request = ("syn", False) if kind == "ack" else (kind, True)
-    wanted = (origin.endpoint, destination.endpoint, method, is_request)
+    target = (origin.endpoint, destination.endpoint, method, is_request)
 
     def faults(crossing: Crossing) -> Fault | None:
         message = (crossing.origin, crossing.destination, crossing.method, crossing.is_request)
-        return fault if message == wanted else None
+        return fault if message == target else None
 
     return faults
 
 
-LOST = Fault(FaultKind.DROP)
+DROP_FAULT = Fault(FaultKind.DROP)
 
 
-def late(seconds: float) -> Fault:
-    """A message arrives so much later."""
+def delay_by(seconds: float) -> Fault:
+    """Return a fault that delays a message by ``seconds``."""
     return Fault(FaultKind.DELAY, seconds)
 
 
-def twice(seconds: float) -> Fault:
-    """A message arrives, and once more so much later."""
+def duplicate_after(seconds: float) -> Fault:
+    """Return a fault that delivers a message, and delivers it again ``seconds`` later."""
     return Fault(FaultKind.REPEAT, seconds)

@@ -15,7 +15,7 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.kvstore.node import KvStoreNode
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import ProcessRunner
-from tests.simulation.rows import Place, Rows
+from tests.simulation.rows import Rank, Rows
 from tests.simulation.store import StoreMachine
 from tests.simulation.violation import Violation
 
@@ -31,7 +31,7 @@ class _UncheckedRows(Rows):
 
     def sent(self, row: Row, *, by_repair: bool = False) -> None: ...
 
-    def stored(self, row: Row, greatest: Place) -> None: ...
+    def check_stored(self, row: Row, highest_rank: Rank) -> None: ...
 
 
 class SimulatedNodes:

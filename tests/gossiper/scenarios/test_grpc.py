@@ -1,4 +1,4 @@
-"""Members on a real network, whose connections outlive what names mean: partitions, load balancers, moved addresses."""
+"""Scenarios over real gRPC connections, which outlive address changes: partitions, load balancers and moved nodes."""
 
 from __future__ import annotations
 
@@ -16,145 +16,145 @@ DEADLINE_SECONDS = 60.0
 
 
 class Relay:
-    """Forwards each connection to any of some ports.
+    """A TCP proxy that forwards each connection to one of ``ports``, chosen at random.
 
-    While it is cut it loses all bytes, and a connection that lost some ends.
+    While the relay is cut, it drops all data. Connections that lost data are closed when it is healed.
     """
 
     def __init__(self, *ports: int) -> None:
         self.is_cut = False
         self.ports = ports
         self._rng = Random(0)
-        self._lossy: set[asyncio.StreamWriter] = set()
+        self._lossy_writers: set[asyncio.StreamWriter] = set()
         self._connections: list[asyncio.Task[None]] = []
 
     async def serve(self, stack: AsyncExitStack) -> str:
-        """Listen until the end of ``stack``; gives the address."""
-        stack.push_async_callback(self._end)
-        server = await stack.enter_async_context(await asyncio.start_server(self._connected, "127.0.0.1", 0))
+        """Listen until ``stack`` is closed, and return the listening address."""
+        stack.push_async_callback(self._cancel_connections)
+        server = await stack.enter_async_context(await asyncio.start_server(self._handle_connection, "127.0.0.1", 0))
         return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
     def heal(self) -> None:
-        """Let bytes pass again."""
+        """Resume forwarding, and close the connections that lost data."""
         self.is_cut = False
-        for writer in self._lossy:
+        for writer in self._lossy_writers:
             writer.close()
 
-    async def _end(self) -> None:
+    async def _cancel_connections(self) -> None:
         for connection in self._connections:
             connection.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connection = asyncio.current_task()
         assert connection is not None
         port = self._rng.choice(self.ports)
         self._connections.append(connection)
         try:
-            there, back = await asyncio.open_connection("127.0.0.1", port)
+            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
-            await _closed(writer)
+            await _close_writer(writer)
             return
-        await asyncio.gather(self._forward(reader, back), self._forward(there, writer))
+        await asyncio.gather(self._forward(reader, upstream_writer), self._forward(upstream_reader, writer))
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             with suppress(OSError):
                 while data := await reader.read(65_536):
                     if self.is_cut:
-                        self._lossy.add(writer)
+                        self._lossy_writers.add(writer)
                     else:
                         writer.write(data)
         finally:
-            await _closed(writer)
+            await _close_writer(writer)
 
 
-async def _closed(writer: asyncio.StreamWriter) -> None:
+async def _close_writer(writer: asyncio.StreamWriter) -> None:
     writer.close()
     with suppress(OSError):
         await writer.wait_closed()
 
 
-def free_port() -> int:
-    """A port that nobody uses now."""
+def find_free_port() -> int:
+    """Return a port that is currently unused."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return int(listener.getsockname()[1])
 
 
-def member(port: int, **settings: Any) -> AsyncGossiper:
-    """A member that is not started, and is quick; but a busy machine may be slow."""
-    quick: dict[str, Any] = {
+def create_member(port: int, **settings: Any) -> AsyncGossiper:
+    """Create an unstarted member with a short interval, and timeouts that tolerate a busy machine."""
+    defaults: dict[str, Any] = {
         "interval_seconds": 0.3,
         "acceptable_pause_seconds": 1.5,
         "rpc_timeout_seconds": 5.0,
         "shadow_timeout_seconds": DEADLINE_SECONDS,
     }
-    return AsyncGossiper(GossipConfig(cluster_name="test", listen=f"127.0.0.1:{port}", **{**quick, **settings}))
+    return AsyncGossiper(GossipConfig(cluster_name="test", listen=f"127.0.0.1:{port}", **{**defaults, **settings}))
 
 
-def are_one(*members: AsyncGossiper) -> bool:
-    """Whether all see all."""
+def are_all_alive(*members: AsyncGossiper) -> bool:
+    """Return True if all ``members`` consider each other alive."""
     return all(a.is_alive(b.endpoint) for a in members for b in members)
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def wait_until(condition: Callable[[], bool]) -> None:
     """Wait until ``condition()`` is true."""
     async with asyncio.timeout(DEADLINE_SECONDS):
         while not condition():
             await asyncio.sleep(0.05)
 
 
-async def test_members_find_each_other_again_after_a_partition() -> None:
+async def test_members_reconnect_after_partition() -> None:
     async with AsyncExitStack() as stack:
         members: list[AsyncGossiper] = []
         relays: list[Relay] = []
-        for port in (free_port(), free_port()):
+        for port in (find_free_port(), find_free_port()):
             relays.append(Relay(port))
             seeds = tuple(known.endpoint for known in members)
-            joining = member(port, advertise=await relays[-1].serve(stack), seeds=seeds)
-            members.append(await stack.enter_async_context(joining))
+            new_member = create_member(port, advertise=await relays[-1].serve(stack), seeds=seeds)
+            members.append(await stack.enter_async_context(new_member))
         a, b = members
-        await until(lambda: are_one(a, b))
+        await wait_until(lambda: are_all_alive(a, b))
         for relay in relays:
             relay.is_cut = True
-        await until(lambda: not a.is_alive(b.endpoint) and not b.is_alive(a.endpoint))
+        await wait_until(lambda: not a.is_alive(b.endpoint) and not b.is_alive(a.endpoint))
         await a.publish({"side": "left"})
         for relay in relays:
             relay.heal()
-        await until(lambda: are_one(a, b))
-        await until(lambda: (view := b.member(a.endpoint)) is not None and view.get("side") == "left")
+        await wait_until(lambda: are_all_alive(a, b))
+        await wait_until(lambda: (view := b.member(a.endpoint)) is not None and view.get("side") == "left")
 
 
-async def test_members_whose_seed_is_a_load_balancer_become_one_cluster() -> None:
-    """Also when it sends questions back to the asker, and one of them begins alone."""
+async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
+    """The load balancer may route a request back to its sender, and one member starts alone."""
     async with AsyncExitStack() as stack:
-        ports = [free_port() for _ in range(3)]
+        ports = [find_free_port() for _ in range(3)]
         balancer = Relay(ports[0])
         seed = await balancer.serve(stack)
-        members = [member(port, seeds=(seed,)) for port in ports]
+        members = [create_member(port, seeds=(seed,)) for port in ports]
         await stack.enter_async_context(members[0])
         balancer.ports = tuple(ports[1:])
-        await asyncio.gather(*(stack.enter_async_context(starting) for starting in members[1:]))
+        await asyncio.gather(*(stack.enter_async_context(new_member) for new_member in members[1:]))
         balancer.ports = tuple(ports)
-        await until(lambda: are_one(*members))
+        await wait_until(lambda: are_all_alive(*members))
 
 
-async def test_members_that_swap_their_addresses_are_found_when_their_names_are_right(tmp_path: Path) -> None:
-    """Connections are open to where the names led before."""
+async def test_members_that_swap_addresses_are_found_once_names_are_updated(tmp_path: Path) -> None:
+    """Existing connections still lead to the addresses that the names resolved to earlier."""
     async with AsyncExitStack() as stack:
-        ports = [free_port() for _ in range(3)]
+        ports = [find_free_port() for _ in range(3)]
         names = [Relay(port) for port in ports]
         endpoints = [await name.serve(stack) for name in names]
 
         async def start(number: int, port: int) -> AsyncGossiper:
             settings = {"advertise": endpoints[number], "data_dir": tmp_path / str(number), "seeds": (endpoints[0],)}
-            return await stack.enter_async_context(member(port, **settings))
+            return await stack.enter_async_context(create_member(port, **settings))
 
         a, b, c = [await start(number, port) for number, port in enumerate(ports)]
-        await until(lambda: are_one(a, b, c))
+        await wait_until(lambda: are_all_alive(a, b, c))
         await asyncio.gather(b.stop(), c.stop())
         b, c = await start(1, ports[2]), await start(2, ports[1])
         mismatches = "gossiper_echo_mismatches_total"
-        await until(lambda: a.metrics.value(mismatches) > 0)
+        await wait_until(lambda: a.metrics.value(mismatches) > 0)
         names[1].ports, names[2].ports = names[2].ports, names[1].ports
-        await until(lambda: are_one(a, b, c))
+        await wait_until(lambda: are_all_alive(a, b, c))

@@ -1,4 +1,4 @@
-"""Start, stop, crash and cancellation of one member, and limits on its requests."""
+"""Starting, stopping, crashing and cancelling a single member, and the limits on its in-flight requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError, PeerProtocolError, TransportError
-from gossiper.core.engine import ECHOS_UNDER_WAY_MAX
+from gossiper.core.engine import PROBES_IN_FLIGHT_MAX
 from gossiper.core.messages import (
     EchoRequest,
     EndpointState,
@@ -28,22 +28,22 @@ from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper.testing.virtual_loop import START_WALL_SECONDS
 from gossiper.transport.base import Handler
 
-ALONE = "10.0.0.1:7000"
+LOCAL_ENDPOINT = "10.0.0.1:7000"
 
 
-def lone(cluster: Members, directory: Path, **settings: object) -> AsyncGossiper:
-    """A member that is not started."""
-    config = GossipConfig(cluster_name="test", listen=ALONE, data_dir=directory, **settings)  # type: ignore[arg-type]
-    return AsyncGossiper(config, transport=MemoryTransport(cluster.network, ALONE), clock=VirtualClock().now)
+def create_member(cluster: Members, directory: Path, **settings: object) -> AsyncGossiper:
+    """Create an unstarted member that uses ``directory`` as its data directory."""
+    config = GossipConfig(cluster_name="test", listen=LOCAL_ENDPOINT, data_dir=directory, **settings)  # type: ignore[arg-type]
+    return AsyncGossiper(config, transport=MemoryTransport(cluster.network, LOCAL_ENDPOINT), clock=VirtualClock().now)
 
 
-def other_tasks() -> set[asyncio.Task[object]]:
-    """All but the test itself."""
+def get_other_tasks() -> set[asyncio.Task[object]]:
+    """Return all tasks except the current one."""
     return asyncio.all_tasks() - {asyncio.current_task()}
 
 
-def files_of(member: AsyncGossiper) -> dict[str, bytes]:
-    """All files in its data directory."""
+def read_files(member: AsyncGossiper) -> dict[str, bytes]:
+    """Return the contents of every file in the member's data directory, by path."""
     assert member.config.data_dir is not None
     return {str(path): path.read_bytes() for path in member.config.data_dir.rglob("*") if path.is_file()}
 
@@ -51,51 +51,53 @@ def files_of(member: AsyncGossiper) -> dict[str, bytes]:
 # -- start ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("who", ["start", "all tasks", "stop", "abort"])
+@pytest.mark.parametrize("interruption", ["start", "all tasks", "stop", "abort"])
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 4, 5, 20])
 @cluster_of(0, thread_seconds=0.1)
-async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_behind(
-    cluster: Members, tmp_path: Path, turns: int, who: str
+async def test_interrupted_start_releases_all_resources(
+    cluster: Members, tmp_path: Path, turns: int, interruption: str
 ) -> None:
-    """However far it had come: the address and the directory are free for another one afterwards."""
-    member = lone(cluster, tmp_path, seeds=("10.0.0.2:7000",))  # which is not there, so the start takes a while
-    starting = asyncio.create_task(member.start())
+    """The address and the data directory are free afterwards, no matter how far the start had progressed."""
+    member = create_member(
+        cluster, tmp_path, seeds=("10.0.0.2:7000",)
+    )  # the seed is unreachable, which delays the start
+    start_task = asyncio.create_task(member.start())
     for _ in range(turns):
         await asyncio.sleep(0.03)
-    if who == "stop":
+    if interruption == "stop":
         await asyncio.gather(member.stop(), member.stop())
-    elif who == "abort":
+    elif interruption == "abort":
         await asyncio.gather(member.abort())
     else:
-        for task in other_tasks() if who == "all tasks" else {starting}:
+        for task in get_other_tasks() if interruption == "all tasks" else {start_task}:
             task.cancel()
-    (result,) = await asyncio.gather(starting, return_exceptions=True)
-    assert isinstance(result, NotRunningError if who in {"stop", "abort"} else asyncio.CancelledError | None)
+    (result,) = await asyncio.gather(start_task, return_exceptions=True)
+    assert isinstance(result, NotRunningError if interruption in {"stop", "abort"} else asyncio.CancelledError | None)
     await member.stop()
-    await asyncio.sleep(0.2)  # the thread ends
-    assert other_tasks() == set()
-    async with lone(cluster, tmp_path) as again:
-        assert [view.endpoint for view in again.members()] == [again.endpoint]
+    await asyncio.sleep(0.2)  # let the worker thread finish
+    assert get_other_tasks() == set()
+    async with create_member(cluster, tmp_path) as reopened:
+        assert [view.endpoint for view in reopened.members()] == [reopened.endpoint]
 
 
 @cluster_of(1)
-async def test_a_start_that_fails_leaves_nothing_behind(cluster: Members, tmp_path: Path) -> None:
-    assert cluster.nodes[0].endpoint == ALONE
-    second = lone(cluster, tmp_path)
+async def test_failed_start_releases_all_resources(cluster: Members, tmp_path: Path) -> None:
+    assert cluster.nodes[0].endpoint == LOCAL_ENDPOINT
+    second = create_member(cluster, tmp_path)
     with pytest.raises(LocalStateError, match="in use"):
         await second.start()
     await second.stop()
     with MemberFiles(tmp_path) as files:
-        assert files.load().generation is None, "nobody heard of it, so none was used; and it is unlocked"
+        assert files.load().generation is None, "a node that never gossiped should not use up a generation"
 
 
 @cluster_of(0)
-async def test_a_member_starts_once(cluster: Members, tmp_path: Path) -> None:
-    member = lone(cluster, tmp_path)
+async def test_member_can_only_be_started_once(cluster: Members, tmp_path: Path) -> None:
+    member = create_member(cluster, tmp_path)
     await member.abort()
     results = await asyncio.gather(member.start(), member.start(), return_exceptions=True)
     assert [type(result) for result in results if result is not None] == [LocalStateError]
-    assert member.info().gossip_active, "the second call did not harm the first"
+    assert member.info().gossip_active, "the second call should not affect the first"
     await member.stop()
 
 
@@ -104,76 +106,76 @@ async def test_a_member_starts_once(cluster: Members, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("grace_seconds", [0.25, 2.0])
 @cluster_of(0)
-async def test_a_stop_waits_for_a_peer_that_hangs_as_long_as_its_grace(cluster: Members, grace_seconds: float) -> None:
+async def test_stop_waits_for_hung_peer_up_to_grace_period(cluster: Members, grace_seconds: float) -> None:
     settings = {"shutdown_grace_seconds": grace_seconds, "rpc_timeout_seconds": 30.0}
     a, b, c, d = [await cluster.start_node(**settings) for _ in range(4)]
     await cluster.converged()
     loop = asyncio.get_running_loop()
-    begun = loop.time()
+    start_time = loop.time()
     await cluster.stop(d)
-    assert loop.time() == begun, "nobody has to be waited for"
+    assert loop.time() == start_time, "stop should not wait when all peers respond"
     cluster.network.hang(c.endpoint)
-    stopping = asyncio.create_task(cluster.stop(a))
+    stop_task = asyncio.create_task(cluster.stop(a))
     await asyncio.sleep(0.1)
-    stopping.cancel()
-    await asyncio.wait([stopping])
-    assert loop.time() == pytest.approx(begun + 0.1), "who cancels a stop does not wait for it"
+    stop_task.cancel()
+    await asyncio.wait([stop_task])
+    assert loop.time() == pytest.approx(start_time + 0.1), "a cancelled stop call should return immediately"
     await a.stop()
-    assert loop.time() == pytest.approx(begun + grace_seconds)
-    await cluster.see(a, "down", "shutdown", by=[b], within_seconds=0)
+    assert loop.time() == pytest.approx(start_time + grace_seconds)
+    await cluster.wait_for_view(a, "down", "shutdown", by=[b], within_seconds=0)
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
 @cluster_of(2)
-async def test_a_crash_says_nothing_and_writes_nothing(cluster: Members, is_stopping: bool) -> None:
+async def test_abort_sends_nothing_and_writes_nothing(cluster: Members, is_stopping: bool) -> None:
     a, b = cluster.nodes
     await b.publish({"key": "1"})
     if is_stopping:
         cluster.network.hang(a.endpoint)
-        stopping = asyncio.create_task(b.stop())
+        stop_task = asyncio.create_task(b.stop())
         await asyncio.sleep(0.5)
-    files = files_of(b)
+    files = read_files(b)
     await b.abort()
     await b.abort()
     await b.stop()
     assert await b.wait_stopped() is None
-    assert files_of(b) == files
+    assert read_files(b) == files
     if is_stopping:
-        await stopping
+        await stop_task
         cluster.network.resume(a.endpoint)
     else:
-        assert cluster.words(a, b) == {"alive", "NORMAL"}, "nobody was told"
-    await cluster.see(b, "down", by=[a])
+        assert cluster.get_labels(a, b) == {"alive", "NORMAL"}, "no shutdown should have been announced"
+    await cluster.wait_for_view(b, "down", by=[a])
 
 
 @cluster_of(2)
-async def test_who_stops_does_not_gossip_again(cluster: Members) -> None:
+async def test_stopping_member_cannot_enable_gossip(cluster: Members) -> None:
     a, b = cluster.nodes
     cluster.network.hang(a.endpoint)
-    stopping = asyncio.create_task(b.stop())
+    stop_task = asyncio.create_task(b.stop())
     await asyncio.sleep(0.1)
     with pytest.raises(NotRunningError):
         await b.enable_gossip()
     cluster.network.resume(a.endpoint)
-    await stopping
+    await stop_task
 
 
 @cluster_of(1, thread_seconds=0.1)
-async def test_gossip_is_not_switched_on_in_a_member_that_stopped_meanwhile(cluster: Members) -> None:
+async def test_enable_gossip_fails_if_member_stops_concurrently(cluster: Members) -> None:
     (member,) = cluster.nodes
     await member.disable_gossip()
-    enabling = asyncio.create_task(member.enable_gossip())
+    enable_task = asyncio.create_task(member.enable_gossip())
     await asyncio.sleep(0.05)
     await member.stop()
     with pytest.raises(NotRunningError):
-        await enabling
+        await enable_task
 
 
 @cluster_of(0)
-async def test_a_transport_that_cannot_stop_leaves_the_directory_free(
+async def test_data_directory_is_unlocked_when_transport_fails_to_stop(
     cluster: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    transport, member = silent(data_dir=tmp_path)  # type: ignore[arg-type]
+    transport, member = create_silent_member(data_dir=tmp_path)  # type: ignore[arg-type]
     await member.start()
     closed_in_thread: list[bool] = []
     files = member._runner.files
@@ -187,18 +189,18 @@ async def test_a_transport_that_cannot_stop_leaves_the_directory_free(
     monkeypatch.setattr(transport, "stop", None)
     with pytest.raises(TypeError):
         await member.stop()
-    assert closed_in_thread == [True], "it waits for writes, so the event loop does not"
-    with MemberFiles(tmp_path) as again:
-        assert again.load().generation == member.generation
+    assert closed_in_thread == [True], "close blocks on pending writes, so it should run in a thread"
+    with MemberFiles(tmp_path) as reopened:
+        assert reopened.load().generation == member.generation
 
 
 @cluster_of(0)
-async def test_a_member_that_ends_by_a_defect_says_so(cluster: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_is_reported_as_stop_reason(cluster: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail() -> None:
         await asyncio.sleep(5)
         raise ZeroDivisionError
 
-    _, member = silent()
+    _, member = create_silent_member()
     monkeypatch.setattr(member._runner.seeds, "run", fail)
     await member.start()
     failure = await member.wait_stopped()
@@ -209,46 +211,46 @@ async def test_a_member_that_ends_by_a_defect_says_so(cluster: Members, monkeypa
 
 
 @cluster_of(0)
-async def test_a_generation_that_no_thread_can_write_is_tried_again(
+async def test_generation_write_is_retried_when_no_thread_can_start(
     cluster: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    transport, member = silent()
+    transport, member = create_silent_member()
     async with member:
         with monkeypatch.context() as patch:
             patch.setattr(member._runner.files, "store_generation", raise_no_thread)
-            seen = member.generation + 10
-            state = EndpointState(ALONE, seen, 1000, 1, 0, 0, ())
+            seen_generation = member.generation + 10
+            state = EndpointState(LOCAL_ENDPOINT, seen_generation, 1000, 1, 0, 0, ())
             assert transport.handler is not None
-            transport.handler(GossipDigestAck2(Sender("test", 1, "10.0.0.2:7000", seen), (state,)))
+            transport.handler(GossipDigestAck2(Sender("test", 1, "10.0.0.2:7000", seen_generation), (state,)))
             await asyncio.sleep(1)
-            assert member.generation < seen
+            assert member.generation < seen_generation
         await asyncio.sleep(10)
-        assert member.generation > seen
+        assert member.generation > seen_generation
         assert member.metrics.value("gossiper_generations_not_persisted_total") == 1
 
 
 def raise_no_thread(*_: object) -> None:
-    """As Python does when the process may have no more of them."""
+    """Raise the error that Python raises when the process has reached its thread limit."""
     raise RuntimeError("can't start new thread")
 
 
-# -- requests under way -----------------------------------------------------------------------------------------------
+# -- in-flight requests -----------------------------------------------------------------------------------------------
 
 
 class SilentTransport:
-    """Its peers take every request and never answer."""
+    """A transport whose peers accept every request and never reply."""
 
     def __init__(self) -> None:
         self.handler: Handler | None = None
         self.sent: Counter[type[Request]] = Counter()
-        self.under_way: Counter[tuple[str, type[Request]]] = Counter()
-        self.most = 0
-        self.most_of_a_kind = 0
+        self.in_flight: Counter[tuple[str, type[Request]]] = Counter()
+        self.in_flight_peak = 0
+        self.in_flight_peak_per_kind = 0
         self.is_broken = False
 
     async def start(self, handler: Handler) -> str:
         self.handler = handler
-        return ALONE
+        return LOCAL_ENDPOINT
 
     async def disconnect(self, peer: str) -> None:
         return
@@ -258,20 +260,20 @@ class SilentTransport:
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
         if self.is_broken:
-            raise ValueError("a defect of the transport")
+            raise ValueError("simulated transport bug")
         kind = (peer, type(request))
         self.sent[type(request)] += 1
-        self.under_way[kind] += 1
-        self.most = max(self.most, self.under_way.total())
-        self.most_of_a_kind = max(self.most_of_a_kind, self.under_way[kind])
+        self.in_flight[kind] += 1
+        self.in_flight_peak = max(self.in_flight_peak, self.in_flight.total())
+        self.in_flight_peak_per_kind = max(self.in_flight_peak_per_kind, self.in_flight[kind])
         try:
             await asyncio.sleep(timeout_seconds)
-            raise TransportError(f"{peer}: no answer", reason="deadline")
+            raise TransportError(f"{peer}: no reply", reason="deadline")
         finally:
-            self.under_way[kind] -= 1
+            self.in_flight[kind] -= 1
 
     def introduce(self, first: int, count: int) -> None:
-        """As if 10.0.0.2 told of ``count`` endpoints from 10.1.0.``first`` on."""
+        """Deliver gossip from 10.0.0.2 about ``count`` endpoints, starting at 10.1.0.``first``."""
         generation, version = int(START_WALL_SECONDS), version_of(1, 0)
         values = (("STATUS", VersionedValue(version, "NORMAL")),)
         states = tuple(
@@ -282,45 +284,45 @@ class SilentTransport:
         self.handler(GossipDigestAck2(Sender("test", 1, "10.0.0.2:7000", generation), states))
 
 
-def silent(**settings: float) -> tuple[SilentTransport, AsyncGossiper]:
-    """A member whose peers never answer."""
+def create_silent_member(**settings: float) -> tuple[SilentTransport, AsyncGossiper]:
+    """Create a member whose peers never reply, and return it with its transport."""
     transport = SilentTransport()
-    config = GossipConfig(cluster_name="test", listen=ALONE, **settings)  # type: ignore[arg-type]
+    config = GossipConfig(cluster_name="test", listen=LOCAL_ENDPOINT, **settings)  # type: ignore[arg-type]
     return transport, AsyncGossiper(config, transport=transport, clock=VirtualClock().now)
 
 
 @cluster_of(0)
-async def test_a_peer_that_hangs_has_few_requests_of_a_kind_under_way(cluster: Members) -> None:
-    transport, member = silent(interval_seconds=0.1, rpc_timeout_seconds=5.0)
+async def test_in_flight_requests_per_peer_and_kind_are_bounded(cluster: Members) -> None:
+    transport, member = create_silent_member(interval_seconds=0.1, rpc_timeout_seconds=5.0)
     async with member:
         transport.introduce(1, 1)
         await asyncio.sleep(20)
-        assert transport.most_of_a_kind == SENDS_IN_FLIGHT_PER_PEER_MAX
+        assert transport.in_flight_peak_per_kind == SENDS_IN_FLIGHT_PER_PEER_MAX
         assert transport.sent[GossipDigestSyn] <= 20 / 5 * SENDS_IN_FLIGHT_PER_PEER_MAX
-    assert transport.under_way.total() == 0
+    assert transport.in_flight.total() == 0
 
 
 @cluster_of(0)
-async def test_all_requests_under_way_are_bounded(cluster: Members) -> None:
-    transport, member = silent(interval_seconds=0.1, rpc_timeout_seconds=30.0)
+async def test_total_in_flight_requests_are_bounded(cluster: Members) -> None:
+    transport, member = create_silent_member(interval_seconds=0.1, rpc_timeout_seconds=30.0)
     async with member:
         for block in range(6):
             transport.introduce(1 + 40 * block, 40)
             await asyncio.sleep(1)
-        assert transport.under_way.total() == ECHOS_UNDER_WAY_MAX
+        assert transport.in_flight.total() == PROBES_IN_FLIGHT_MAX
         await asyncio.sleep(25)
-        assert transport.most == SENDS_IN_FLIGHT_MAX
+        assert transport.in_flight_peak == SENDS_IN_FLIGHT_MAX
         assert member.metrics.value("gossiper_sends_skipped_total") > 0
-        assert EchoRequest in {kind for _, kind in transport.under_way}
-    assert other_tasks() == set()
+        assert EchoRequest in {kind for _, kind in transport.in_flight}
+    assert get_other_tasks() == set()
 
 
 @cluster_of(0)
-async def test_a_member_whose_tasks_were_cancelled_answers_no_request(cluster: Members) -> None:
-    """As when an event loop ends."""
-    transport, member = silent()
+async def test_member_with_cancelled_tasks_rejects_requests(cluster: Members) -> None:
+    """All tasks are cancelled in this way when an event loop shuts down."""
+    transport, member = create_silent_member()
     await member.start()
-    for task in other_tasks():
+    for task in get_other_tasks():
         task.cancel()
     for number in range(1, 10):
         await asyncio.sleep(0)
@@ -330,8 +332,8 @@ async def test_a_member_whose_tasks_were_cancelled_answers_no_request(cluster: M
 
 
 @cluster_of(0)
-async def test_a_defect_of_the_transport_is_counted_and_gossip_goes_on(cluster: Members) -> None:
-    transport, member = silent()
+async def test_transport_bug_is_counted_and_gossip_continues(cluster: Members) -> None:
+    transport, member = create_silent_member()
     transport.is_broken = True
     async with member:
         transport.introduce(1, 1)

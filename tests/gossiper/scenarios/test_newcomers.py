@@ -1,4 +1,4 @@
-"""What a node knows of members that were dead before it started."""
+"""A new node's view of members that died before it started."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from gossiper.core.state import JOINING_SILENCE_INTERVALS
 from gossiper.testing import MemoryCluster, run
 
 
-def test_a_newcomer_remembers_who_was_dead_before_it_came() -> None:
-    """Else it would count fewer nodes than the others, and take less than half for a majority."""
+def test_new_node_remembers_members_that_died_before_it_joined() -> None:
+    """Otherwise it would count fewer nodes than its peers do, and mistake a minority for a majority."""
 
     async def main() -> None:
         async with MemoryCluster() as cluster:

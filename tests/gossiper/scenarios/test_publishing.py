@@ -1,4 +1,4 @@
-"""Published values, and subscribers that learn of them."""
+"""Publishing values, and delivering the changes to watches and subscribers."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from gossiper import AsyncGossiper, Event, EventsMissed, LifecycleError, NotRunn
 from gossiper.limits import EVENT_QUEUE_MAX, STATES_PER_ENDPOINT_MAX, VALUE_BYTES_MAX
 
 
-def publish_at_once(member: AsyncGossiper, count: int = 40) -> list[asyncio.Task[int]]:
-    """More calls than one interval takes, so that some wait for the next one."""
+def publish_concurrently(member: AsyncGossiper, count: int = 40) -> list[asyncio.Task[int]]:
+    """Start more publish calls than fit into one interval, so that some must wait for the next."""
     return [asyncio.create_task(member.publish({f"key{n}": str(n)})) for n in range(count)]
 
 
-def kinds(results: Iterable[object]) -> set[type]:
-    """The types of what calls returned or raised."""
+def get_types(results: Iterable[object]) -> set[type]:
+    """Return the distinct types of the results and exceptions in ``results``."""
     return {type(result) for result in results}
 
 
@@ -27,26 +27,26 @@ def kinds(results: Iterable[object]) -> set[type]:
 
 
 @cluster_of(3)
-async def test_a_watch_tells_values_deletions_and_expiries(cluster: Members) -> None:
+async def test_watch_reports_values_deletions_and_expirations(cluster: Members) -> None:
     a, b, _ = cluster.nodes
     await b.publish({"service/a": "1", "other": "x"})
     watch = a.watch("service/")
-    seen: list[tuple[str, str, str | None]] = []
+    changes: list[tuple[str, str, str | None]] = []
 
     async def follow() -> None:
         async for change in watch:
-            seen.append((change.endpoint, change.key, change.value))  # noqa: PERF401 - read meanwhile
+            changes.append((change.endpoint, change.key, change.value))  # noqa: PERF401 - read while it grows
 
-    following = asyncio.create_task(follow())
-    await cluster.wait_until(lambda: len(seen) == 1)
+    follow_task = asyncio.create_task(follow())
+    await cluster.wait_until(lambda: len(changes) == 1)
     await b.publish({"service/b": "2"}, ttl_seconds=20)
     await a.publish({"service/own": "3"})
     await b.publish({"service/a": None})
-    await cluster.wait_until(lambda: len(seen) == 5)
-    following.cancel()
+    await cluster.wait_until(lambda: len(changes) == 5)
+    follow_task.cancel()
     await watch.aclose()
-    assert seen[0] == (b.endpoint, "service/a", "1")
-    assert set(seen[1:]) == {
+    assert changes[0] == (b.endpoint, "service/a", "1")
+    assert set(changes[1:]) == {
         (b.endpoint, "service/b", "2"),
         (a.endpoint, "service/own", "3"),
         (b.endpoint, "service/a", None),
@@ -57,18 +57,18 @@ async def test_a_watch_tells_values_deletions_and_expiries(cluster: Members) -> 
 
 
 @cluster_of(3)
-async def test_a_watch_tells_that_the_values_of_a_member_are_gone_when_it_leaves(cluster: Members) -> None:
+async def test_watch_reports_deletion_when_member_leaves(cluster: Members) -> None:
     a, b, _ = cluster.nodes
     await b.publish({"role": "worker"})
     watch = a.watch("role")
     assert (await anext(watch)).value == "worker"
     await b.leave()
-    told = await anext(watch)
-    assert (told.endpoint, told.value) == (b.endpoint, None)
+    change = await anext(watch)
+    assert (change.endpoint, change.value) == (b.endpoint, None)
 
 
 @cluster_of(3)
-async def test_a_member_that_cannot_serve_says_so(cluster: Members) -> None:
+async def test_health_changes_propagate_to_peers(cluster: Members) -> None:
     a, _, c = cluster.nodes
 
     def health() -> tuple[bool, str]:
@@ -86,11 +86,9 @@ async def test_a_member_that_cannot_serve_says_so(cluster: Members) -> None:
 
 @pytest.mark.parametrize("is_deleted", [False, True])
 @cluster_of(3)
-async def test_a_member_that_published_all_it_may_can_still_say_that_it_drains(
-    cluster: Members, is_deleted: bool
-) -> None:
+async def test_member_at_state_limit_can_still_announce_draining(cluster: Members, is_deleted: bool) -> None:
     a, full, _ = cluster.nodes
-    with pytest.raises(PublishError, match="application states"):  # noqa: PT012 - the last of many calls
+    with pytest.raises(PublishError, match="application states"):  # noqa: PT012 - only the last call raises
         for n in range(STATES_PER_ENDPOINT_MAX):
             await full.publish({f"job/{n}": "x"})
             if is_deleted:
@@ -105,40 +103,40 @@ async def test_a_member_that_published_all_it_may_can_still_say_that_it_drains(
     assert (view.status, view.get("HEALTH")) == ("shutdown", "not_serving,draining")
 
 
-# -- publishing while the member ends ---------------------------------------------------------------------------------
+# -- publishing during shutdown ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("end", "outcomes"), [("stop", {int}), ("kill", {int, NotRunningError}), ("drain", {int})])
 @cluster_of(2)
-async def test_waiting_publishes_end_with_their_member(cluster: Members, end: str, outcomes: set[type]) -> None:
+async def test_pending_publishes_finish_when_member_stops(cluster: Members, end: str, outcomes: set[type]) -> None:
     member = cluster.nodes[1]
-    calls = publish_at_once(member)
+    calls = publish_concurrently(member)
     await asyncio.sleep(0)
     await {"stop": cluster.stop, "kill": cluster.kill, "drain": type(member).drain}[end](member)
     async with asyncio.timeout(10):
-        assert kinds(await asyncio.gather(*calls, return_exceptions=True)) == outcomes
+        assert get_types(await asyncio.gather(*calls, return_exceptions=True)) == outcomes
 
 
 @cluster_of(3)
-async def test_a_broadcast_does_not_wait_for_gossip_that_was_switched_off(cluster: Members) -> None:
+async def test_pending_broadcast_fails_when_gossip_is_disabled(cluster: Members) -> None:
     member = cluster.nodes[1]
 
-    async def tell() -> None:
+    async def broadcast_forever() -> None:
         while True:
             await member.broadcast("x")
 
-    telling = [asyncio.create_task(tell()) for _ in range(3)]
+    broadcast_tasks = [asyncio.create_task(broadcast_forever()) for _ in range(3)]
     await asyncio.sleep(0.5)
     await member.disable_gossip()
     async with asyncio.timeout(10):
-        assert kinds(await asyncio.gather(*telling, return_exceptions=True)) == {NotRunningError}
+        assert get_types(await asyncio.gather(*broadcast_tasks, return_exceptions=True)) == {NotRunningError}
 
 
 @pytest.mark.parametrize("pause_seconds", [0.0, 0.1, 1.5])
 @cluster_of(1)
-async def test_a_cancelled_publish_changes_nothing_for_the_others(cluster: Members, pause_seconds: float) -> None:
+async def test_cancelled_publish_does_not_affect_other_calls(cluster: Members, pause_seconds: float) -> None:
     (member,) = cluster.nodes
-    calls = publish_at_once(member)
+    calls = publish_concurrently(member)
     await asyncio.sleep(pause_seconds)
     for call in calls[20:30]:
         call.cancel()
@@ -148,14 +146,14 @@ async def test_a_cancelled_publish_changes_nothing_for_the_others(cluster: Membe
     assert await member.publish({"after": "1"}) > max(versions)
     with pytest.raises(PublishError):
         await member.publish({})
-    assert member._runner._publishes == {}, "nothing is kept for those that gave up"
+    assert member._runner._pending_publishes == {}, "cancelled calls should leave no pending entries"
 
 
 # -- subscribers ------------------------------------------------------------------------------------------------------
 
 
 @cluster_of(1)
-async def test_a_slow_watch_never_goes_back_in_time(cluster: Members) -> None:
+async def test_slow_watch_never_yields_stale_value(cluster: Members) -> None:
     (member,) = cluster.nodes
     watch = member.watch("n")
     for number in range(EVENT_QUEUE_MAX + 100):
@@ -169,7 +167,7 @@ async def test_a_slow_watch_never_goes_back_in_time(cluster: Members) -> None:
 
 
 @cluster_of(1)
-async def test_a_slow_subscriber_is_told_how_much_it_missed(cluster: Members) -> None:
+async def test_slow_subscriber_receives_count_of_missed_events(cluster: Members) -> None:
     (member,) = cluster.nodes
     slow = member.events()
     for number in range(EVENT_QUEUE_MAX + 10):
@@ -181,31 +179,31 @@ async def test_a_slow_subscriber_is_told_how_much_it_missed(cluster: Members) ->
 
 
 @cluster_of(2)
-async def test_a_subscription_ends_with_its_reader(cluster: Members) -> None:
+async def test_subscription_is_released_when_reader_exits(cluster: Members) -> None:
     a, b = cluster.nodes
-    others = len(a._runner.subscriptions)
+    initial_count = len(a._runner.subscriptions)
     async for _ in a.events():
         break
-    assert len(a._runner.subscriptions) == others
-    heard: list[Event] = []
+    assert len(a._runner.subscriptions) == initial_count
+    received_events: list[Event] = []
 
     async def listen() -> None:
         async for event in a.events():
             if isinstance(event, StateChanged):
-                heard.append(event)
+                received_events.append(event)
                 return
 
-    asyncio.create_task(listen())  # noqa: RUF006 - nothing but its wait for an event keeps this task
+    asyncio.create_task(listen())  # noqa: RUF006 - only its wait for an event keeps this task alive
     await asyncio.sleep(1)
     gc.collect()
     await b.publish({"a": "1"})
     await asyncio.sleep(1)
-    assert len(heard) == 1
-    assert len(a._runner.subscriptions) == others
+    assert len(received_events) == 1
+    assert len(a._runner.subscriptions) == initial_count
 
 
 @cluster_of(2)
-async def test_a_user_key_begins_with_a_lower_case_letter(cluster: Members) -> None:
+async def test_user_key_must_start_with_lowercase_letter(cluster: Members) -> None:
     a, _ = cluster.nodes
     with pytest.raises((PublishError, LifecycleError), match="STATUS"):
         await a.publish({"STATUS": "NORMAL"})

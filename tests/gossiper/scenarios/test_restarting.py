@@ -1,4 +1,4 @@
-"""Members that crash, stop, come back and move: greater generations, the same identity, and no false deaths."""
+"""Restarts and address changes: the generation increases, the host id is kept, and no live member is convicted."""
 
 from __future__ import annotations
 
@@ -6,55 +6,55 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from members import LOST, WITH_TLS, Members, cluster_of, late, on_link, twice
+from members import DROP_FAULT, WITH_TLS, Members, cluster_of, delay_by, duplicate_after, fault_on_link
 
 from gossiper import GossipError, LifecycleError
 from gossiper.core.messages import GossipDigestAck2
 
-DAY = 86_400.0
-ELSEWHERE = "10.0.0.8:7000"
+DAY_SECONDS = 86_400.0
+NEW_ENDPOINT = "10.0.0.8:7000"
 NEW_HOST_ID = "00000000-0000-4000-8000-000000000008"
-CRASHED_AND_BACK = ["joined", "alive", "dead: convicted", "restarted", "alive"]
+CRASH_AND_RESTART_EVENTS = ["joined", "alive", "dead: convicted", "restarted", "alive"]
 
 
 @cluster_of(3)
-async def test_a_crash_is_noticed_by_all_and_so_is_the_restart(cluster: Members) -> None:
+async def test_all_members_detect_crash_and_restart(cluster: Members) -> None:
     a, b, c = cluster.nodes
     await c.publish({"role": "writer"})
     await cluster.kill(c)
     assert a.is_alive(c.endpoint)
-    await cluster.see(c, "down", within_seconds=6)
-    again = await cluster.restart(c)
-    await again.publish({"role": "reader"})
+    await cluster.wait_for_view(c, "down", within_seconds=6)
+    restarted_node = await cluster.restart(c)
+    await restarted_node.publish({"role": "reader"})
     await cluster.converged()
-    assert again.generation > c.generation
-    assert cluster.told(a, c) == cluster.told(b, c) == CRASHED_AND_BACK
+    assert restarted_node.generation > c.generation
+    assert cluster.get_events(a, c) == cluster.get_events(b, c) == CRASH_AND_RESTART_EVENTS
 
 
 @cluster_of(3)
-async def test_a_clean_stop_is_known_at_once_and_remembered(cluster: Members) -> None:
-    """Also for a member that restarted and never saw it alive."""
+async def test_graceful_stop_is_known_immediately_and_remembered(cluster: Members) -> None:
+    """A member that restarts afterwards, and so never saw the node alive, also learns of the shutdown."""
     a, b, c = cluster.nodes
     await cluster.stop(c)
-    await cluster.see(c, "down", "shutdown", within_seconds=1)
+    await cluster.wait_for_view(c, "down", "shutdown", within_seconds=1)
     await cluster.crash(b)
     b = await cluster.restart(b)
-    await cluster.see(c, "down", "shutdown")
+    await cluster.wait_for_view(c, "down", "shutdown")
     await asyncio.sleep(400)
-    await cluster.see(c, "down", "shutdown", within_seconds=1)
-    assert (cluster.told(a, c), cluster.told(b, c)) == (["joined", "alive", "dead: shutdown"], ["joined"])
+    await cluster.wait_for_view(c, "down", "shutdown", within_seconds=1)
+    assert (cluster.get_events(a, c), cluster.get_events(b, c)) == (["joined", "alive", "dead: shutdown"], ["joined"])
     await cluster.restart(c)
     await cluster.converged()
 
 
 @cluster_of(4)
-async def test_gossip_is_switched_off_and_on(cluster: Members) -> None:
+async def test_gossip_can_be_disabled_and_enabled(cluster: Members) -> None:
     a, b, c, d = cluster.nodes
     cluster.split([a, b, c], [d])
-    await cluster.see(b, "down", by=[d])
+    await cluster.wait_for_view(b, "down", by=[d])
     for node in (b, c):
         await node.disable_gossip()
-        await cluster.see(node, "down", "shutdown", by=[a], within_seconds=2)
+        await cluster.wait_for_view(node, "down", "shutdown", by=[a], within_seconds=2)
     await asyncio.sleep(60)
     generation = b.generation
     for node in (b, c):
@@ -63,50 +63,54 @@ async def test_gossip_is_switched_off_and_on(cluster: Members) -> None:
     with pytest.raises(LifecycleError, match="is running"):
         await b.enable_gossip()
     await cluster.heal()
-    assert cluster.told(a, b)[-3:] == ["dead: shutdown", "restarted", "alive"]
-    assert not any("convicted" in event for event in cluster.told(b, a)), "nobody is convicted for that time"
+    assert cluster.get_events(a, b)[-3:] == ["dead: shutdown", "restarted", "alive"]
+    assert not any("convicted" in event for event in cluster.get_events(b, a)), "time while disabled should not count"
 
 
 @pytest.mark.parametrize("hours", [-1, -48, 20])
-@pytest.mark.parametrize("ends", ["crash", "stop"])
+@pytest.mark.parametrize("exit_mode", ["crash", "stop"])
 @cluster_of(3)
-async def test_a_member_comes_back_with_another_clock(cluster: Members, ends: str, hours: int) -> None:
+async def test_member_restarts_with_different_clock(cluster: Members, exit_mode: str, hours: int) -> None:
     a, _, c = cluster.nodes
-    await (cluster.crash(c) if ends == "crash" else cluster.stop(c))
+    await (cluster.crash(c) if exit_mode == "crash" else cluster.stop(c))
     cluster.clocks[c.endpoint].jump_wall(hours * 3600)
-    again = await cluster.restart(c, states=(("n", "1"),))
-    await cluster.see(c, "alive", "NORMAL")
-    assert again.generation > c.generation
-    assert cluster.told(a, c)[-2:] == ["restarted", "alive"]
+    restarted_node = await cluster.restart(c, states=(("n", "1"),))
+    await cluster.wait_for_view(c, "alive", "NORMAL")
+    assert restarted_node.generation > c.generation
+    assert cluster.get_events(a, c)[-2:] == ["restarted", "alive"]
 
 
 @cluster_of(2)
-async def test_a_clock_two_days_ahead_is_refused_until_it_is_right(cluster: Members) -> None:
+async def test_clock_two_days_ahead_is_rejected_until_corrected(cluster: Members) -> None:
     a, b = cluster.nodes
     c = await cluster.start_node()
     await cluster.converged()
     clock = cluster.clocks[c.endpoint]
-    clock.jump_wall(2 * DAY)
+    clock.jump_wall(2 * DAY_SECONDS)
     await c.disable_gossip()
     await c.enable_gossip()
-    await cluster.still_see(c, "down", "shutdown")
+    await cluster.assert_view_stays(c, "down", "shutdown")
     await cluster.kill(c)
-    with pytest.raises(GossipError, match="they refuse generations over a day ahead"):
+    with pytest.raises(GossipError, match="a day ahead"):
         await cluster.restart(c)
-    clock.jump_wall(-2 * DAY)
+    clock.jump_wall(-2 * DAY_SECONDS)
     with pytest.raises(GossipError, match="generation reset"):
         await cluster.restart(c)
     await cluster.start_node(c.endpoint, host_id=NEW_HOST_ID, data_dir=None, replace=c.host_id)
     await cluster.converged()
-    assert cluster.told(a, c) == cluster.told(b, c) == ["joined", "alive", "dead: shutdown", "replaced", "alive"]
+    assert (
+        cluster.get_events(a, c)
+        == cluster.get_events(b, c)
+        == ["joined", "alive", "dead: shutdown", "replaced", "alive"]
+    )
 
 
 @cluster_of(3)
-async def test_a_member_restarts_after_more_than_a_year(cluster: Members) -> None:
-    """Its generation is compared with the clock, not with the last one."""
+async def test_member_restarts_after_more_than_a_year(cluster: Members) -> None:
+    """The new generation is validated against the clock, not against the previous generation."""
     for clock in cluster.clocks.values():
-        clock.jump_wall(400 * DAY)
-    await cluster.still_agree(20)
+        clock.jump_wall(400 * DAY_SECONDS)
+    await cluster.assert_stays_converged(20)
     c = cluster.nodes[2]
     await cluster.crash(c)
     await cluster.restart(c)
@@ -114,22 +118,22 @@ async def test_a_member_restarts_after_more_than_a_year(cluster: Members) -> Non
 
 
 @cluster_of(3)
-async def test_a_member_comes_back_at_another_address(cluster: Members) -> None:
+async def test_member_restarts_at_new_address(cluster: Members) -> None:
     a, b, c = cluster.nodes
     await cluster.crash(c)
-    moved = await cluster.restart(c, listen=ELSEWHERE)
+    moved = await cluster.restart(c, listen=NEW_ENDPOINT)
     await cluster.converged()
-    await cluster.still_see(c, "missing")
-    assert cluster.told(a, moved) == cluster.told(b, moved) == ["joined", "alive", "replaced"]
+    await cluster.assert_view_stays(c, "missing")
+    assert cluster.get_events(a, moved) == cluster.get_events(b, moved) == ["joined", "alive", "replaced"]
 
 
 @cluster_of(3)
-async def test_two_members_come_back_with_each_others_address(cluster: Members) -> None:
-    """As pods do: both are who they were."""
+async def test_two_members_restart_with_swapped_addresses(cluster: Members) -> None:
+    """This can happen to pods. Both members keep their identities."""
     a, b, c = cluster.nodes
     await cluster.crash(b, c)
     at_c = await cluster.restart(b, listen=c.endpoint, states=(("name", "b"),))
-    await cluster.see(c, "alive")
+    await cluster.wait_for_view(c, "alive")
     at_b = await cluster.restart(c, listen=b.endpoint, states=(("name", "c"),))
     await cluster.converged()
     assert [(node.host_id, node.endpoint) for node in (at_b, at_c)] == [
@@ -138,96 +142,96 @@ async def test_two_members_come_back_with_each_others_address(cluster: Members) 
     ]
     names = {view.endpoint: view.get("name") for view in a.members()}
     assert (names[b.endpoint], names[c.endpoint]) == ("c", "b")
-    await cluster.still_agree()
+    await cluster.assert_stays_converged()
 
 
-# -- messages of the past ---------------------------------------------------------------------------------------------
+# -- stale messages ---------------------------------------------------------------------------------------------------
 
 
 @cluster_of(3)
-async def test_a_late_message_of_an_earlier_run_is_ignored(cluster: Members) -> None:
+async def test_delayed_message_from_earlier_generation_is_ignored(cluster: Members) -> None:
     a, b, c = cluster.nodes
     cluster.network.faults = lambda crossing: (
-        late(30) if crossing.method == "ack2" and crossing.origin == c.endpoint else None
+        delay_by(30) if crossing.method == "ack2" and crossing.origin == c.endpoint else None
     )
     await cluster.stop(c)
-    await cluster.see(c, "down", "NORMAL")
-    again = await cluster.restart(c)
+    await cluster.wait_for_view(c, "down", "NORMAL")
+    restarted_node = await cluster.restart(c)
     cluster.network.faults = None
     await cluster.converged()
-    await again.publish({"n": "1"})
-    await cluster.see(c, "alive")
-    await cluster.still_see(c, "alive", "NORMAL")
-    assert cluster.told(a, c) == cluster.told(b, c) == CRASHED_AND_BACK
+    await restarted_node.publish({"n": "1"})
+    await cluster.wait_for_view(c, "alive")
+    await cluster.assert_view_stays(c, "alive", "NORMAL")
+    assert cluster.get_events(a, c) == cluster.get_events(b, c) == CRASH_AND_RESTART_EVENTS
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
 @cluster_of(3)
-async def test_messages_that_arrive_twice_are_no_sign_of_life(cluster: Members, comes_back: bool) -> None:
+async def test_duplicate_messages_do_not_count_as_heartbeats(cluster: Members, comes_back: bool) -> None:
     _, _, c = cluster.nodes
-    cluster.network.faults = lambda crossing: twice(40) if crossing.origin == c.endpoint else None
+    cluster.network.faults = lambda crossing: duplicate_after(40) if crossing.origin == c.endpoint else None
     await c.publish({"n": "1"})
     await asyncio.sleep(20)
     await cluster.crash(c)
     if comes_back:
         await (await cluster.restart(c)).publish({"n": "2"})
         await cluster.converged()
-        await cluster.still_agree(40)
+        await cluster.assert_stays_converged(40)
     else:
-        await cluster.still_see(c, "down", seconds=45)
+        await cluster.assert_view_stays(c, "down", seconds=45)
 
 
 @cluster_of(5)
-async def test_a_member_recovers_when_others_believe_a_wrong_heartbeat(cluster: Members) -> None:
-    """A damaged message, or a machine that was set back to an earlier state: the cluster waits for later heartbeats."""
-    receiver, teller, _, target, _ = cluster.nodes
+async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Members) -> None:
+    """After a corrupt message or a restored snapshot, peers wait for heartbeats that the member has not reached."""
+    receiver, sender_node, _, target, _ = cluster.nodes
     generation = target.generation
-    state = teller._runner.engine.state
-    row = state.table.find_slot(target.endpoint)
-    assert row is not None
-    said = state.table.build_state(row, int(state.table.states_version[row]))
-    heartbeat = said.heartbeat + 80_000
-    wrong = replace(said, heartbeat=heartbeat, states_version=heartbeat * 16)
-    await teller._runner.transport.send(receiver.endpoint, GossipDigestAck2(state.sender, (wrong,)), 1.0)
+    state = sender_node._runner.engine.state
+    slot = state.table.find_slot(target.endpoint)
+    assert slot is not None
+    true_state = state.table.build_state(slot, int(state.table.states_version[slot]))
+    heartbeat = true_state.heartbeat + 80_000
+    corrupt_state = replace(true_state, heartbeat=heartbeat, states_version=heartbeat * 16)
+    await sender_node._runner.transport.send(receiver.endpoint, GossipDigestAck2(state.sender, (corrupt_state,)), 1.0)
     await asyncio.sleep(30)
-    assert target.generation > generation or WITH_TLS, "nobody believes what is not signed"
+    assert target.generation > generation or WITH_TLS, "a new generation is needed unless TLS rejects the forgery"
     await target.publish({"key": "new"})
     await cluster.converged()
 
 
-# -- the way back to alive --------------------------------------------------------------------------------------------
+# -- recovery to alive ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("lost", ["ECHOs one way", "the whole link"])
+@pytest.mark.parametrize("lost", ["probes one way", "entire link"])
 @cluster_of(3)
-async def test_a_member_is_alive_as_soon_as_its_echo_is_answered(cluster: Members, lost: str) -> None:
-    """Lost ECHOs leave nothing behind that keeps it dead."""
+async def test_member_is_marked_alive_as_soon_as_it_replies_to_probe(cluster: Members, lost: str) -> None:
+    """Lost probes leave no state behind that would keep the member marked down."""
     a, b, c = cluster.nodes
     await cluster.crash(c)
-    if lost == "the whole link":
+    if lost == "entire link":
         cluster.network.cut(b.endpoint, c.endpoint)
     else:
-        cluster.network.faults = on_link(b, c, "echo_request", LOST)
+        cluster.network.faults = fault_on_link(b, c, "echo_request", DROP_FAULT)
     c = await cluster.restart(c)
-    await cluster.see(c, "alive", by=[a])
+    await cluster.wait_for_view(c, "alive", by=[a])
     await asyncio.sleep(30)
     assert not b.is_alive(c.endpoint)
     cluster.network.faults = None
     cluster.network.heal_all()
-    await cluster.see(c, "alive", within_seconds=5)
+    await cluster.wait_for_view(c, "alive", within_seconds=5)
     await cluster.converged()
 
 
 @cluster_of(5)
-async def test_members_that_hang_do_not_delay_the_way_back_of_others(cluster: Members) -> None:
+async def test_hung_members_do_not_delay_recovery_of_others(cluster: Members) -> None:
     a, b, c, d, e = cluster.nodes
     await cluster.crash(c)
     for node in (d, e):
         cluster.pause(node)
     c = await cluster.restart(c)
-    await cluster.see(c, "alive", by=[a, b], within_seconds=5)
+    await cluster.wait_for_view(c, "alive", by=[a, b], within_seconds=5)
     for node in (d, e):
-        await cluster.see(node, "down")
+        await cluster.wait_for_view(node, "down")
     for node in (d, e):
         cluster.resume(node)
     await cluster.converged()
