@@ -1,7 +1,7 @@
-"""Engines against each other in virtual time: what one decides, the other gets, unless the link is cut.
+"""A test harness that runs several gossip engines against each other in virtual time.
 
-``Cluster`` carries out effects at once, in order, with a seeded source of randomness, so a failure replays from its
-seed.
+``Cluster`` executes effects immediately and in order, and delivers every message unless its link is cut. All randomness
+is seeded, so a failure can be reproduced from its seed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ WALL = 1_700_000_000.0
 
 
 class Cluster:
-    """Engines, a network without delay, and one clock."""
+    """A set of engines that share one clock and a network without latency."""
 
     def __init__(self, size: int, *, seed: int = 0, cluster_name: str = "test", **settings: Any) -> None:
         self.settings = settings
@@ -46,12 +46,12 @@ class Cluster:
         self.cluster_name = cluster_name
         self.engines: dict[str, GossipEngine] = {}
         self.recorders: dict[str, Recorder] = {}
-        self.cut: set[tuple[str, str]] = set()
-        self.lost: set[type[Request]] = set()
-        self.refused: set[tuple[str, str]] = set()
-        """Links whose connections are refused. Who is not in ``engines`` is silent else, as a host without power."""
+        self.cut_links: set[tuple[str, str]] = set()
+        self.dropped_request_types: set[type[Request]] = set()
+        self.refused_links: set[tuple[str, str]] = set()
+        """The links that refuse connections. Otherwise, an endpoint without an engine acts as a powered-off host."""
         self.events: dict[str, list[Event]] = {}
-        self.sent: Counter[str] = Counter()
+        self.sent_counts: Counter[str] = Counter()
         self.effects: list[Effect] = []
         self.timers: list[tuple[float, str]] = []
         for number in range(size):
@@ -71,12 +71,12 @@ class Cluster:
         **settings: Any,
     ) -> GossipEngine:
         config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), **self.settings, **settings}
-        published: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
-        published.update(values or {})
+        initial_values: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
+        initial_values.update(values or {})
         engine = GossipEngine(
             EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, interval_ms=1000, **config),
             generation=generation or next_generation(None, self.now.wall),
-            values={key: value for key, value in published.items() if value is not None},
+            values={key: value for key, value in initial_values.items() if value is not None},
             rng=Random(self.rng.random()),
             now=self.now,
         )
@@ -85,52 +85,56 @@ class Cluster:
         self.events.setdefault(endpoint, [])
         return engine
 
-    def do(self, endpoint: str, event: EngineEvent) -> list[Effect]:
-        """Let one engine handle an event and carry out everything that follows."""
+    def dispatch(self, endpoint: str, event: EngineEvent) -> list[Effect]:
+        """Pass an event to one engine, execute the resulting effects recursively, and return the direct effects."""
         effects = self.engines[endpoint].handle(event, self.now)
         self.recorders[endpoint].observe(event, effects)
         self.effects += effects
         for effect in effects:
             if isinstance(effect, Send):
-                self.sent[type(effect.request).__name__] += 1
+                self.sent_counts[type(effect.request).__name__] += 1
                 self._deliver(endpoint, effect)
             elif isinstance(effect, WakeAt):
                 heapq.heappush(self.timers, (effect.monotonic, endpoint))
             elif isinstance(effect, Notify):
                 self.events[endpoint].append(effect.event)
             elif isinstance(effect, PersistGeneration):
-                self.do(endpoint, GenerationPersisted(effect.generation))
+                self.dispatch(endpoint, GenerationPersisted(effect.generation))
         return effects
 
     def _deliver(self, source: str, send: Send) -> None:
         target = self.engines.get(send.peer)
         try:
-            if (source, send.peer) in self.refused:
-                raise PeerProtocolError(CONNECTION_REFUSED, "nothing listens there")
-            if target is None or (source, send.peer) in self.cut or type(send.request) in self.lost:
-                raise PeerProtocolError("unavailable", "no link")
-            effects = self.do(send.peer, RequestReceived(send.request))
-            if (send.peer, source) in self.cut:
-                raise PeerProtocolError("unavailable", "the answer was lost")
+            if (source, send.peer) in self.refused_links:
+                raise PeerProtocolError(CONNECTION_REFUSED, "connection refused")
+            if (
+                target is None
+                or (source, send.peer) in self.cut_links
+                or type(send.request) in self.dropped_request_types
+            ):
+                raise PeerProtocolError("unavailable", "the request was lost")
+            effects = self.dispatch(send.peer, RequestReceived(send.request))
+            if (send.peer, source) in self.cut_links:
+                raise PeerProtocolError("unavailable", "the reply was lost")
         except PeerProtocolError as error:
-            self.do(source, SendFailed(send.peer, send.request, error.reason))
+            self.dispatch(source, SendFailed(send.peer, send.request, error.reason))
         else:
-            answer = next(effect for effect in effects if isinstance(effect, SendReply))
-            self.do(source, ReplyReceived(send.peer, send.request, answer.reply))
+            reply_effect = next(effect for effect in effects if isinstance(effect, SendReply))
+            self.dispatch(source, ReplyReceived(send.peer, send.request, reply_effect.reply))
 
     def kill(self, endpoint: str) -> None:
-        """End a process; its host lives, and refuses connections."""
+        """Kill a process. Its host stays up and refuses connections."""
         del self.engines[endpoint]
-        self.refused |= {(other, endpoint) for other in self.engines}
+        self.refused_links |= {(other, endpoint) for other in self.engines}
 
     def advance_time(self, seconds: float) -> None:
-        """Let time pass without a round; timers that engines asked for come at their times."""
+        """Advance the clock without running a gossip round, and fire each timer when it is due."""
         end = self.time + seconds
         while self.timers and self.timers[0][0] <= end:
-            when, endpoint = heapq.heappop(self.timers)
-            self.time = max(self.time, when)
+            due_at, endpoint = heapq.heappop(self.timers)
+            self.time = max(self.time, due_at)
             if endpoint in self.engines:
-                self.do(endpoint, TimerDue())
+                self.dispatch(endpoint, TimerDue())
         self.time = end
 
     def run(self, rounds: int) -> None:
@@ -138,14 +142,14 @@ class Cluster:
             self.advance_time(1.0)
             for endpoint in list(self.engines):
                 if endpoint in self.engines:
-                    self.do(endpoint, RoundDue())
+                    self.dispatch(endpoint, RoundDue())
 
-    def kinds(self, observer: str, endpoint: str) -> list[str]:
-        """The names of the events that an observer was told of one endpoint, values aside."""
-        told = [event for event in self.events[observer] if getattr(event, "endpoint", None) == endpoint]
-        return [type(event).__name__ for event in told if type(event).__name__ != "StateChanged"]
+    def get_event_names(self, observer: str, endpoint: str) -> list[str]:
+        """Return the names of the events that ``observer`` received about ``endpoint``, except for StateChanged."""
+        endpoint_events = [event for event in self.events[observer] if getattr(event, "endpoint", None) == endpoint]
+        return [type(event).__name__ for event in endpoint_events if type(event).__name__ != "StateChanged"]
 
-    def view(self, observer: str) -> dict[str, tuple[int, str, dict[str, str]]]:
+    def get_view(self, observer: str) -> dict[str, tuple[int, str, dict[str, str]]]:
         state = self.engines[observer].state
         views = [state.get_view(int(slot)) for slot in state.table.used_slots()]
         return {
@@ -153,14 +157,14 @@ class Cluster:
             for view in views
         }
 
-    def converged(self) -> bool:
-        views = [self.view(endpoint) for endpoint in self.engines]
+    def is_converged(self) -> bool:
+        views = [self.get_view(endpoint) for endpoint in self.engines]
         return all(view == views[0] for view in views)
 
 
-def settled(size: int, **settings: Any) -> Cluster:
-    """A cluster whose nodes know each other."""
+def make_converged_cluster(size: int, **settings: Any) -> Cluster:
+    """Return a cluster of ``size`` nodes whose views have converged."""
     cluster = Cluster(size, **settings)
     cluster.run(12)
-    assert cluster.converged()
+    assert cluster.is_converged()
     return cluster

@@ -1,13 +1,13 @@
-"""Held to Cassandra's real behaviour: what its own classes answered to given input (version 5.0.8).
+"""Tests against vectors recorded from the classes of Cassandra 5.0.8.
 
-Where this library differs on purpose:
+This library deliberately differs from Cassandra in these ways:
 
-* Heartbeats travel in the digests themselves. Where only a heartbeat is newer at the sender, Cassandra requests it and
-  gets it with the ACK2; here it is taken from the SYN, and nothing is requested.
-* Endpoints that the digests do not name are sent at once; Cassandra waits until its own SYN names them.
-* A generation more than a day ahead of the local clock is not requested. Cassandra requests it, and refuses only one
-  that is more than a year ahead, and only for endpoints that it knows.
-* Arrivals are kept in whole microseconds, Cassandra's in nanoseconds; the vectors use whole microseconds.
+* Digests carry the heartbeats. If only the sender's heartbeat is newer, Cassandra requests it and receives it in the
+  ACK2. This library applies it directly from the SYN and requests nothing.
+* Endpoints that are missing from the digests are sent immediately. Cassandra waits until its own SYN lists them.
+* A generation more than a day ahead of the local clock is not requested. Cassandra requests it, and rejects it only if
+  it is more than a year ahead and the endpoint is already known.
+* Arrivals are stored in microseconds, whereas Cassandra uses nanoseconds. The vectors use whole microseconds.
 """
 
 from __future__ import annotations
@@ -32,31 +32,34 @@ EXAMINATION: dict[str, Any] = json.loads((DATA / "examination.json").read_text()
 NOW = Now(1e6, float(EXAMINATION["wall_seconds"]))
 
 
-# -------------------------------------------------------------------------------------------------------------- phi
+# -- phi --------------------------------------------------------------------------------------------------------------
 
 
-def detector(window_size: int) -> PhiAccrualFailureDetector:
-    """With Cassandra's numbers: 2 s come first, gaps above 2 s are not recorded."""
+def make_detector(window_size: int) -> PhiAccrualFailureDetector:
+    """Return a detector with Cassandra's settings: the first interval is 2 s, and longer intervals are discarded."""
     windows = ArrivalWindows(size=window_size, first_interval_seconds=2.0, interval_seconds_max=2.0)
     return PhiAccrualFailureDetector(threshold=8.0, model=ExponentialModel(), windows=windows)
 
 
-def test_the_factor_to_decimal_logarithms_is_cassandras() -> None:
+def test_phi_factor_matches_cassandra() -> None:
     assert pytest.approx(PHI["phi_factor"], rel=1e-15) == PHI_FACTOR
 
 
 @pytest.mark.parametrize("case", PHI["cases"], ids=lambda case: case["name"])
-def test_the_same_heartbeats_give_the_same_phi(case: dict[str, Any]) -> None:
-    ours = detector(case["window_size"])
+def test_phi_matches_cassandra(case: dict[str, Any]) -> None:
+    detector = make_detector(case["window_size"])
     slots = np.array([3], dtype=np.intp)
     for arrival in case["arrivals_ns"]:
-        ours.windows.report(slots, arrival / 1e9)
-    scaled = [float(ours.phi(slots, at / 1e9 - ours.windows.last_arrivals(slots))[0]) for at in case["ask_ns"]]
-    assert scaled == pytest.approx([phi * PHI["phi_factor"] for phi in case["phi_unscaled"]], rel=1e-5)
+        detector.windows.report(slots, arrival / 1e9)
+    phis = [
+        float(detector.phi(slots, time_ns / 1e9 - detector.windows.last_arrivals(slots))[0])
+        for time_ns in case["ask_ns"]
+    ]
+    assert phis == pytest.approx([phi * PHI["phi_factor"] for phi in case["phi_unscaled"]], rel=1e-5)
 
 
-def test_the_heartbeats_reach_the_edges() -> None:
-    """Cases in which a window wrapped, in which gaps were left out, and on both sides of the threshold."""
+def test_phi_vectors_cover_edge_cases() -> None:
+    """The vectors include a window that wraps, discarded intervals, and phi on both sides of the threshold."""
     cases = PHI["cases"]
     assert any(len(case["arrivals_ns"]) > case["window_size"] for case in cases)
     gaps = [np.diff(case["arrivals_ns"]) for case in cases]
@@ -67,53 +70,53 @@ def test_the_heartbeats_reach_the_edges() -> None:
     assert (phis < 8).any()
 
 
-# ------------------------------------------------------------------------------------------------------ examination
+# -- digest comparison ------------------------------------------------------------------------------------------------
 
 
-def cluster_state(endpoint: str, view: list[dict[str, Any]]) -> ClusterState:
-    """One side's view, put into the table as it stands: how it got there is not the matter here."""
-    state = ClusterState(detector(1000), endpoint=endpoint, cluster_name="c", now=NOW)
+def make_cluster_state(endpoint: str, view: list[dict[str, Any]]) -> ClusterState:
+    """Write one node's view directly into an endpoint table, bypassing the merge logic."""
+    state = ClusterState(make_detector(1000), endpoint=endpoint, cluster_name="c", now=NOW)
     table = state.table
-    for known in view:
-        slot = table.find_slot(known["endpoint"])
+    for entry in view:
+        slot = table.find_slot(entry["endpoint"])
         if slot is None:
-            slot = table.add(known["endpoint"])
-        values = {value["key"]: VersionedValue(value["version"], value["value"]) for value in known["values"]}
-        table.generation[slot] = known["generation"]
+            slot = table.add(entry["endpoint"])
+        values = {value["key"]: VersionedValue(value["version"], value["value"]) for value in entry["values"]}
+        table.generation[slot] = entry["generation"]
         table.interval_ms[slot] = 1000
-        table.heartbeat[slot] = tick_of(known["heartbeat"])
+        table.heartbeat[slot] = tick_of(entry["heartbeat"])
         table.states_version[slot] = max((value.version for value in values.values()), default=0)
         table.states[slot] = values
     return state
 
 
 class Case:
-    """Both sides of one case, what our examination says, and what Cassandra's said."""
+    """One test vector: the states of both nodes, the result of our digest comparison, and Cassandra's result."""
 
     def __init__(self, case: dict[str, Any]) -> None:
-        self.a = cluster_state(case["a_endpoint"], case["a"])
-        self.b = cluster_state(case["b_endpoint"], case["b"])
-        self.named = {known["endpoint"] for known in case["a"]}
+        self.a = make_cluster_state(case["a_endpoint"], case["a"])
+        self.b = make_cluster_state(case["b_endpoint"], case["b"])
+        self.digest_endpoints = {entry["endpoint"] for entry in case["a"]}
         limit = NOW.wall + GENERATION_AHEAD_SECONDS_MAX
-        self.too_far_ahead = {known["endpoint"] for known in case["a"] if known["generation"] > limit}
-        self.ours: PlainDifferences = compare_digests(self.b, self.a.table.build_digests())
+        self.future_endpoints = {entry["endpoint"] for entry in case["a"] if entry["generation"] > limit}
+        self.differences: PlainDifferences = compare_digests(self.b, self.a.table.build_digests())
         self.requests: dict[str, list[int]] = case["cassandra"]["requests"]
-        self.sends: dict[str, dict[str, Any]] = case["cassandra"]["sends"]
-        self.answers: dict[str, dict[str, Any]] = case["cassandra"]["answers"]
+        self.cassandra_sends: dict[str, dict[str, Any]] = case["cassandra"]["sends"]
+        self.cassandra_replies: dict[str, dict[str, Any]] = case["cassandra"]["answers"]
         table = self.b.table
-        self.requested = {
+        self.local_requests = {
             endpoint: (int(generation), max(version_of(int(heartbeat), 0), int(states_version)))
             for endpoint, generation, heartbeat, states_version in zip(
-                self.ours.requests.endpoints,
-                self.ours.requests.generations,
-                self.ours.requests.heartbeats,
-                self.ours.requests.states_versions,
+                self.differences.requests.endpoints,
+                self.differences.requests.generations,
+                self.differences.requests.heartbeats,
+                self.differences.requests.states_versions,
                 strict=True,
             )
         }
-        self.taken = {
+        self.applied_heartbeats = {
             table.get_endpoint(int(slot)): int(heartbeat)
-            for slot, heartbeat in zip(self.ours.newer_slots, self.ours.newer_heartbeats, strict=True)
+            for slot, heartbeat in zip(self.differences.newer_slots, self.differences.newer_heartbeats, strict=True)
         }
 
 
@@ -122,57 +125,57 @@ def case(request: pytest.FixtureRequest) -> Case:
     return Case(request.param)
 
 
-def test_requests_what_cassandra_requests(case: Case) -> None:
-    """Ours or taken from the digest itself; for the same generation and from the same version on."""
-    assert case.requested.keys() | case.taken.keys() == case.requests.keys() - case.too_far_ahead
-    for endpoint, request in case.requested.items():
+def test_requests_match_cassandra(case: Case) -> None:
+    """Everything that Cassandra requests is either applied from the digest, or requested from the same version."""
+    assert case.local_requests.keys() | case.applied_heartbeats.keys() == case.requests.keys() - case.future_endpoints
+    for endpoint, request in case.local_requests.items():
         assert list(request) == case.requests[endpoint], endpoint
-    assert case.ours.rejected_generations == len(case.too_far_ahead)
+    assert case.differences.rejected_generations == len(case.future_endpoints)
 
 
-def test_takes_from_the_digest_what_cassandra_gets_with_the_ack2(case: Case) -> None:
-    for endpoint, heartbeat in case.taken.items():
-        assert version_of(heartbeat, 0) == case.answers[endpoint]["heartbeat"], endpoint
-    for endpoint in case.taken.keys() - case.requested.keys():
-        assert case.answers[endpoint]["values"] == {}, endpoint
+def test_heartbeats_applied_from_digests_match_cassandra_ack2(case: Case) -> None:
+    for endpoint, heartbeat in case.applied_heartbeats.items():
+        assert version_of(heartbeat, 0) == case.cassandra_replies[endpoint]["heartbeat"], endpoint
+    for endpoint in case.applied_heartbeats.keys() - case.local_requests.keys():
+        assert case.cassandra_replies[endpoint]["values"] == {}, endpoint
 
 
-def test_answers_requests_as_cassandra_does(case: Case) -> None:
+def test_replies_to_requests_match_cassandra(case: Case) -> None:
     table = case.a.table
-    for slot, from_version in resolve_requests(case.a, case.ours.requests):
+    for slot, from_version in resolve_requests(case.a, case.differences.requests):
         state = table.build_state(slot, from_version)
-        theirs = case.answers[table.get_endpoint(slot)]
-        assert {key: value.version for key, value in state.values} == theirs["values"]
-        assert (state.generation, version_of(state.heartbeat, 0)) == (theirs["generation"], theirs["heartbeat"])
+        expected = case.cassandra_replies[table.get_endpoint(slot)]
+        assert {key: value.version for key, value in state.values} == expected["values"]
+        assert (state.generation, version_of(state.heartbeat, 0)) == (expected["generation"], expected["heartbeat"])
 
 
-def test_sends_what_cassandra_sends(case: Case) -> None:
-    """Besides endpoints that the digests do not name, which only we send."""
+def test_sent_states_match_cassandra(case: Case) -> None:
+    """The only exception is the endpoints missing from the digests, which Cassandra does not send."""
     table = case.b.table
-    sent = {table.get_endpoint(slot): (slot, from_version) for slot, from_version in case.ours.states_to_send}
-    volunteered = sent.keys() - case.named
-    assert volunteered == {table.get_endpoint(int(slot)) for slot in table.used_slots()} - case.named
-    heartbeats = {table.get_endpoint(int(slot)): int(slot) for slot in case.ours.heartbeats_to_send}
+    sent = {table.get_endpoint(slot): (slot, from_version) for slot, from_version in case.differences.states_to_send}
+    unsolicited = sent.keys() - case.digest_endpoints
+    assert unsolicited == {table.get_endpoint(int(slot)) for slot in table.used_slots()} - case.digest_endpoints
+    heartbeats = {table.get_endpoint(int(slot)): int(slot) for slot in case.differences.heartbeats_to_send}
     assert not heartbeats.keys() & sent.keys()
-    assert heartbeats.keys() | (sent.keys() - volunteered) == case.sends.keys()
+    assert heartbeats.keys() | (sent.keys() - unsolicited) == case.cassandra_sends.keys()
     for endpoint, slot in heartbeats.items():
-        assert case.sends[endpoint]["values"] == {}
-        assert case.sends[endpoint]["heartbeat"] == version_of(int(table.heartbeat[slot]), 0)
-    for endpoint in sent.keys() - volunteered:
+        assert case.cassandra_sends[endpoint]["values"] == {}
+        assert case.cassandra_sends[endpoint]["heartbeat"] == version_of(int(table.heartbeat[slot]), 0)
+    for endpoint in sent.keys() - unsolicited:
         state = table.build_state(*sent[endpoint])
-        assert {key: value.version for key, value in state.values} == case.sends[endpoint]["values"]
-        assert state.generation == case.sends[endpoint]["generation"]
-        assert version_of(state.heartbeat, 0) == case.sends[endpoint]["heartbeat"]
+        assert {key: value.version for key, value in state.values} == case.cassandra_sends[endpoint]["values"]
+        assert state.generation == case.cassandra_sends[endpoint]["generation"]
+        assert version_of(state.heartbeat, 0) == case.cassandra_sends[endpoint]["heartbeat"]
 
 
-def test_the_cases_hold_every_line_of_the_table() -> None:
-    """No line of Cassandra's table is there by name only."""
-    cases = [Case(one) for one in EXAMINATION["cases"]]
-    assert sum(len(case.taken.keys() - case.requested.keys()) for case in cases) > 5
-    assert sum(version == 0 for case in cases for _, version in case.requested.values()) > 5
-    assert sum(version > 0 for case in cases for _, version in case.requested.values()) > 20
-    assert sum(len(case.ours.heartbeats_to_send) for case in cases) > 5
-    whole = [from_version for case in cases for _, from_version in case.ours.states_to_send]
-    assert sum(one == 0 for one in whole) > 5
-    assert sum(one > 0 for one in whole) > 20
-    assert sum(len(case.too_far_ahead) for case in cases) == 1
+def test_digest_vectors_cover_every_comparison_outcome() -> None:
+    """Every row of Cassandra's decision table is exercised by the vectors."""
+    cases = [Case(vector) for vector in EXAMINATION["cases"]]
+    assert sum(len(case.applied_heartbeats.keys() - case.local_requests.keys()) for case in cases) > 5
+    assert sum(version == 0 for case in cases for _, version in case.local_requests.values()) > 5
+    assert sum(version > 0 for case in cases for _, version in case.local_requests.values()) > 20
+    assert sum(len(case.differences.heartbeats_to_send) for case in cases) > 5
+    from_versions = [from_version for case in cases for _, from_version in case.differences.states_to_send]
+    assert sum(version == 0 for version in from_versions) > 5
+    assert sum(version > 0 for version in from_versions) > 20
+    assert sum(len(case.future_endpoints) for case in cases) == 1

@@ -1,4 +1,4 @@
-"""Windows against plain lists, phi against scipy's distributions and Cassandra's values, the age of heartbeats."""
+"""Tests for arrival windows, for phi (against SciPy and Cassandra), and for the estimated age of heartbeats."""
 
 from __future__ import annotations
 
@@ -36,38 +36,38 @@ SLOT = np.array([0], dtype=np.intp)
         st.tuples(st.integers(0, 3_000_000), st.sets(st.integers(0, 4), max_size=5)), min_size=1, max_size=120
     ),
 )
-def test_columns_equal_one_window_at_a_time(size: int, steps: list[tuple[int, set[int]]]) -> None:
-    """Model: for each endpoint a plain list of its last ``size`` accepted intervals."""
+def test_vectorized_windows_match_list_model(size: int, steps: list[tuple[int, set[int]]]) -> None:
+    """The model keeps a plain list of the last ``size`` accepted intervals for each endpoint."""
     windows = ArrivalWindows(size=size, first_interval_seconds=2.0, interval_seconds_max=2.0)
     samples: dict[int, list[float]] = {}
-    last: dict[int, float] = {}
+    last_arrivals: dict[int, float] = {}
     now = 0.0
-    for step_us, reporting in steps:
+    for step_us, reporting_slots in steps:
         now += step_us / 1_000_000
-        windows.report(np.array(sorted(reporting), dtype=np.intp), now)
-        for slot in reporting:
-            interval = 2.0 if slot not in last else now - last[slot]
-            if slot not in last or interval <= 2.0:
+        windows.report(np.array(sorted(reporting_slots), dtype=np.intp), now)
+        for slot in reporting_slots:
+            interval = 2.0 if slot not in last_arrivals else now - last_arrivals[slot]
+            if slot not in last_arrivals or interval <= 2.0:
                 samples[slot] = [*samples.get(slot, []), interval][-size:]
-            last[slot] = now
+            last_arrivals[slot] = now
     for slot, expected in samples.items():
-        at = np.array([slot], dtype=np.intp)
-        assert windows.sample_counts(at)[0] == len(expected)
-        assert windows.means_seconds(at)[0] == pytest.approx(statistics.mean(expected), abs=2e-6)
-        assert windows.deviations_seconds(at)[0] == pytest.approx(statistics.pstdev(expected), abs=5e-6)
+        slots = np.array([slot], dtype=np.intp)
+        assert windows.sample_counts(slots)[0] == len(expected)
+        assert windows.means_seconds(slots)[0] == pytest.approx(statistics.mean(expected), abs=2e-6)
+        assert windows.deviations_seconds(slots)[0] == pytest.approx(statistics.pstdev(expected), abs=5e-6)
 
 
-def test_intervals_of_an_hour_fit_into_the_sums() -> None:
+def test_long_intervals_do_not_overflow_sums() -> None:
     windows = ArrivalWindows(size=100_000, first_interval_seconds=1.0, interval_seconds_max=7200.0)
     intervals = np.random.default_rng(1).uniform(0.99, 1.0, 2500) * 7200.0
-    for at in np.cumsum(intervals):
-        windows.report(SLOT, at)
-    held = [1.0, *intervals[1:]]
-    assert windows.means_seconds(SLOT)[0] == pytest.approx(np.mean(held), rel=1e-6)
-    assert windows.deviations_seconds(SLOT)[0] == pytest.approx(np.std(held), rel=1e-4)
+    for arrival in np.cumsum(intervals):
+        windows.report(SLOT, arrival)
+    samples = [1.0, *intervals[1:]]
+    assert windows.means_seconds(SLOT)[0] == pytest.approx(np.mean(samples), rel=1e-6)
+    assert windows.deviations_seconds(SLOT)[0] == pytest.approx(np.std(samples), rel=1e-4)
 
 
-def test_an_assumed_rhythm_holds_until_something_arrives() -> None:
+def test_seeded_window_uses_initial_interval() -> None:
     windows = ArrivalWindows(size=4, first_interval_seconds=2.0, interval_seconds_max=10.0)
     assert np.isnan([windows.means_seconds(SLOT)[0], windows.deviations_seconds(SLOT)[0]]).all()
     windows.seed(SLOT)
@@ -84,25 +84,25 @@ def test_an_assumed_rhythm_holds_until_something_arrives() -> None:
 SLOTS = np.arange(3, dtype=np.intp)
 MEANS = np.array([1.0, 1.02])
 DEVIATIONS = np.array([0.2, 0.01])
-every_model = pytest.mark.parametrize("model", [ExponentialModel(), NormalModel()])
+parametrize_models = pytest.mark.parametrize("model", [ExponentialModel(), NormalModel()])
 
 
-def two_rhythms() -> ArrivalWindows:
-    """Row 0: 1 s with a standard deviation of 0.2 s; row 1: 1.02 s with 0.01 s; row 2: nothing arrived."""
-    made = ArrivalWindows(size=100, first_interval_seconds=2.0, interval_seconds_max=2.0)
+def make_windows() -> ArrivalWindows:
+    """Return windows with intervals of 1 ± 0.2 s in slot 0 and 1.02 ± 0.01 s in slot 1. Slot 2 has no arrivals."""
+    windows = ArrivalWindows(size=100, first_interval_seconds=2.0, interval_seconds_max=2.0)
     times = np.zeros(2)
     for step in range(101):
         for slot in (0, 1):
-            made.report(SLOTS[slot : slot + 1], times[slot])
+            windows.report(SLOTS[slot : slot + 1], times[slot])
         times += MEANS + DEVIATIONS * (-1) ** step
-    return made
+    return windows
 
 
-WINDOWS = two_rhythms()
+WINDOWS = make_windows()
 
 
 @pytest.mark.parametrize("silence_seconds", [0.5, 1.0, 1.9, 3.7, 20.0, 300.0])
-def test_models_are_scipys_distributions(silence_seconds: float) -> None:
+def test_models_match_scipy_distributions(silence_seconds: float) -> None:
     silence = np.full(2, silence_seconds)
     normal = stats.norm(MEANS + 0.7, np.maximum(DEVIATIONS, 0.05))
     for model, expected in (
@@ -113,125 +113,140 @@ def test_models_are_scipys_distributions(silence_seconds: float) -> None:
         assert phi == pytest.approx(-expected.logsf(silence_seconds) * PHI_FACTOR, rel=1e-3, abs=1e-12)
 
 
-@every_model
+@parametrize_models
 @given(level=st.floats(0.01, 1000))
-def test_silence_is_the_inverse_of_phi(model: ArrivalModel, level: float) -> None:
+def test_silence_at_is_inverse_of_phi(model: ArrivalModel, level: float) -> None:
     silence = model.silence_at(level, WINDOWS, SLOTS[:2])
-    reached = model.phi(silence, WINDOWS, SLOTS[:2])
-    assert reached[silence > 0] == pytest.approx(level, rel=1e-3)
-    assert (reached[silence == 0] >= level).all()
+    phi = model.phi(silence, WINDOWS, SLOTS[:2])
+    assert phi[silence > 0] == pytest.approx(level, rel=1e-3)
+    assert (phi[silence == 0] >= level).all()
 
 
-@every_model
-def test_nothing_arrived_is_no_number(model: ArrivalModel) -> None:
+@parametrize_models
+def test_empty_window_yields_nan(model: ArrivalModel) -> None:
     assert np.isnan(model.phi(np.full(3, 1e9), WINDOWS, SLOTS)).tolist() == [False, False, True]
     assert np.isnan(model.silence_at(8.0, WINDOWS, SLOTS)).tolist() == [False, False, True]
 
 
-def detector(model: ArrivalModel, *arrivals: float, size: int = 1000) -> PhiAccrualFailureDetector:
+def make_detector(model: ArrivalModel, *arrivals: float, size: int = 1000) -> PhiAccrualFailureDetector:
     windows = ArrivalWindows(size=size, first_interval_seconds=2.0, interval_seconds_max=2.0)
-    for at in arrivals:
-        windows.report(SLOT, at)
+    for arrival in arrivals:
+        windows.report(SLOT, arrival)
     return PhiAccrualFailureDetector(threshold=8.0, model=model, windows=windows)
 
 
-def test_cassandras_anchor() -> None:
-    """ArrivalWindowTest of Cassandra: a window of 4, a heartbeat each 111 ms."""
-    fd = detector(ExponentialModel(), 0.111, 0.222, 0.333, 0.444, 0.555, size=4)
-    assert fd.phi(SLOT, np.array([0.111]))[0] / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
-    assert fd.phi(SLOT, np.array([2.445]))[0] / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
+def test_phi_matches_cassandra_arrival_window_test() -> None:
+    """Cassandra's ArrivalWindowTest uses a window of 4 samples and a heartbeat every 111 ms."""
+    detector = make_detector(ExponentialModel(), 0.111, 0.222, 0.333, 0.444, 0.555, size=4)
+    assert detector.phi(SLOT, np.array([0.111]))[0] / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
+    assert detector.phi(SLOT, np.array([2.445]))[0] / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
 
 
-def test_how_long_each_model_waits() -> None:
-    """After one heartbeat Cassandra waits for 36.8 s; with a history of 1 s for 18.4 s. The normal model: 4.3 s."""
-    assert detector(ExponentialModel(), 100.0).timeout_seconds(SLOT)[0] == pytest.approx(36.84, abs=0.01)
+def test_timeout_of_each_model() -> None:
+    """The exponential model waits 36.8 s after one heartbeat. With 1 s intervals, the models wait 18.4 and 4.3 s."""
+    assert make_detector(ExponentialModel(), 100.0).timeout_seconds(SLOT)[0] == pytest.approx(36.84, abs=0.01)
     every_second = [float(second) for second in range(1001)]
-    assert detector(ExponentialModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(18.42, abs=0.01)
-    assert detector(NormalModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(4.28, abs=0.01)
+    assert make_detector(ExponentialModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(18.42, abs=0.01)
+    assert make_detector(NormalModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(4.28, abs=0.01)
 
 
-# -- the age of heartbeats ---------------------------------------------------------------------------------------------
+# -- heartbeat age ----------------------------------------------------------------------------------------------------
 
 START = 5_000.0
-"""When the owner's clock began, by the local one."""
+"""The local time at which the remote endpoint's heartbeat clock started."""
 INTERVAL = 0.5
 
 
 @dataclass
-class Clocks:
-    """One endpoint, as in the table."""
+class ClockColumns:
+    """The clock columns of an endpoint table with a single slot."""
 
     heartbeat: NDArray[np.int64] = field(default_factory=lambda: np.zeros(1, np.int64))
     interval_ms: NDArray[np.int64] = field(default_factory=lambda: np.full(1, round(INTERVAL * 1000)))
     clock_origin: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
     previous_clock_origin: NDArray[np.float64] = field(default_factory=lambda: np.full(1, np.inf))
 
-    def hear(self, heartbeat: int, arrival: float) -> float:
-        """When it was made, as far as can be known."""
+    def receive(self, heartbeat: int, arrival: float) -> float:
+        """Record the arrival of a heartbeat, and return the estimated time at which it was generated."""
         time = float(estimate_heartbeat_times(self, SLOT, np.array([heartbeat]), arrival)[0])
         self.heartbeat[:] = heartbeat
         return time
 
 
-def made(heartbeat: int) -> float:
+def get_generation_time(heartbeat: int) -> float:
     return START + heartbeat * INTERVAL
 
 
-def test_a_message_that_was_held_up_is_as_old_as_it_is() -> None:
-    clocks = Clocks()
-    assert clocks.hear(1, made(1) + 20) == made(1) + 20, "the first one is news"
+def test_delayed_heartbeat_keeps_its_original_time() -> None:
+    clocks = ClockColumns()
+    assert clocks.receive(1, get_generation_time(1) + 20) == get_generation_time(1) + 20, (
+        "the first heartbeat should count as fresh"
+    )
     for heartbeat in range(2, 100):
-        assert clocks.hear(heartbeat, made(heartbeat) + 0.1) == pytest.approx(made(heartbeat) + 0.1)
+        assert clocks.receive(heartbeat, get_generation_time(heartbeat) + 0.1) == pytest.approx(
+            get_generation_time(heartbeat) + 0.1
+        )
     for heartbeat in range(100, 120):
-        held_up = 15.0 * (heartbeat - 99)
-        assert clocks.hear(heartbeat, made(heartbeat) + held_up) == pytest.approx(made(heartbeat) + 0.1)
+        delay = 15.0 * (heartbeat - 99)
+        assert clocks.receive(heartbeat, get_generation_time(heartbeat) + delay) == pytest.approx(
+            get_generation_time(heartbeat) + 0.1
+        )
 
 
 @pytest.mark.parametrize("drift", [100e-6, -100e-6])
-def test_clocks_that_drift_apart_make_nothing_old(drift: float) -> None:
-    """Fifty hours at 100 ppm are 18 seconds."""
-    clocks = Clocks()
+def test_clock_drift_does_not_age_heartbeats(drift: float) -> None:
+    """A drift of 100 ppm adds up to 18 seconds in 50 hours."""
+    clocks = ClockColumns()
     for heartbeat in range(1, 360_000, 60):
         arrival = START + heartbeat * INTERVAL * (1 + drift) + 0.1
-        assert clocks.hear(heartbeat, arrival) == pytest.approx(arrival, abs=0.02)
+        assert clocks.receive(heartbeat, arrival) == pytest.approx(arrival, abs=0.02)
 
 
-def test_a_clock_that_stood_still_is_late_until_it_is_asked_or_forgotten() -> None:
-    """A suspended virtual machine goes on where it was."""
-    asked, forgotten = Clocks(), Clocks()
-    for clocks in (asked, forgotten):
+def test_paused_clock_lags_until_corrected_or_origin_expires() -> None:
+    """The clock of a suspended virtual machine resumes where it stopped."""
+    probed_clocks, unprobed_clocks = ClockColumns(), ClockColumns()
+    for clocks in (probed_clocks, unprobed_clocks):
         for heartbeat in range(1, 100):
-            clocks.hear(heartbeat, made(heartbeat))
-        assert clocks.hear(100, made(100) + 30) == made(100)
-    correct_clock(asked, 0, 100, 0.2, made(100) + 30.2)
-    assert made(101) + 30 - INTERVAL <= asked.hear(101, made(101) + 30) <= made(101) + 30
-    ages = [made(heartbeat) + 30 - forgotten.hear(heartbeat, made(heartbeat) + 30) for heartbeat in range(101, 300)]
+            clocks.receive(heartbeat, get_generation_time(heartbeat))
+        assert clocks.receive(100, get_generation_time(100) + 30) == get_generation_time(100)
+    correct_clock(probed_clocks, 0, 100, 0.2, get_generation_time(100) + 30.2)
+    assert (
+        get_generation_time(101) + 30 - INTERVAL
+        <= probed_clocks.receive(101, get_generation_time(101) + 30)
+        <= get_generation_time(101) + 30
+    )
+    ages = [
+        get_generation_time(heartbeat) + 30 - unprobed_clocks.receive(heartbeat, get_generation_time(heartbeat) + 30)
+        for heartbeat in range(101, 300)
+    ]
     assert ages == sorted(ages, reverse=True)
     assert ages.count(30) < 2 * ORIGIN_HEARTBEATS
     assert ages[-1] == 0
 
 
-def test_one_answer_tells_the_phase_of_a_clock() -> None:
-    """News through others is always late; the owner says how old its heartbeat is."""
-    clocks = Clocks()
+def test_one_probe_reply_corrects_clock_origin() -> None:
+    """Relayed heartbeats are always late, but a probe reply reports the exact age of the heartbeat."""
+    clocks = ClockColumns()
     for heartbeat in range(1, 10):
-        clocks.hear(heartbeat, made(heartbeat) + 0.9)
-    correct_clock(clocks, 0, 9, 0.4, made(9) + 0.41)
-    assert clocks.hear(10, made(10) + 0.9) == pytest.approx(made(10), abs=0.02)
+        clocks.receive(heartbeat, get_generation_time(heartbeat) + 0.9)
+    correct_clock(clocks, 0, 9, 0.4, get_generation_time(9) + 0.41)
+    assert clocks.receive(10, get_generation_time(10) + 0.9) == pytest.approx(get_generation_time(10), abs=0.02)
 
 
 @given(st.lists(st.tuples(st.integers(1, 40), st.floats(0, 100)), min_size=1, max_size=60))
-def test_the_time_of_a_heartbeat_is_bounded_and_never_goes_back(steps: list[tuple[int, float]]) -> None:
-    """Not before it was made nor after it came, and off by what the quickest of the last 64 took."""
-    clocks = Clocks()
-    heard: list[tuple[int, float]] = []
-    heartbeat, now, last = 0, START, -math.inf
-    for more, delay in steps:
-        heartbeat += more
-        now = max(now, made(heartbeat) + delay)
-        time = clocks.hear(heartbeat, now)
-        heard.append((heartbeat, now - made(heartbeat)))
-        least = min(late for told, late in heard if told > heartbeat - ORIGIN_HEARTBEATS)
-        assert made(heartbeat) - 1e-6 <= time <= min(now, made(heartbeat) + least) + 1e-6
-        assert time >= last - 1e-6
-        last = time
+def test_estimated_heartbeat_time_is_bounded_and_monotonic(steps: list[tuple[int, float]]) -> None:
+    """The estimate lies between generation and arrival. Its error is at most the least delay of the last 64 ticks."""
+    clocks = ClockColumns()
+    delays: list[tuple[int, float]] = []
+    heartbeat, now, previous_time = 0, START, -math.inf
+    for increment, delay in steps:
+        heartbeat += increment
+        now = max(now, get_generation_time(heartbeat) + delay)
+        time = clocks.receive(heartbeat, now)
+        delays.append((heartbeat, now - get_generation_time(heartbeat)))
+        delay_min = min(lag for tick, lag in delays if tick > heartbeat - ORIGIN_HEARTBEATS)
+        assert (
+            get_generation_time(heartbeat) - 1e-6 <= time <= min(now, get_generation_time(heartbeat) + delay_min) + 1e-6
+        )
+        assert time >= previous_time - 1e-6
+        previous_time = time

@@ -1,4 +1,4 @@
-"""Generations: a new one is on disk before it is used, and removals and restarts of a member end in one view."""
+"""Tests that a new generation is persisted before it is used, and that removals and restarts converge."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ from gossiper.core.versions import Now, next_generation, version_of
 
 NOW = Now(100.0, 1_700_000_100.0)
 GENERATION = 1_700_000_000
-OWN, PEER, VICTIM = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
+LOCAL, PEER, VICTIM = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
 VICTIM_HOST_ID = "11111111-8b86-4d01-b42d-00cf4fc964ff"
 
 
-def engine() -> GossipEngine:
+def make_engine() -> GossipEngine:
     return GossipEngine(
-        EngineConfig(cluster_name="c", endpoint=OWN, interval_ms=1000),
+        EngineConfig(cluster_name="c", endpoint=LOCAL, interval_ms=1000),
         generation=GENERATION,
         values={"STATUS": "NORMAL", "HOST_ID": HOST_ID},
         rng=Random(1),
@@ -50,90 +50,90 @@ def engine() -> GossipEngine:
     )
 
 
-def whole(endpoint: str, generation: int, host_id: str) -> EndpointState:
+def make_full_state(endpoint: str, generation: int, host_id: str) -> EndpointState:
     version = version_of(1, 0)
     values = (("HOST_ID", VersionedValue(version, host_id)), ("STATUS", VersionedValue(version, "NORMAL")))
     return EndpointState(endpoint, generation, 1000, 5, 0, version, values)
 
 
-def told_of_its_past(node: GossipEngine, generation: int, now: Now = NOW) -> list[int]:
-    """Tell a node of a greater generation of itself; the generations that it wants on disk."""
+def report_higher_generation(node: GossipEngine, generation: int, now: Now = NOW) -> list[int]:
+    """Send ``node`` its own state in a higher generation, and return the generations that it asks to persist."""
     sender = Sender("c", 1, PEER, GENERATION)
-    syn = GossipDigestSyn(Sender("c", 1, OWN, node.generation), 0, node.state.table.build_digests())
+    syn = GossipDigestSyn(Sender("c", 1, LOCAL, node.generation), 0, node.state.table.build_digests())
     empty = DigestColumns.empty()
-    ack = GossipDigestAck(sender, 0, empty, empty, (whole(OWN, generation, HOST_ID),))
+    ack = GossipDigestAck(sender, 0, empty, empty, (make_full_state(LOCAL, generation, HOST_ID),))
     effects = node.handle(ReplyReceived(PEER, syn, ack), now)
     return [effect.generation for effect in effects if isinstance(effect, PersistGeneration)]
 
 
-def wanted(node: GossipEngine, now: Now) -> list[int]:
-    """The generations that it wants on disk in this round."""
+def run_round(node: GossipEngine, now: Now) -> list[int]:
+    """Run one gossip round, and return the generations that ``node`` asks to persist."""
     return [effect.generation for effect in node.handle(RoundDue(), now) if isinstance(effect, PersistGeneration)]
 
 
-def later(seconds: float) -> Now:
+def make_time(seconds: float) -> Now:
     return Now(NOW.monotonic + seconds, NOW.wall + seconds)
 
 
-def test_a_generation_that_could_not_be_written_is_wanted_again() -> None:
-    node = engine()
-    assert told_of_its_past(node, GENERATION + 10) == [GENERATION + 12]
-    assert wanted(node, later(1)) == []  # it is being written
-    effects = node.handle(GenerationNotPersisted(GENERATION + 12, "disk full"), later(1))
+def test_failed_generation_write_is_retried() -> None:
+    node = make_engine()
+    assert report_higher_generation(node, GENERATION + 10) == [GENERATION + 12]
+    assert run_round(node, make_time(1)) == []  # The write is still in progress.
+    effects = node.handle(GenerationNotPersisted(GENERATION + 12, "disk full"), make_time(1))
     assert [effect.text for effect in effects if isinstance(effect, Warn) and "disk full" in effect.text]
-    asked = [at for at in range(2, 12) if wanted(node, later(at))]
-    assert asked == [1 + PERSIST_RETRY_INTERVALS]  # once, until its outcome is known
-    node.handle(GenerationNotPersisted(GENERATION + 12, "disk full"), later(12))
-    asked = [at for at in range(13, 24) if wanted(node, later(at)) == [GENERATION + 12]]
-    assert asked == [12 + PERSIST_RETRY_INTERVALS]
-    node.handle(GenerationPersisted(GENERATION + 12), later(24))
+    retry_times = [seconds for seconds in range(2, 12) if run_round(node, make_time(seconds))]
+    assert retry_times == [1 + PERSIST_RETRY_INTERVALS]  # There is only one retry until its outcome is known.
+    node.handle(GenerationNotPersisted(GENERATION + 12, "disk full"), make_time(12))
+    retry_times = [seconds for seconds in range(13, 24) if run_round(node, make_time(seconds)) == [GENERATION + 12]]
+    assert retry_times == [12 + PERSIST_RETRY_INTERVALS]
+    node.handle(GenerationPersisted(GENERATION + 12), make_time(24))
     assert node.generation == GENERATION + 12
-    assert not any(wanted(node, later(at)) for at in range(25, 40))
+    assert not any(run_round(node, make_time(seconds)) for seconds in range(25, 40))
 
 
-def test_a_late_failure_of_an_older_generation_changes_nothing() -> None:
-    node = engine()
-    told_of_its_past(node, GENERATION + 10)
-    assert told_of_its_past(node, GENERATION + 15, later(1)) == [], "one in two seconds"
-    assert told_of_its_past(node, GENERATION + 20, later(2)) == [GENERATION + 22]
-    # The greater one is written first, so that the smaller one is refused by the disk.
-    node.handle(GenerationPersisted(GENERATION + 22), later(2))
-    assert node.handle(GenerationNotPersisted(GENERATION + 12, "not greater"), later(2)) == []
-    assert not any(wanted(node, later(at)) for at in range(3, 20))
+def test_late_write_failure_of_older_generation_is_ignored() -> None:
+    node = make_engine()
+    report_higher_generation(node, GENERATION + 10)
+    assert report_higher_generation(node, GENERATION + 15, make_time(1)) == [], "at most one new generation in 2 s"
+    assert report_higher_generation(node, GENERATION + 20, make_time(2)) == [GENERATION + 22]
+    # The higher generation is written first, so the write of the lower one is rejected.
+    node.handle(GenerationPersisted(GENERATION + 22), make_time(2))
+    assert node.handle(GenerationNotPersisted(GENERATION + 12, "not greater"), make_time(2)) == []
+    assert not any(run_round(node, make_time(seconds)) for seconds in range(3, 20))
 
 
-def test_a_node_that_has_stopped_no_longer_wants_a_generation() -> None:
-    node = engine()
-    told_of_its_past(node, GENERATION + 10)
+def test_stopped_node_does_not_retry_generation_write() -> None:
+    node = make_engine()
+    report_higher_generation(node, GENERATION + 10)
     node.handle(GenerationNotPersisted(GENERATION + 12, "disk full"), NOW)
     node.handle(ShutdownRequested(), NOW)
-    assert not any(wanted(node, later(at)) for at in range(1, 20))
+    assert not any(run_round(node, make_time(seconds)) for seconds in range(1, 20))
 
 
-@pytest.mark.parametrize("way", ["outrun", "enable"])
-def test_a_new_generation_keeps_the_expiry_of_values(way: str) -> None:
-    node = engine()
+@pytest.mark.parametrize("trigger", ["higher_generation", "enable"])
+def test_new_generation_preserves_value_expiry(trigger: str) -> None:
+    node = make_engine()
     node.handle(Publish({"lease": "x"}, 1, expires_at_ms=1_700_000_160_000), NOW)
     node.handle(Publish({"gone": "x"}, 2, expires_at_ms=1_700_000_110_000), NOW)
     node.handle(Publish({"stays": "x"}, 3), NOW)
-    if way == "outrun":
-        told_of_its_past(node, GENERATION + 10)
-        node.handle(GenerationPersisted(GENERATION + 12), later(20))
+    if trigger == "higher_generation":
+        report_higher_generation(node, GENERATION + 10)
+        node.handle(GenerationPersisted(GENERATION + 12), make_time(20))
     else:
         node.handle(ShutdownRequested(), NOW)
-        node.handle(EnableRequested(GENERATION + 12), later(20))
+        node.handle(EnableRequested(GENERATION + 12), make_time(20))
     assert node.generation == GENERATION + 12
     states = node.state.table.states[node.state.local_slot]
     assert states["lease"].expires_at_ms == 1_700_000_160_000
     assert states["stays"].expires_at_ms == 0
-    assert "gone" not in states  # it expired meanwhile
-    node.handle(RoundDue(), later(70))
+    assert "gone" not in states  # It expired before the new generation started.
+    node.handle(RoundDue(), make_time(70))
     assert node.state.table.states[node.state.local_slot]["lease"].deleted
 
 
-def after(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], int]:
-    """Generation, version, values and expiry of the victim at a node that hears these states in this order."""
-    node = engine()
+def merge_states(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], int]:
+    """Apply ``states`` in order to a new engine, and return the victim's generation, version, values and expiry."""
+    node = make_engine()
     for state in states:
         node.handle(RequestReceived(GossipDigestAck2(Sender("c", 1, PEER, GENERATION), (state,))), NOW)
     slot = node.state.table.find_slot(VICTIM)
@@ -142,46 +142,59 @@ def after(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], 
     return int(table.generation[slot]), int(table.states_version[slot]), table.states[slot], int(table.expire_ms[slot])
 
 
-def operator_of_dead(generation: int = GENERATION) -> GossipEngine:
-    """A node that holds the victim for dead in this generation."""
-    operator = engine()
+def make_operator_engine(generation: int = GENERATION) -> GossipEngine:
+    """Return an engine that has marked the victim down in ``generation``."""
+    operator = make_engine()
     operator.state.now = NOW
     sender = Sender("c", 1, PEER, GENERATION)
-    operator.handle(RequestReceived(GossipDigestAck2(sender, (whole(VICTIM, generation, VICTIM_HOST_ID),))), NOW)
+    operator.handle(
+        RequestReceived(GossipDigestAck2(sender, (make_full_state(VICTIM, generation, VICTIM_HOST_ID),))), NOW
+    )
     slot = operator.state.table.find_slot(VICTIM)
     assert slot is not None
     operator.state.mark_dead(slot, "convicted")
     return operator
 
 
-def test_a_removal_and_a_restart_of_the_victim_meet_in_one_view() -> None:
-    removed = build_removal(operator_of_dead().state, VICTIM_HOST_ID)
-    # Cut off, its clock behind, the victim takes the next generation after the one on its disk.
-    restarted = whole(VICTIM, next_generation(GENERATION, GENERATION - 3600.0), VICTIM_HOST_ID)
-    assert after(removed, restarted) == after(restarted, removed)
+def test_removal_and_restart_converge_in_either_order() -> None:
+    removal = build_removal(make_operator_engine().state, VICTIM_HOST_ID)
+    # The victim is partitioned and its clock is behind, so it derives its generation from the persisted one.
+    restarted_state = make_full_state(VICTIM, next_generation(GENERATION, GENERATION - 3600.0), VICTIM_HOST_ID)
+    assert merge_states(removal, restarted_state) == merge_states(restarted_state, removal)
 
 
-def test_two_operators_who_remove_one_node_at_once_meet_in_one_view() -> None:
-    state = operator_of_dead().state
-    one = build_removal(state, VICTIM_HOST_ID)
-    state.now = later(3)
-    other = build_removal(state, VICTIM_HOST_ID)
-    # Whoever assassinates may not even know its host id.
-    nameless = whole(VICTIM, GENERATION, VICTIM_HOST_ID)
-    nameless = EndpointState(
-        VICTIM, GENERATION, 1000, 5, 0, nameless.states_version, tuple(v for v in nameless.values if v[0] == "STATUS")
+def test_concurrent_removals_converge_in_any_order() -> None:
+    state = make_operator_engine().state
+    first = build_removal(state, VICTIM_HOST_ID)
+    state.now = make_time(3)
+    second = build_removal(state, VICTIM_HOST_ID)
+    # A node that assassinates an endpoint may not know its host id.
+    state_without_host_id = make_full_state(VICTIM, GENERATION, VICTIM_HOST_ID)
+    state_without_host_id = EndpointState(
+        VICTIM,
+        GENERATION,
+        1000,
+        5,
+        0,
+        state_without_host_id.states_version,
+        tuple(v for v in state_without_host_id.values if v[0] == "STATUS"),
     )
-    stranger = engine()
-    stranger.state.now = NOW
-    stranger.state.apply([nameless], PEER)
-    third = build_assassination(stranger.state, VICTIM, health=LocalHealth(1.0), force=True)
-    assert {one.generation, other.generation, third.generation} == {GENERATION + 1}
-    assert after(one, other) == after(other, one)
-    assert after(one, other, third) == after(third, one, other) == after(other, third, one) == after(third, other, one)
+    assassin = make_engine()
+    assassin.state.now = NOW
+    assassin.state.apply([state_without_host_id], PEER)
+    third = build_assassination(assassin.state, VICTIM, health=LocalHealth(1.0), force=True)
+    assert {first.generation, second.generation, third.generation} == {GENERATION + 1}
+    assert merge_states(first, second) == merge_states(second, first)
+    assert (
+        merge_states(first, second, third)
+        == merge_states(third, first, second)
+        == merge_states(second, third, first)
+        == merge_states(third, second, first)
+    )
 
 
-def test_a_removal_of_an_older_incarnation_does_not_touch_the_present_one() -> None:
-    removed = build_removal(operator_of_dead().state, VICTIM_HOST_ID)
-    present = whole(VICTIM, next_generation(GENERATION, NOW.wall), VICTIM_HOST_ID)
-    assert after(present, removed) == after(removed, present)
-    assert after(removed, present)[0] == present.generation
+def test_removal_of_older_generation_does_not_affect_current_one() -> None:
+    removal = build_removal(make_operator_engine().state, VICTIM_HOST_ID)
+    current_state = make_full_state(VICTIM, next_generation(GENERATION, NOW.wall), VICTIM_HOST_ID)
+    assert merge_states(current_state, removal) == merge_states(removal, current_state)
+    assert merge_states(removal, current_state)[0] == current_state.generation

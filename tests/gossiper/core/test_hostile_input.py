@@ -1,4 +1,4 @@
-"""One peer that lies, with one message: the cluster believes it for seconds at most, and loses nobody."""
+"""Tests that the cluster recovers from a forged message within seconds, without losing any member."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from certificates import Authority, Signatures
-from engine_cluster import Cluster, settled
+from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.application_states import format_left_status, format_removed_status
 from gossiper.core.effects import RequestReceived, SendReply, Stop, Warn
@@ -25,88 +25,98 @@ from gossiper.core.messages import (
 )
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
 from gossiper.core.versions import GENERATION_STEP
-from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STRANGERS_MAX
+from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
 from gossiper.member.reports import build_failure_detector_report
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(4))
-NOBODY = "10.6.6.6:7000"
-#: Heartbeats that a victim may take to be back.
-ROUNDS = 6
+ATTACKER = "10.6.6.6:7000"
+#: The number of gossip rounds within which a victim must recover.
+RECOVERY_ROUNDS = 6
 
 
 def state(
-    endpoint: str, generation: int, heartbeat: int, values: dict[str, str], *, version: int = 0, after: int = 0
+    endpoint: str, generation: int, heartbeat: int, values: dict[str, str], *, version: int = 0, from_version: int = 0
 ) -> EndpointState:
-    """A state that passes the checks of the wire."""
+    """Return a state that passes wire validation."""
     version = version or (heartbeat << 4) + 15
     pairs = tuple((key, VersionedValue(version, value)) for key, value in sorted(values.items()))
-    return EndpointState(endpoint, generation, 1000, heartbeat, after, version, pairs)
+    return EndpointState(endpoint, generation, 1000, heartbeat, from_version, version, pairs)
 
 
-def tell(cluster: Cluster, target: str, *states: EndpointState, suspicions: Iterable[Suspicion] = ()) -> None:
-    """A stranger sends one rumour."""
-    sender = Sender("test", 1, NOBODY, int(cluster.now.wall))
+def send_rumour(cluster: Cluster, target: str, *states: EndpointState, suspicions: Iterable[Suspicion] = ()) -> None:
+    """Send ``target`` one rumour from an unknown peer."""
+    sender = Sender("test", 1, ATTACKER, int(cluster.now.wall))
     message = GossipDigestAck2(sender, states, hops=1, suspicions=tuple(suspicions))
-    cluster.do(target, RequestReceived(message))
+    cluster.dispatch(target, RequestReceived(message))
 
 
-def present(cluster: Cluster, victim: str, values: dict[str, str], *, ahead: int = 0, gap: int = 0) -> EndpointState:
-    """Values that the victim never published, in its present generation."""
+def forge_current_state(
+    cluster: Cluster, victim: str, values: dict[str, str], *, ahead: int = 0, gap: int = 0
+) -> EndpointState:
+    """Forge values that the victim never published, in its current generation."""
     engine = cluster.engines[victim]
-    known = int(engine.state.table.states_version[engine.state.local_slot])
+    known_version = int(engine.state.table.states_version[engine.state.local_slot])
     heartbeat = engine.heartbeat + ahead
-    return state(victim, engine.generation, heartbeat, values, after=known + gap)
+    return state(victim, engine.generation, heartbeat, values, from_version=known_version + gap)
 
 
-def removed(cluster: Cluster, victim: str) -> EndpointState:
+def forge_removal(cluster: Cluster, victim: str) -> EndpointState:
     text = format_removed_status(f"host-{victim}", cluster.now.wall)
     values = {"STATUS": text, "REMOVED_BY": f"host-{A}", "HOST_ID": f"host-{victim}"}
     return state(victim, cluster.engines[victim].generation + 1, 50, values)
 
 
-def future(cluster: Cluster, victim: str, **values: str) -> EndpointState:
-    """The last generation that is allowed."""
+def forge_future_generation(cluster: Cluster, victim: str, **values: str) -> EndpointState:
+    """Forge a state in the highest generation that peers accept."""
     return state(victim, int(cluster.now.wall) + GENERATION_AHEAD_SECONDS_MAX, 1, {"STATUS": "NORMAL", **values})
 
 
-def without_values(endpoint: str, generation: int) -> EndpointState:
-    """What a node is told whose generation is refused."""
+def forge_rejection(endpoint: str, generation: int) -> EndpointState:
+    """Return the empty state that notifies a node that its generation was rejected."""
     return EndpointState(endpoint, generation, 1000, 0, 0, 0)
 
 
-LIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
-    "refused": lambda cluster, victim: without_values(victim, cluster.engines[victim].generation),
-    "refused for ever": lambda _, victim: without_values(victim, 2**61),
-    "shutdown": lambda cluster, victim: present(cluster, victim, {"STATUS": "shutdown,true"}),
-    "shutdown after a gap": lambda cluster, victim: present(cluster, victim, {"STATUS": "shutdown,true"}, gap=1),
-    "left": lambda cluster, victim: present(cluster, victim, {"STATUS": format_left_status(cluster.now.wall)}),
-    "not serving": lambda cluster, victim: present(cluster, victim, {"HEALTH": "not_serving,ill"}, gap=1),
+FORGERIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
+    "rejected": lambda cluster, victim: forge_rejection(victim, cluster.engines[victim].generation),
+    "rejected permanently": lambda _, victim: forge_rejection(victim, 2**61),
+    "shutdown": lambda cluster, victim: forge_current_state(cluster, victim, {"STATUS": "shutdown,true"}),
+    "shutdown after a gap": lambda cluster, victim: forge_current_state(
+        cluster, victim, {"STATUS": "shutdown,true"}, gap=1
+    ),
+    "left": lambda cluster, victim: forge_current_state(
+        cluster, victim, {"STATUS": format_left_status(cluster.now.wall)}
+    ),
+    "not serving": lambda cluster, victim: forge_current_state(cluster, victim, {"HEALTH": "not_serving,ill"}, gap=1),
     "no status": lambda cluster, victim: state(
         victim, cluster.engines[victim].generation, 2, {"STATUS": "hibernate,true"}, version=20
     ),
-    "removed": removed,
-    "future generation": future,
-    "future generation of another host": lambda cluster, victim: future(cluster, victim, HOST_ID="another"),
-    "same generation of another host": lambda cluster, victim: present(cluster, victim, {"HOST_ID": "another"}),
-    "future heartbeat": lambda cluster, victim: present(cluster, victim, {}, ahead=86_000),
+    "removed": forge_removal,
+    "future generation": forge_future_generation,
+    "future generation of another host": lambda cluster, victim: forge_future_generation(
+        cluster, victim, HOST_ID="another"
+    ),
+    "same generation of another host": lambda cluster, victim: forge_current_state(
+        cluster, victim, {"HOST_ID": "another"}
+    ),
+    "future heartbeat": lambda cluster, victim: forge_current_state(cluster, victim, {}, ahead=86_000),
     "host id elsewhere": lambda cluster, victim: state(
-        NOBODY, cluster.engines[victim].generation + 1, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
+        ATTACKER, cluster.engines[victim].generation + 1, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
     ),
     "host id elsewhere tomorrow": lambda cluster, victim: state(
-        NOBODY, int(cluster.now.wall) + 86_000, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
+        ATTACKER, int(cluster.now.wall) + 86_000, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
     ),
 }
 
 
-#: Heartbeats are not signed, nor that a generation is refused: the victim goes on in its next one.
-UNSIGNED = {"refused", "refused for ever", "future heartbeat"}
+#: Heartbeats and generation rejections are not signed. The victim recovers by moving to its next generation.
+UNSIGNED_FORGERIES = {"rejected", "rejected permanently", "future heartbeat"}
 
 
-def is_well(cluster: Cluster, size: int) -> bool:
-    """Whether all members see each other alive, serving and with their own host ids."""
+def is_healthy(cluster: Cluster, size: int) -> bool:
+    """Return whether all members see each other as alive and serving, with the correct host ids."""
     members = list(cluster.engines)[:size]
-    views = [cluster.view(observer) for observer in members]
+    views = [cluster.get_view(observer) for observer in members]
     return all(
         view.get(member, (0, "", {}))[1] == "alive"
         and view[member][2].get("HOST_ID") == f"host-{member}"
@@ -119,120 +129,124 @@ def is_well(cluster: Cluster, size: int) -> bool:
 
 @pytest.fixture(scope="module", params=["compact", "plain"])
 def members(request: pytest.FixtureRequest) -> Cluster:
-    """Four that have known each other for long enough to have a roster."""
+    """Return a cluster of four members. With compact digests, it has run long enough to have a roster."""
     cluster = Cluster(0)
     for member in (A, B, C, D):
         cluster.add(member, values={"CAPABILITIES": f"plain,{request.param}"})
     cluster.run(65 if request.param == "compact" else 5)
-    assert is_well(cluster, 4)
+    assert is_healthy(cluster, 4)
     return cluster
 
 
-@pytest.mark.parametrize("told", ["the victim", "another", "all"])
-@pytest.mark.parametrize("lie", LIES)
-def test_a_lie_about_a_member_that_lives_holds_for_seconds(members: Cluster, lie: str, told: str) -> None:
-    cluster = deepcopy(members)
-    message = LIES[lie](cluster, C)
+@pytest.mark.parametrize("recipient", ["victim", "peer", "all"])
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_forged_state_of_live_member_is_corrected_within_seconds(
+    healthy_cluster: Cluster, forgery: str, recipient: str
+) -> None:
+    cluster = deepcopy(healthy_cluster)
+    message = FORGERIES[forgery](cluster, C)
     cluster.effects.clear()
-    for target in {"the victim": [C], "another": [B], "all": [A, B, C, D]}[told]:
-        tell(cluster, target, message)
-    cluster.run(ROUNDS)
+    for target in {"victim": [C], "peer": [B], "all": [A, B, C, D]}[recipient]:
+        send_rumour(cluster, target, message)
+    cluster.run(RECOVERY_ROUNDS)
     assert not [effect.reason for effect in cluster.effects if isinstance(effect, Stop)]
-    assert is_well(cluster, 4), {observer: cluster.view(observer) for observer in cluster.engines}
+    assert is_healthy(cluster, 4), {observer: cluster.get_view(observer) for observer in cluster.engines}
 
 
 @pytest.fixture(scope="module")
-def signing(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    """Four members with certificates."""
+def signing_cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
+    """Return a cluster of four members that sign their states with certificates."""
     cluster, authority = Cluster(0), Authority(tmp_path_factory.mktemp("tls"), "test")
     for member in (A, B, C, D):
         host = member.partition(":")[0]
         cluster.add(member, signatures=Signatures(authority.issue(host, host=host, host_id=f"host-{member}")))
     cluster.run(5)
-    assert is_well(cluster, 4)
+    assert is_healthy(cluster, 4)
     return cluster
 
 
-def signed_by_liar(cluster: Cluster, told: EndpointState) -> EndpointState:
+def sign_as_attacker(cluster: Cluster, forged_state: EndpointState) -> EndpointState:
     signatures = cluster.engines[D].state.signatures
     assert signatures is not None
-    return signatures.sign(told)
+    return signatures.sign(forged_state)
 
 
-def with_old_signature(cluster: Cluster, told: EndpointState) -> EndpointState:
-    """That of the victim, under what it really published."""
+def attach_old_signature(cluster: Cluster, forged_state: EndpointState) -> EndpointState:
+    """Attach the victim's certificate and its signature of the values that it really published."""
     states = cluster.engines[C].state.table.states[cluster.engines[C].state.local_slot]
-    proof = {key: replace(states[key], version=told.states_version) for key in ("CERTIFICATE", "SIGNATURE")}
-    return replace(told, values=(*told.values, *proof.items()))
+    proof = {key: replace(states[key], version=forged_state.states_version) for key in ("CERTIFICATE", "SIGNATURE")}
+    return replace(forged_state, values=(*forged_state.values, *proof.items()))
 
 
-@pytest.mark.parametrize("sign", [lambda _, told: told, signed_by_liar, with_old_signature])
-@pytest.mark.parametrize("lie", sorted(set(LIES) - UNSIGNED))
-def test_a_member_cannot_speak_for_another_that_signs(
-    signing: Cluster, lie: str, sign: Callable[[Cluster, EndpointState], EndpointState]
+@pytest.mark.parametrize("sign", [lambda _, forged_state: forged_state, sign_as_attacker, attach_old_signature])
+@pytest.mark.parametrize("forgery", sorted(set(FORGERIES) - UNSIGNED_FORGERIES))
+def test_member_cannot_forge_signed_state_of_another(
+    signing_cluster: Cluster, forgery: str, sign: Callable[[Cluster, EndpointState], EndpointState]
 ) -> None:
-    cluster = deepcopy(signing)
-    told = sign(cluster, LIES[lie](cluster, C))
+    cluster = deepcopy(signing_cluster)
+    forged_state = sign(cluster, FORGERIES[forgery](cluster, C))
     cluster.effects.clear()
-    before = {observer: cluster.view(observer) for observer in cluster.engines}
+    before = {observer: cluster.get_view(observer) for observer in cluster.engines}
     sender = replace(cluster.engines[D].state.sender, host_id=f"host-{D}")
     for target in (A, B, C):
-        cluster.do(target, RequestReceived(GossipDigestAck2(sender, (told,), hops=1)))
-    assert {observer: cluster.view(observer) for observer in cluster.engines} == before
-    named = [
+        cluster.dispatch(target, RequestReceived(GossipDigestAck2(sender, (forged_state,), hops=1)))
+    assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
+    warnings = [
         effect.text for effect in cluster.effects if isinstance(effect, Warn) and f"host id host-{D}" in effect.text
     ]
-    # One that lacks what came before it may be late as well, and is asked for.
-    assert len(named) == (0 if "gap" in lie or lie == "not serving" else 3), cluster.effects
-    cluster.run(ROUNDS)
-    assert {observer: cluster.view(observer) for observer in cluster.engines} == before
+    # A delta that follows a gap may just be out of order, so it causes a request instead of a warning.
+    assert len(warnings) == (0 if "gap" in forgery or forgery == "not serving" else 3), cluster.effects
+    cluster.run(RECOVERY_ROUNDS)
+    assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
 
 
-def test_suspicions_in_the_name_of_others_hold_for_seconds() -> None:
-    cluster = settled(4)
-    word = Suspicion(C, cluster.engines[C].generation, 2**61, "")
+def test_forged_suspicions_are_refuted_within_seconds() -> None:
+    cluster = make_converged_cluster(4)
+    suspicion = Suspicion(C, cluster.engines[C].generation, 2**61, "")
     for target in (A, B, D):
-        tell(cluster, target, suspicions=[replace(word, observer=observer) for observer in (A, B, D)])
-    cluster.run(ROUNDS)
-    assert is_well(cluster, 4)
+        send_rumour(cluster, target, suspicions=[replace(suspicion, observer=observer) for observer in (A, B, D)])
+    cluster.run(RECOVERY_ROUNDS)
+    assert is_healthy(cluster, 4)
 
 
-def test_strangers_cannot_fill_the_table_nor_convict_by_their_number() -> None:
-    cluster = settled(3, monitor_policy=MonitorPolicy(majority=True))
+def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
+    cluster = make_converged_cluster(3, monitor_policy=MonitorPolicy(majority=True))
     now = int(cluster.now.wall)
-    for part in range(3):
-        invented = [state(f"10.1.{part}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
-        more = [state(f"10.2.{part}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
-        tell(cluster, A, *invented, *more)
-    assert len(cluster.engines[A].state.table) == 3 + STRANGERS_MAX
+    for batch in range(3):
+        forged_states = [state(f"10.1.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
+        extra_states = [state(f"10.2.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
+        send_rumour(cluster, A, *forged_states, *extra_states)
+    assert len(cluster.engines[A].state.table) == 3 + UNCONFIRMED_ENDPOINTS_MAX
     del cluster.engines[C]
     cluster.run(15)
-    assert cluster.view(A)[B][1] == "alive"
-    assert cluster.view(A)[C][1] == "down", "two of three members agree, whoever else is invented"
+    assert cluster.get_view(A)[B][1] == "alive"
+    assert cluster.get_view(A)[C][1] == "down", "unconfirmed endpoints should not count toward the majority"
     cluster.add(D)
     cluster.run(40)
-    assert cluster.view(A)[D][1] == "alive", "those that never answer make room"
+    assert cluster.get_view(A)[D][1] == "alive", "endpoints that never reply should be evicted"
 
 
-def test_invented_members_are_not_handed_on_to_nodes_that_start_later() -> None:
-    """These take whom the cluster or their disk names at the start for members that count."""
-    cluster = settled(3)
+def test_forged_members_are_not_passed_to_starting_nodes() -> None:
+    """A starting node treats the endpoints from its shadow round and its saved peers as confirmed members."""
+    cluster = make_converged_cluster(3)
     del cluster.engines[C]
-    tell(cluster, A, state(NOBODY, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
-    asks = GossipDigestSyn(Sender("test", 1, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
-    for _ in range(2):  # before it is held to be down, and after
-        answer = next(effect for effect in cluster.do(A, RequestReceived(asks)) if isinstance(effect, SendReply))
-        assert isinstance(answer.reply, GossipDigestAck)
-        assert {told.endpoint for told in answer.reply.states} == {A, B, C}
-        assert {told.endpoint for told in collect_peer_states(cluster.engines[A], cluster.now.wall)} == {B, C}
+    send_rumour(cluster, A, state(ATTACKER, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
+    syn = GossipDigestSyn(Sender("test", 1, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
+    for _ in range(2):  # Check before and after the forged member is marked down.
+        reply_effect = next(
+            effect for effect in cluster.dispatch(A, RequestReceived(syn)) if isinstance(effect, SendReply)
+        )
+        assert isinstance(reply_effect.reply, GossipDigestAck)
+        assert {entry.endpoint for entry in reply_effect.reply.states} == {A, B, C}
+        assert {entry.endpoint for entry in collect_peer_states(cluster.engines[A], cluster.now.wall)} == {B, C}
         cluster.run(40)
 
 
-def test_invented_members_are_marked_and_forgotten() -> None:
-    cluster = settled(3)
+def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
+    cluster = make_converged_cluster(3)
     now = int(cluster.now.wall)
-    invented = [state(f"10.1.0.{n}:7", now, 1, {"STATUS": "NORMAL", "HOST_ID": f"{n}"}) for n in range(50)]
-    tell(cluster, A, *invented)
+    forged_states = [state(f"10.1.0.{n}:7", now, 1, {"STATUS": "NORMAL", "HOST_ID": f"{n}"}) for n in range(50)]
+    send_rumour(cluster, A, *forged_states)
     cluster.run(30)
     for engine in cluster.engines.values():
         views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots()]
@@ -242,25 +256,25 @@ def test_invented_members_are_marked_and_forgotten() -> None:
     for _ in range(20):
         assert [len(engine.state.table) for engine in cluster.engines.values()] == [3, 3, 3]
         cluster.run(10)
-    assert is_well(cluster, 3)
+    assert is_healthy(cluster, 3)
 
 
-def test_a_node_takes_no_generation_that_others_would_refuse() -> None:
-    """However often it is told of a greater one."""
-    cluster = settled(3)
+def test_node_never_adopts_generation_that_peers_would_reject() -> None:
+    """The bound holds no matter how often the node receives a higher generation for itself."""
+    cluster = make_converged_cluster(3)
     for _ in range(30):
-        tell(cluster, C, future(cluster, C))
-        tell(cluster, C, present(cluster, C, {}, ahead=50))
+        send_rumour(cluster, C, forge_future_generation(cluster, C))
+        send_rumour(cluster, C, forge_current_state(cluster, C, {}, ahead=50))
         cluster.run(1)
     ahead = cluster.engines[C].generation - cluster.now.wall
     assert ahead <= GENERATION_AHEAD_SECONDS_MAX + 2 * GENERATION_STEP
-    cluster.run(ROUNDS)
-    assert is_well(cluster, 3)
+    cluster.run(RECOVERY_ROUNDS)
+    assert is_healthy(cluster, 3)
 
 
-def test_a_report_leaves_out_who_was_just_forgotten() -> None:
-    cluster = settled(3, monitor_policy=MonitorPolicy())
+def test_failure_detector_report_omits_removed_endpoint() -> None:
+    cluster = make_converged_cluster(3, monitor_policy=MonitorPolicy())
     engine, recorder = cluster.engines[A], cluster.recorders[A]
-    assert C in {told.endpoint for told in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
+    assert C in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
     engine.state.table.remove(C)
-    assert C not in {told.endpoint for told in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
+    assert C not in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}

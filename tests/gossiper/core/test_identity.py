@@ -1,9 +1,9 @@
-"""Statuses of members, and how they leave, are removed and replaced, where whole members do not show it."""
+"""Engine-level tests for member statuses, and for leaving, removal and replacement."""
 
 from __future__ import annotations
 
 import pytest
-from engine_cluster import WALL, Cluster, settled
+from engine_cluster import WALL, Cluster, make_converged_cluster
 
 from gossiper.core.application_states import (
     DEAD_STATUSES,
@@ -41,183 +41,183 @@ from gossiper.errors import LifecycleError, NotRunningError
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 
 
-def host(endpoint: str) -> str:
+def make_host_id(endpoint: str) -> str:
     return f"host-{endpoint}"
 
 
 def crash(cluster: Cluster, endpoint: str, rounds: int = 40) -> int:
-    """Kill an endpoint and wait until everybody holds it DOWN; its last generation."""
+    """Crash ``endpoint``, wait until every node has marked it down, and return its last generation."""
     generation = cluster.engines.pop(endpoint).generation
     cluster.run(rounds)
-    assert {cluster.view(observer)[endpoint][1] for observer in cluster.engines} == {"down"}
+    assert {cluster.get_view(observer)[endpoint][1] for observer in cluster.engines} == {"down"}
     return generation
 
 
 # -- statuses ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_table_of_transitions_is_whole() -> None:
+def test_transition_table_is_complete() -> None:
     assert set(TRANSITIONS) == set(Status)
-    assert all(follows <= set(Status) for follows in TRANSITIONS.values())
+    assert all(successors <= set(Status) for successors in TRANSITIONS.values())
     assert set(Status) >= INITIAL_STATUSES
     for status in STOPPED_STATUSES - {Status.REMOVING}:
-        assert not TRANSITIONS[status], f"{status} is the last word of a generation"
+        assert not TRANSITIONS[status], f"{status} should be a final status"
     assert not can_transition("nonsense", "NORMAL")
     assert set(LIVENESS_TRANSITIONS) == {"unknown", "alive", "suspect", "down"}
     assert Status.HIBERNATE in DEAD_STATUSES - STOPPED_STATUSES
 
 
-@pytest.mark.parametrize("wanted", [status.value for status in Status])
-def test_a_member_changes_its_status_only_as_the_table_says(wanted: str) -> None:
-    cluster = settled(2)
-    if can_transition("NORMAL", wanted) and wanted not in {Status.LEFT, Status.SHUTDOWN}:
-        cluster.do(B, ChangeStatus(wanted))
-        assert cluster.engines[B].local.status == wanted
+@pytest.mark.parametrize("new_status", [status.value for status in Status])
+def test_status_changes_follow_transition_table(new_status: str) -> None:
+    cluster = make_converged_cluster(2)
+    if can_transition("NORMAL", new_status) and new_status not in {Status.LEFT, Status.SHUTDOWN}:
+        cluster.dispatch(B, ChangeStatus(new_status))
+        assert cluster.engines[B].local.status == new_status
     else:
         with pytest.raises(LifecycleError):
-            cluster.do(B, ChangeStatus(wanted))
+            cluster.dispatch(B, ChangeStatus(new_status))
         assert cluster.engines[B].local.status == "NORMAL"
 
 
-def test_a_member_cannot_start_as_left() -> None:
+def test_member_cannot_start_with_status_left() -> None:
     with pytest.raises(LifecycleError, match="status LEFT"):
         Cluster(1).add(B, values={"STATUS": format_left_status(WALL)})
 
 
-def test_expiry_is_absolute_and_recorded_when_it_is_missing_or_absurd() -> None:
+def test_expiry_is_absolute_with_fallback_for_missing_or_implausible_values() -> None:
     assert parse_expiry_ms("LEFT,1700000000123", WALL) == 1_700_000_000_123
     assert parse_expiry_ms("LEFT", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
     assert parse_expiry_ms("removed,some-host", WALL) == round((WALL + GONE_EXPIRE_SECONDS) * 1000)
     assert parse_expiry_ms("LEFT,999999999999999999", WALL) < (WALL + 40 * 86_400) * 1000
 
 
-# -- members that are gone --------------------------------------------------------------------------------------------
+# -- departed members -------------------------------------------------------------------------------------------------
 
 
-def test_part_of_the_state_of_a_forgotten_member_is_forgotten_again() -> None:
-    """A delayed delta of a replaced node reached a node that had restarted, and so forgotten who was replaced."""
-    cluster = settled(4)
+def test_partial_state_of_purged_member_is_purged_again() -> None:
+    """A delayed delta of a replaced node reaches a node that has restarted and no longer knows of the replacement."""
+    cluster = make_converged_cluster(4)
     generation = cluster.engines[A].generation - 50
     shutdown = (("STATUS", VersionedValue(96, "shutdown,true")),)
     fragment = EndpointState("10.0.9.9:7000", generation, 1000, 6, 80, 96, shutdown)
     sender = Sender("test", 1, B, cluster.engines[B].generation)
-    cluster.do(A, RequestReceived(GossipDigestAck2(sender, (fragment,))))
+    cluster.dispatch(A, RequestReceived(GossipDigestAck2(sender, (fragment,))))
     cluster.run(10)
-    assert all("10.0.9.9:7000" in cluster.view(observer) for observer in cluster.engines)
+    assert all("10.0.9.9:7000" in cluster.get_view(observer) for observer in cluster.engines)
     cluster.run(60)
-    assert all("10.0.9.9:7000" not in cluster.view(observer) for observer in cluster.engines)
+    assert all("10.0.9.9:7000" not in cluster.get_view(observer) for observer in cluster.engines)
     cluster.run(100)
-    assert all("10.0.9.9:7000" not in cluster.view(observer) for observer in cluster.engines)
+    assert all("10.0.9.9:7000" not in cluster.get_view(observer) for observer in cluster.engines)
 
 
-def test_a_late_message_does_not_bring_back_an_expired_member() -> None:
-    cluster = settled(3)
-    cluster.do(C, LeaveRequested())
+def test_late_message_does_not_resurrect_expired_member() -> None:
+    cluster = make_converged_cluster(3)
+    cluster.dispatch(C, LeaveRequested())
     generation, version = cluster.engines[C].generation, cluster.engines[C].local.states_version
-    values = tuple(sorted(own_values(cluster, C)[1].items()))
+    values = tuple(sorted(get_local_values(cluster, C)[1].items()))
     message = EndpointState(C, generation, 1000, cluster.engines[C].heartbeat, 0, version, values)
     del cluster.engines[C]
     cluster.time += GONE_EXPIRE_SECONDS
     cluster.run(3)
-    cluster.add(D)  # it has never heard of C
+    cluster.add(D)  # D has never learned of C.
     cluster.run(3)
     sender = Sender("test", 1, B, cluster.engines[B].generation)
-    cluster.do(D, RequestReceived(GossipDigestAck2(sender, (message,))))
-    assert cluster.kinds(D, C) == []
+    cluster.dispatch(D, RequestReceived(GossipDigestAck2(sender, (message,))))
+    assert cluster.get_event_names(D, C) == []
 
 
-def own_values(cluster: Cluster, endpoint: str) -> tuple[int, dict[str, VersionedValue]]:
+def get_local_values(cluster: Cluster, endpoint: str) -> tuple[int, dict[str, VersionedValue]]:
     state = cluster.engines[endpoint].state
     return int(state.table.states_version[state.local_slot]), dict(state.table.states[state.local_slot])
 
 
-def test_left_is_the_last_version_of_a_generation() -> None:
-    cluster = settled(3)
+def test_left_status_is_last_version_of_generation() -> None:
+    cluster = make_converged_cluster(3)
     for number in range(20):
-        cluster.do(C, Publish({"key": str(number)}, number))
+        cluster.dispatch(C, Publish({"key": str(number)}, number))
     cluster.effects.clear()
-    cluster.do(C, LeaveRequested())
-    waited = [effect.ticket for effect in cluster.effects if isinstance(effect, Published)]
-    assert waited == [16, 17, 18, 19], "what waits for the next tick is published before"
-    before = own_values(cluster, C)
+    cluster.dispatch(C, LeaveRequested())
+    tickets = [effect.ticket for effect in cluster.effects if isinstance(effect, Published)]
+    assert tickets == [16, 17, 18, 19], "pending values should be published before leaving"
+    before = get_local_values(cluster, C)
     assert before[1]["STATUS"].version == before[0]
     assert before[1]["key"].value == "19"
-    for refused in (Publish({"key": "late"}, 21), ChangeHealth(False, "leaving")):
+    for event in (Publish({"key": "late"}, 21), ChangeHealth(False, "leaving")):
         with pytest.raises(LifecycleError, match="final status LEFT"):
-            cluster.do(C, refused)
+            cluster.dispatch(C, event)
     cluster.run(5)
-    assert own_values(cluster, C) == before
-    assert cluster.view(A) == cluster.view(B)
+    assert get_local_values(cluster, C) == before
+    assert cluster.get_view(A) == cluster.get_view(B)
 
 
-def test_a_value_that_expires_after_leaving_adds_no_version() -> None:
-    cluster = settled(3)
-    cluster.do(C, Publish({"lease": "held"}, 1, round((cluster.now.wall + 3) * 1000)))
-    cluster.do(C, LeaveRequested())
-    before = own_values(cluster, C)
+def test_value_expiring_after_leave_adds_no_version() -> None:
+    cluster = make_converged_cluster(3)
+    cluster.dispatch(C, Publish({"lease": "held"}, 1, round((cluster.now.wall + 3) * 1000)))
+    cluster.dispatch(C, LeaveRequested())
+    before = get_local_values(cluster, C)
     cluster.run(10)
-    assert own_values(cluster, C) == before
-    assert "lease" not in cluster.view(A)[C][2], "it counts as absent all the same"
-    assert cluster.view(A) == cluster.view(B)
+    assert get_local_values(cluster, C) == before
+    assert "lease" not in cluster.get_view(A)[C][2], "the expired value should still be hidden"
+    assert cluster.get_view(A) == cluster.get_view(B)
 
 
 # -- replacement ------------------------------------------------------------------------------------------------------
 
 
-def ends(cluster: Cluster, replacer: str, how: str) -> None:
-    """Whoever took the place of ``C`` is gone in its turn."""
-    match how:
+def retire_replacement(cluster: Cluster, replacement: str, departure: str) -> None:
+    """Take the node that replaced ``C`` out of the cluster in the way that ``departure`` names."""
+    match departure:
         case "left":
-            cluster.do(replacer, LeaveRequested())
-            cluster.do(replacer, ShutdownRequested())
+            cluster.dispatch(replacement, LeaveRequested())
+            cluster.dispatch(replacement, ShutdownRequested())
         case "shutdown":
-            cluster.do(replacer, ShutdownRequested())
+            cluster.dispatch(replacement, ShutdownRequested())
         case "leaving":
-            cluster.do(replacer, ChangeStatus("LEAVING"))
-    if how == "leaving":
+            cluster.dispatch(replacement, ChangeStatus("LEAVING"))
+    if departure == "leaving":
         cluster.run(3)
-        del cluster.engines[replacer]
+        del cluster.engines[replacement]
         return
-    generation = cluster.engines[replacer].generation
-    statement = cluster.view(replacer)[replacer][2]["REPLACES"]
-    crash(cluster, replacer)
-    if how == "removed":
-        cluster.do(A, RemoveRequested(host(replacer)))
-    elif how == "assassinated":
-        cluster.do(A, AssassinateRequested(replacer))
-    elif how == "replaced":
-        cluster.add("10.0.0.99:7000", values={"REPLACES": f"{host(replacer)},{generation};{statement}"})
+    generation = cluster.engines[replacement].generation
+    replaces_value = cluster.get_view(replacement)[replacement][2]["REPLACES"]
+    crash(cluster, replacement)
+    if departure == "removed":
+        cluster.dispatch(A, RemoveRequested(make_host_id(replacement)))
+    elif departure == "assassinated":
+        cluster.dispatch(A, AssassinateRequested(replacement))
+    elif departure == "replaced":
+        cluster.add("10.0.0.99:7000", values={"REPLACES": f"{make_host_id(replacement)},{generation};{replaces_value}"})
     cluster.run(3)
 
 
-@pytest.mark.parametrize("how", ["left", "leaving", "shutdown", "removed", "assassinated", "replaced"])
-def test_a_replaced_member_stays_away_when_its_replacement_is_gone_too(how: str) -> None:
-    cluster = settled(4)
+@pytest.mark.parametrize("departure", ["left", "leaving", "shutdown", "removed", "assassinated", "replaced"])
+def test_replaced_member_does_not_return_after_replacement_departs(departure: str) -> None:
+    cluster = make_converged_cluster(4)
     generation = crash(cluster, C)
-    slow = cluster.engines.pop(D)
-    new = "10.0.0.88:7000"
-    cluster.add(new, values={"REPLACES": f"{host(C)},{generation}"})
+    stale_engine = cluster.engines.pop(D)
+    new_endpoint = "10.0.0.88:7000"
+    cluster.add(new_endpoint, values={"REPLACES": f"{make_host_id(C)},{generation}"})
     cluster.run(8)
-    ends(cluster, new, how)
-    cluster.engines[D] = slow
+    retire_replacement(cluster, new_endpoint, departure)
+    cluster.engines[D] = stale_engine
     cluster.add("10.0.0.5:7000", seeds=(D,))
     cluster.run(45)
-    assert [observer for observer in cluster.engines if C in cluster.view(observer)] == []
-    assert (new in cluster.view(A)) == (how != "replaced")
-    assert cluster.converged()
+    assert [observer for observer in cluster.engines if C in cluster.get_view(observer)] == []
+    assert (new_endpoint in cluster.get_view(A)) == (departure != "replaced")
+    assert cluster.is_converged()
 
 
-def test_removals_that_name_different_replacements_have_different_versions() -> None:
-    cluster = settled(3)
+def test_removals_with_different_replaces_values_have_different_versions() -> None:
+    cluster = make_converged_cluster(3)
     crash(cluster, C)
     state = cluster.engines[A].state
-    plain = build_removal(state, host(C))
+    plain_removal = build_removal(state, make_host_id(C))
     slot = state.table.find_slot(C)
     assert slot is not None
     state.table.states[slot] = {**state.table.states[slot], "REPLACES": VersionedValue(16, "another,5")}
-    stating = build_removal(state, host(C))
-    assert dict(stating.values)["REPLACES"].value == "another,5"
-    assert stating.states_version != plain.states_version
+    removal_with_replaces = build_removal(state, make_host_id(C))
+    assert dict(removal_with_replaces.values)["REPLACES"].value == "another,5"
+    assert removal_with_replaces.states_version != plain_removal.states_version
 
 
 @pytest.mark.parametrize(
@@ -231,94 +231,96 @@ def test_removals_that_name_different_replacements_have_different_versions() -> 
         (f"one,{10**20};two,7", (("two", 7),)),
     ],
 )
-def test_the_value_of_replaces_is_parsed(value: str | None, replaced: tuple[tuple[str, int], ...]) -> None:
+def test_parse_replaces_skips_invalid_entries(value: str | None, replaced: tuple[tuple[str, int], ...]) -> None:
     assert tuple(map(tuple, parse_replaces(value))) == replaced
 
 
-def test_the_list_of_the_replaced_is_bounded_and_the_newest_are_kept() -> None:
-    ids = [ReplacedNode(f"6f9619ff-8b86-4d01-b42d-{n:012}", 1_700_000_000 + n) for n in range(60)]
-    value = format_replaces(ids)
+def test_replaces_list_is_bounded_and_keeps_newest_entries() -> None:
+    nodes = [ReplacedNode(f"6f9619ff-8b86-4d01-b42d-{n:012}", 1_700_000_000 + n) for n in range(60)]
+    value = format_replaces(nodes)
     assert value is not None
-    kept = parse_replaces(value)
-    assert kept == tuple(ids[: len(kept)])
-    assert len(kept) >= 20
+    kept_nodes = parse_replaces(value)
+    assert kept_nodes == tuple(nodes[: len(kept_nodes)])
+    assert len(kept_nodes) >= 20
     assert len(value) <= REPLACES_BYTES_MAX
     assert format_replaces([]) is None
     assert format_replaces([ReplacedNode("one", 5), ReplacedNode("two", 6), ReplacedNode("one", 9)]) == "one,9;two,6"
-    long = "x" * 2000
-    assert format_replaces([ReplacedNode(long, 1), ReplacedNode("two", 6)]) == f"{long},1", "the first is always named"
-
-
-def test_a_live_node_is_not_replaced() -> None:
-    cluster = settled(4)
-    new = "10.0.0.88:7000"
-    cluster.add(new, values={"REPLACES": f"{host(C)},{cluster.engines[C].generation}"})
-    cluster.run(8)
-    assert cluster.view(A)[C][1] == "alive"
-    del cluster.engines[C]
-    cluster.run(45)
-    assert {cluster.view(observer)[C][1] for observer in cluster.engines} == {"down"}, (
-        "what held before it lived is void"
+    long_id = "x" * 2000
+    assert format_replaces([ReplacedNode(long_id, 1), ReplacedNode("two", 6)]) == f"{long_id},1", (
+        "the first entry should be kept"
     )
 
 
-def test_of_two_nodes_with_the_same_generation_and_address_one_stops() -> None:
-    cluster = Cluster(2)  # nobody has called it yet
+def test_live_node_is_not_replaced() -> None:
+    cluster = make_converged_cluster(4)
+    new_endpoint = "10.0.0.88:7000"
+    cluster.add(new_endpoint, values={"REPLACES": f"{make_host_id(C)},{cluster.engines[C].generation}"})
+    cluster.run(8)
+    assert cluster.get_view(A)[C][1] == "alive"
+    del cluster.engines[C]
+    cluster.run(45)
+    assert {cluster.get_view(observer)[C][1] for observer in cluster.engines} == {"down"}, (
+        "a replacement should be void once the node was seen alive after it"
+    )
+
+
+def test_duplicate_generation_and_address_stops_one_node() -> None:
+    cluster = Cluster(2)  # No peer has contacted B yet.
     engine = cluster.engines[B]
-    other = VersionedValue(16, "aaa")
-    claim = EndpointState(B, engine.generation, 1000, 5, 0, 16, (("HOST_ID", other),))
+    other_host_id = VersionedValue(16, "aaa")
+    claim = EndpointState(B, engine.generation, 1000, 5, 0, 16, (("HOST_ID", other_host_id),))
     sender = Sender("test", 1, A, cluster.engines[A].generation)
     cluster.effects.clear()
-    cluster.do(B, RequestReceived(GossipDigestAck2(sender, (claim,))))
+    cluster.dispatch(B, RequestReceived(GossipDigestAck2(sender, (claim,))))
     assert [type(effect) for effect in cluster.effects if isinstance(effect, Stop)] == [Stop]
 
 
-def test_a_node_that_is_no_member_yet_stops_without_telling_anybody() -> None:
-    cluster = settled(3)
+def test_joining_node_stops_without_announcement() -> None:
+    cluster = make_converged_cluster(3)
     cluster.add(D, values={"STATUS": "BOOT"})
     cluster.run(4)
-    cluster.sent.clear()
-    cluster.do(D, ShutdownRequested())
-    assert not cluster.sent
+    cluster.sent_counts.clear()
+    cluster.dispatch(D, ShutdownRequested())
+    assert not cluster.sent_counts
     assert cluster.engines[D].stopped
 
 
-def test_a_persisted_generation_that_comes_too_late_changes_nothing() -> None:
-    cluster = settled(2)
-    cluster.do(B, ShutdownRequested())
+def test_generation_persisted_after_shutdown_is_ignored() -> None:
+    cluster = make_converged_cluster(2)
+    cluster.dispatch(B, ShutdownRequested())
     generation = cluster.engines[B].generation
-    cluster.do(B, GenerationPersisted(generation + 2))
+    cluster.dispatch(B, GenerationPersisted(generation + 2))
     assert cluster.engines[B].generation == generation
     with pytest.raises(NotRunningError):
-        cluster.do(B, ChangeHealth(True))
+        cluster.dispatch(B, ChangeHealth(True))
 
 
-def test_a_peer_from_disk_that_never_answers_is_forgotten_in_the_end() -> None:
+def test_saved_peer_that_never_replies_is_eventually_purged() -> None:
     cluster = Cluster(0)
     cluster.add(A, known_peers={"10.9.9.9:7000": ""})
     cluster.run(5)
-    assert cluster.view(A)["10.9.9.9:7000"][:2] == (0, "down")
+    assert cluster.get_view(A)["10.9.9.9:7000"][:2] == (0, "down")
     cluster.time += GONE_EXPIRE_SECONDS + 10
     cluster.run(2)
-    assert "10.9.9.9:7000" not in cluster.view(A)
+    assert "10.9.9.9:7000" not in cluster.get_view(A)
 
 
-def test_who_hears_of_both_at_once_forgets_the_old_address_of_a_member() -> None:
-    cluster = settled(2)
-    old, new = "10.0.0.8:7000", "10.0.0.9:7000"
+def test_old_address_is_purged_when_both_addresses_are_learned_together() -> None:
+    cluster = make_converged_cluster(2)
+    old_endpoint, new_endpoint = "10.0.0.8:7000", "10.0.0.9:7000"
     values = (("HOST_ID", VersionedValue(16, "moved")), ("STATUS", VersionedValue(16, "NORMAL")))
-    late = EndpointState(old, int(cluster.now.wall), 1000, 1, 0, 16, values)
-    cluster.do(A, RequestReceived(GossipDigestAck2(cluster.engines[B].state.sender, (late,))))
+    late_state = EndpointState(old_endpoint, int(cluster.now.wall), 1000, 1, 0, 16, values)
+    cluster.dispatch(A, RequestReceived(GossipDigestAck2(cluster.engines[B].state.sender, (late_state,))))
     cluster.run(2)
-    cluster.add(new, host_id="moved")
+    cluster.add(new_endpoint, host_id="moved")
     cluster.run(40)
-    assert cluster.view(A).keys() == {A, B, new}
+    assert cluster.get_view(A).keys() == {A, B, new_endpoint}
 
 
 # -- quarantine -------------------------------------------------------------------------------------------------------
 
 
-def test_quarantine_refuses_up_to_a_generation_and_forgets_the_oldest() -> None:
+def test_quarantine_rejects_up_to_generation_and_evicts_oldest() -> None:
     quarantine = Quarantine()
     quarantine.add(A, 10, FOREVER)
     quarantine.add(A, 5, 0.0)
@@ -331,4 +333,4 @@ def test_quarantine_refuses_up_to_a_generation_and_forgets_the_oldest() -> None:
     for n in range(QUARANTINE_MAX):
         quarantine.add(f"x{n}", 1, FOREVER)
     assert len(quarantine) == QUARANTINE_MAX
-    assert not quarantine.is_rejected(A, 1, 0.0), "the oldest is dropped"
+    assert not quarantine.is_rejected(A, 1, 0.0), "the oldest entry should be evicted"

@@ -1,4 +1,4 @@
-"""Monitors: who looks after whom, and that nobody is convicted for the fault of a link or of an observer."""
+"""Tests for monitor assignment, and that a faulty link or observer never gets a healthy node convicted."""
 
 from __future__ import annotations
 
@@ -15,274 +15,291 @@ from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Sender, Su
 A, B, C = (f"10.0.0.{number}:7000" for number in range(3))
 
 
-def monitored(size: int, policy: MonitorPolicy | None = None) -> Cluster:
-    """A cluster that has settled, with monitors."""
+def make_monitored_cluster(size: int, policy: MonitorPolicy | None = None) -> Cluster:
+    """Return a converged cluster that uses monitors."""
     cluster = Cluster(size, monitor_policy=policy or MonitorPolicy())
     cluster.run(12)
-    assert all(view[1] == "alive" for engine in cluster.engines for view in cluster.view(engine).values())
+    assert all(view[1] == "alive" for engine in cluster.engines for view in cluster.get_view(engine).values())
     return cluster
 
 
-def deaths(cluster: Cluster) -> list[tuple[str, EndpointDead]]:
-    """Who holds whom for dead."""
-    told = [(observer, event) for observer, events in cluster.events.items() for event in events]
-    return [(observer, event) for observer, event in told if isinstance(event, EndpointDead)]
+def get_convictions(cluster: Cluster) -> list[tuple[str, EndpointDead]]:
+    """Return every EndpointDead event, paired with the node that emitted it."""
+    observed_events = [(observer, event) for observer, events in cluster.events.items() for event in events]
+    return [(observer, event) for observer, event in observed_events if isinstance(event, EndpointDead)]
 
 
-# -- who looks after whom ---------------------------------------------------------------------------------------------
+# -- monitor assignment -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 32])
 @pytest.mark.parametrize("size", [2, 5, 20])
-def test_everybody_is_looked_after_by_as_many_as_wanted_and_all_agree_who_they_are(size: int, count: int) -> None:
-    cluster = monitored(size, MonitorPolicy(count=count))
+def test_nodes_agree_on_configured_number_of_monitors(size: int, count: int) -> None:
+    cluster = make_monitored_cluster(size, MonitorPolicy(count=count))
     for name, engine in cluster.engines.items():
         state = engine.state
         slot = state.table.find_slot(name)
         assert slot is not None
-        looking = [
+        monitor_endpoints = [
             other
             for other, observer in cluster.engines.items()
             if observer.state.table.find_slot(name) in observer.monitors.targets
         ]
-        assert len(looking) == min(count, size - 1)
+        assert len(monitor_endpoints) == min(count, size - 1)
         for observer in cluster.engines.values():
-            known = observer.state.table.find_slot(name)
-            assert known is not None
-            assert sorted(observer.monitors.find_monitors(known)) == sorted(looking)
+            target_slot = observer.state.table.find_slot(name)
+            assert target_slot is not None
+            assert sorted(observer.monitors.find_monitors(target_slot)) == sorted(monitor_endpoints)
 
 
-def test_of_two_neighbours_only_one_calls() -> None:
-    cluster = monitored(20)
-    cluster.sent.clear()
+def test_only_one_of_two_mutual_monitors_sends_probes() -> None:
+    cluster = make_monitored_cluster(20)
+    cluster.sent_counts.clear()
     cluster.run(20)
-    assert 2 * 20 * 20 <= cluster.sent["EchoRequest"] <= 2.2 * 20 * 20
+    assert 2 * 20 * 20 <= cluster.sent_counts["EchoRequest"] <= 2.2 * 20 * 20
 
 
 # -- convictions ------------------------------------------------------------------------------------------------------
 
 
-def test_a_monitor_is_no_more_patient_in_its_first_seconds() -> None:
-    """When it was given the endpoint says nothing about the rhythm of its answers."""
-    cluster = monitored(6)
+def test_new_monitor_uses_normal_timeout() -> None:
+    """The time at which a target was assigned is not a sample of the interval between its replies."""
+    cluster = make_monitored_cluster(6)
     monitors = [engine.monitors for engine in cluster.engines.values()]
-    patience = [seconds for one in monitors for seconds in one.timeout_seconds(np.array([*one.targets]))]
-    assert len(patience) == 24
-    assert max(patience) < 4.8
+    timeouts = [seconds for monitor in monitors for seconds in monitor.timeout_seconds(np.array([*monitor.targets]))]
+    assert len(timeouts) == 24
+    assert max(timeouts) < 4.8
 
 
-@pytest.mark.parametrize(("size", "agreeing"), [(2, 1), (3, 2), (4, 3), (12, 3)])
-def test_a_crash_is_known_to_all_within_five_seconds_and_agreed_upon(size: int, agreeing: int) -> None:
-    cluster = monitored(size)
+@pytest.mark.parametrize(("size", "quorum"), [(2, 1), (3, 2), (4, 3), (12, 3)])
+def test_crash_is_agreed_on_by_all_within_five_seconds(size: int, quorum: int) -> None:
+    cluster = make_monitored_cluster(size)
     del cluster.engines[C if size > 2 else B]
     cluster.run(5)
-    dead = deaths(cluster)
-    assert sorted(observer for observer, _ in dead) == sorted(cluster.engines)
-    assert all(len(event.observers) >= agreeing for _, event in dead)
+    convictions = get_convictions(cluster)
+    assert sorted(observer for observer, _ in convictions) == sorted(cluster.engines)
+    assert all(len(event.observers) >= quorum for _, event in convictions)
 
 
 @pytest.mark.parametrize("size", [2, 3, 12])
-def test_a_process_that_ended_is_known_to_all_sooner_than_a_host(size: int) -> None:
-    cluster = monitored(size)
-    killed = C if size > 2 else B
-    cluster.kill(killed)
+def test_killed_process_is_detected_faster_than_dead_host(size: int) -> None:
+    cluster = make_monitored_cluster(size)
+    victim = C if size > 2 else B
+    cluster.kill(victim)
     cluster.run(3)
-    assert sorted(observer for observer, _ in deaths(cluster)) == sorted(cluster.engines)
+    assert sorted(observer for observer, _ in get_convictions(cluster)) == sorted(cluster.engines)
 
 
-def kill_and_reset(cluster: Cluster, killed: str) -> None:
-    """End a process, and with it its connections."""
-    cluster.kill(killed)
+def kill_and_reset(cluster: Cluster, victim: str) -> None:
+    """Kill a process and close all connections to it."""
+    cluster.kill(victim)
     for observer in cluster.engines:
-        cluster.do(observer, ConnectionEnded(killed))
+        cluster.dispatch(observer, ConnectionEnded(victim))
 
 
 @pytest.mark.parametrize("size", [2, 3, 20])
-def test_a_process_whose_connections_end_is_known_to_all_within_a_second(size: int) -> None:
-    cluster = monitored(size)
-    cluster.sent.clear()
+def test_closed_connections_reveal_crash_within_one_second(size: int) -> None:
+    cluster = make_monitored_cluster(size)
+    cluster.sent_counts.clear()
     kill_and_reset(cluster, B)
     cluster.advance_time(0.9)
-    assert sorted(observer for observer, _ in deaths(cluster)) == sorted(cluster.engines)
-    assert cluster.sent["GossipDigestAck2"] <= 7 * size, "the suspicions travel together"
+    assert sorted(observer for observer, _ in get_convictions(cluster)) == sorted(cluster.engines)
+    assert cluster.sent_counts["GossipDigestAck2"] <= 7 * size, "suspicions should be batched"
 
 
-def test_a_monitor_that_is_always_called_knows_the_last_heartbeat_without_digests() -> None:
-    """With an old one in its suspicion, whoever knows a newer one would take the endpoint for alive."""
-    cluster = monitored(12)
-    cluster.lost.add(GossipDigestSyn)
+def test_passive_monitor_learns_latest_heartbeat_without_digests() -> None:
+    """If a suspicion carried an old heartbeat, any node that knows a newer one would consider the endpoint alive."""
+    cluster = make_monitored_cluster(12)
+    cluster.dropped_request_types.add(GossipDigestSyn)
     cluster.run(5)
     cluster.effects.clear()
     last_heartbeat = cluster.engines[B].heartbeat
     kill_and_reset(cluster, B)
     cluster.advance_time(0.9)
-    told = [effect.request for effect in cluster.effects if isinstance(effect, Send)]
-    words = [word for message in told if isinstance(message, GossipDigestAck2) for word in message.suspicions]
-    assert min(word.heartbeat for word in words) >= last_heartbeat - 1
+    requests = [effect.request for effect in cluster.effects if isinstance(effect, Send)]
+    suspicions = [
+        suspicion for message in requests if isinstance(message, GossipDigestAck2) for suspicion in message.suspicions
+    ]
+    assert min(suspicion.heartbeat for suspicion in suspicions) >= last_heartbeat - 1
 
 
-def test_a_connection_that_ends_while_the_process_lives_costs_one_echo() -> None:
-    cluster = monitored(3)
-    cluster.sent.clear()
-    cluster.do(A, ConnectionEnded(B))
-    assert cluster.sent == {"EchoRequest": 1}
+def test_closed_connection_to_live_process_costs_one_probe() -> None:
+    cluster = make_monitored_cluster(3)
+    cluster.sent_counts.clear()
+    cluster.dispatch(A, ConnectionEnded(B))
+    assert cluster.sent_counts == {"EchoRequest": 1}
     cluster.run(5)
-    assert "EndpointSuspected" not in cluster.kinds(A, B)
+    assert "EndpointSuspected" not in cluster.get_event_names(A, B)
 
 
 @pytest.mark.parametrize("seconds", [0.1, 0.5, 0.74])
-def test_a_process_that_is_back_at_once_was_never_dead(seconds: float) -> None:
-    cluster = monitored(12)
+def test_quickly_restarted_process_is_never_marked_down(seconds: float) -> None:
+    cluster = make_monitored_cluster(12)
     kill_and_reset(cluster, C)
     cluster.advance_time(seconds)
-    cluster.refused.clear()
+    cluster.refused_links.clear()
     cluster.add(C)
     cluster.run(5)
-    assert cluster.converged()
+    assert cluster.is_converged()
     for observer in cluster.engines.keys() - {C}:
-        assert cluster.kinds(observer, C)[-2:] == ["EndpointRestarted", "EndpointAlive"]
-        assert "EndpointDead" not in cluster.kinds(observer, C)
+        assert cluster.get_event_names(observer, C)[-2:] == ["EndpointRestarted", "EndpointAlive"]
+        assert "EndpointDead" not in cluster.get_event_names(observer, C)
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_firewall_that_refuses_in_one_direction_convicts_nobody(size: int) -> None:
-    cluster = monitored(size)
-    cluster.refused |= {(other, B) for other in cluster.engines}
+def test_one_way_firewall_causes_no_conviction(size: int) -> None:
+    cluster = make_monitored_cluster(size)
+    cluster.refused_links |= {(other, B) for other in cluster.engines}
     cluster.run(40)
-    assert not deaths(cluster)
+    assert not get_convictions(cluster)
 
 
-def test_a_firewall_between_two_members_makes_no_suspects() -> None:
-    cluster = monitored(4)
-    cluster.refused |= {(A, B), (B, A)}
+def test_firewall_between_two_members_causes_no_suspicion() -> None:
+    cluster = make_monitored_cluster(4)
+    cluster.refused_links |= {(A, B), (B, A)}
     cluster.run(20)
-    assert not [name for name in cluster.engines for one in (A, B) if "EndpointSuspected" in cluster.kinds(name, one)]
+    assert not [
+        name
+        for name in cluster.engines
+        for endpoint in (A, B)
+        if "EndpointSuspected" in cluster.get_event_names(name, endpoint)
+    ]
 
 
-@pytest.mark.parametrize("links", [[(A, C)], [(C, A)], [(A, C), (C, A)]], ids=["one way", "the other way", "both"])
+@pytest.mark.parametrize("links", [[(A, C)], [(C, A)], [(A, C), (C, A)]], ids=["outgoing", "incoming", "both"])
 @pytest.mark.parametrize("size", [3, 12])
-def test_a_bad_link_convicts_nobody(size: int, links: list[tuple[str, str]]) -> None:
-    cluster = monitored(size)
-    cluster.cut.update(links)
+def test_broken_link_causes_no_conviction(size: int, links: list[tuple[str, str]]) -> None:
+    cluster = make_monitored_cluster(size)
+    cluster.cut_links.update(links)
     cluster.run(40)
-    assert not deaths(cluster)
+    assert not get_convictions(cluster)
 
 
-def test_where_a_third_dies_at_once_those_without_monitors_are_not_late_by_another_silence() -> None:
-    """Who takes over from dead monitors knows how long the endpoint has been silent."""
-    cluster = monitored(30)
+def test_mass_failure_detection_is_not_delayed_by_dead_monitors() -> None:
+    """A node that takes over from a dead monitor already knows how long the target has been silent."""
+    cluster = make_monitored_cluster(30)
     for name in list(cluster.engines)[::3]:
         del cluster.engines[name]
     cluster.run(9)
-    assert len(deaths(cluster)) == 20 * 10
+    assert len(get_convictions(cluster)) == 20 * 10
 
 
-def test_an_observer_that_gets_no_answers_convicts_nobody() -> None:
-    cluster = monitored(12)
-    cluster.cut.update((other, A) for other in cluster.engines if other != A)
+def test_observer_without_replies_causes_no_conviction_elsewhere() -> None:
+    cluster = make_monitored_cluster(12)
+    cluster.cut_links.update((other, A) for other in cluster.engines if other != A)
     cluster.run(20)
-    assert not [event for observer, event in deaths(cluster) if observer != A and event.endpoint != A]
+    assert not [event for observer, event in get_convictions(cluster) if observer != A and event.endpoint != A]
 
 
-def test_an_observer_that_stood_still_convicts_nobody() -> None:
-    cluster = monitored(6)
+def test_paused_observer_convicts_no_peer() -> None:
+    cluster = make_monitored_cluster(6)
     for seconds in (1, 10, 60):
-        sleeper = cluster.engines.pop(A)
+        paused_engine = cluster.engines.pop(A)
         timers = [timer for timer in cluster.timers if timer[1] == A]
         cluster.timers = [timer for timer in cluster.timers if timer[1] != A]
         cluster.run(seconds)
-        cluster.engines[A] = sleeper
+        cluster.engines[A] = paused_engine
         cluster.events[A].clear()
         cluster.timers += timers
-        cluster.do(A, TimerDue())
+        cluster.dispatch(A, TimerDue())
         cluster.run(10)
-        assert not [event for observer, event in deaths(cluster) if observer == A]
-        assert sleeper.monitors.health.paused_seconds >= seconds - 1
+        assert not [event for observer, event in get_convictions(cluster) if observer == A]
+        assert paused_engine.monitors.health.paused_seconds >= seconds - 1
 
 
-def test_of_a_cluster_cut_in_two_each_side_convicts_the_other_and_takes_it_back() -> None:
-    cluster = monitored(9)
+def test_partitions_convict_each_other_and_recover() -> None:
+    cluster = make_monitored_cluster(9)
     links = {(one, other) for one in cluster.engines for other in cluster.engines if one < "10.0.0.4" <= other}
     links |= {(other, one) for one, other in links}
-    cluster.cut |= links
+    cluster.cut_links |= links
     cluster.run(25)
-    assert all(cluster.view(one)[other][1] == "down" for one, other in links)
-    cluster.cut.clear()
+    assert all(cluster.get_view(one)[other][1] == "down" for one, other in links)
+    cluster.cut_links.clear()
     cluster.run(10)
-    assert cluster.converged()
+    assert cluster.is_converged()
 
 
-def test_a_majority_can_be_asked_for() -> None:
-    cluster = monitored(5, MonitorPolicy(majority=True))
-    lonely = {(A, other) for other in cluster.engines if other != A}
-    cluster.cut |= lonely | {(other, one) for one, other in lonely}
+def test_majority_policy_prevents_conviction_by_minority() -> None:
+    cluster = make_monitored_cluster(5, MonitorPolicy(majority=True))
+    outgoing_links = {(A, other) for other in cluster.engines if other != A}
+    cluster.cut_links |= outgoing_links | {(other, one) for one, other in outgoing_links}
     cluster.run(15)
-    assert {view[1] for name, view in cluster.view(A).items() if name != A} == {"suspect"}, "the smaller side may not"
-    assert {cluster.view(other)[A][1] for other in cluster.engines if other != A} == {"down"}
+    assert {view[1] for name, view in cluster.get_view(A).items() if name != A} == {"suspect"}, (
+        "a minority must not convict"
+    )
+    assert {cluster.get_view(other)[A][1] for other in cluster.engines if other != A} == {"down"}
 
 
 # -- suspicions --------------------------------------------------------------------------------------------------------
 
 
-def suspicion(cluster: Cluster, endpoint: str, observer: str, generation: int | None = None) -> GossipDigestAck2:
-    """Said after some silence."""
+def make_suspicion_rumour(
+    cluster: Cluster, endpoint: str, observer: str, generation: int | None = None
+) -> GossipDigestAck2:
+    """Return a rumour in which ``observer`` suspects ``endpoint``, based on a heartbeat that is four ticks old."""
     engine = cluster.engines[endpoint]
-    said = Suspicion(endpoint, generation or engine.generation, engine.heartbeat - 4, observer)
-    return GossipDigestAck2(Sender("test", 1, observer, cluster.engines[observer].generation), (), suspicions=(said,))
+    suspicion = Suspicion(endpoint, generation or engine.generation, engine.heartbeat - 4, observer)
+    return GossipDigestAck2(
+        Sender("test", 1, observer, cluster.engines[observer].generation), (), suspicions=(suspicion,)
+    )
 
 
-def test_who_has_heard_from_the_suspect_says_so_and_the_suspect_itself_does() -> None:
-    cluster = monitored(6)
+def test_suspicion_is_refuted_by_witness_and_by_suspect() -> None:
+    cluster = make_monitored_cluster(6)
     for receiver in (A, C):
-        heard = cluster.engines[B].state.table.received_at.copy()
+        previous_received_at = cluster.engines[B].state.table.received_at.copy()
         cluster.run(0)
         cluster.time += 0.5
-        cluster.do(receiver, RequestReceived(suspicion(cluster, C, B)))
+        cluster.dispatch(receiver, RequestReceived(make_suspicion_rumour(cluster, C, B)))
         slot = cluster.engines[B].state.table.find_slot(C)
-        assert cluster.view(receiver)[C][1] == "alive"
+        assert cluster.get_view(receiver)[C][1] == "alive"
         assert slot is not None
-        assert cluster.engines[B].state.table.received_at[slot] >= heard[slot]
-    assert cluster.engines[B].state.table.heartbeat[slot] == cluster.engines[C].heartbeat, "it said a new heartbeat"
+        assert cluster.engines[B].state.table.received_at[slot] >= previous_received_at[slot]
+    assert cluster.engines[B].state.table.heartbeat[slot] == cluster.engines[C].heartbeat, (
+        "C should have sent its heartbeat"
+    )
 
 
-def test_words_of_another_generation_or_of_strangers_change_nothing() -> None:
-    cluster = monitored(4)
-    cluster.time += 3.5  # nobody has heard anything fresh
+def test_suspicions_of_other_generation_or_unknown_observers_do_not_convict() -> None:
+    cluster = make_monitored_cluster(4)
+    cluster.time += 3.5  # No node has a recent heartbeat.
     observer = cluster.engines[A]
-    observer.handle(RequestReceived(suspicion(cluster, C, B, generation=5)), cluster.now)
-    assert cluster.view(A)[C][1] == "alive"
+    observer.handle(RequestReceived(make_suspicion_rumour(cluster, C, B, generation=5)), cluster.now)
+    assert cluster.get_view(A)[C][1] == "alive"
     engine = cluster.engines[C]
-    said = tuple(Suspicion(C, engine.generation, 1, f"10.9.9.{n}:7000") for n in range(5))
-    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, said)
+    suspicions = tuple(Suspicion(C, engine.generation, 1, f"10.9.9.{n}:7000") for n in range(5))
+    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, suspicions)
     observer.handle(RequestReceived(message), cluster.now)
-    assert cluster.view(A)[C][1] == "suspect", "five observers that nobody knows are no agreement"
+    assert cluster.get_view(A)[C][1] == "suspect", "unknown observers should not count toward the quorum"
 
 
 @pytest.mark.parametrize(("ahead", "verdict"), [(1, "down"), (2, "alive")])
-def test_a_heartbeat_that_was_on_its_way_at_the_end_refutes_nobody(ahead: int, verdict: str) -> None:
-    cluster = monitored(6)
-    observer, dead = cluster.engines[A], cluster.engines[C]
+def test_heartbeat_in_flight_at_crash_does_not_refute_suspicion(ahead: int, verdict: str) -> None:
+    cluster = make_monitored_cluster(6)
+    observer, victim = cluster.engines[A], cluster.engines[C]
     table = observer.state.table
     slot = table.find_slot(C)
     assert slot is not None
     del cluster.engines[C]
     cluster.run(3)
     table.replied_at[slot] = cluster.now.monotonic - 3.5
-    # It came late, and how late is not known.
-    table.heartbeat[slot] = dead.heartbeat + ahead
+    # The heartbeat arrived with an unknown delay.
+    table.heartbeat[slot] = victim.heartbeat + ahead
     table.generated_at[slot] = cluster.now.monotonic - 1.0
-    said = tuple(Suspicion(C, dead.generation, dead.heartbeat, one) for one in cluster.engines if one != A)
-    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, said)
+    suspicions = tuple(
+        Suspicion(C, victim.generation, victim.heartbeat, endpoint) for endpoint in cluster.engines if endpoint != A
+    )
+    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, suspicions)
     observer.handle(RequestReceived(message), cluster.now)
-    assert cluster.view(A)[C][1] == verdict
+    assert cluster.get_view(A)[C][1] == verdict
 
 
 def test_suspicions_are_bounded() -> None:
-    cluster = monitored(3)
-    cluster.time += 3.5  # nobody has heard anything fresh
+    cluster = make_monitored_cluster(3)
+    cluster.time += 3.5  # No node has a recent heartbeat.
     monitors, generation = cluster.engines[A].monitors, cluster.engines[C].generation
-    said = tuple(Suspicion(C, generation, 1, f"{n}:7000") for n in range(OBSERVERS_MAX + 3))
-    message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, said)
+    suspicions = tuple(Suspicion(C, generation, 1, f"{n}:7000") for n in range(OBSERVERS_MAX + 3))
+    message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, suspicions)
     cluster.engines[A].handle(RequestReceived(message), cluster.now)
     assert len(monitors.get_suspicions(C)) == OBSERVERS_MAX
 
@@ -290,12 +307,12 @@ def test_suspicions_are_bounded() -> None:
 # -- local health ------------------------------------------------------------------------------------------------------
 
 
-def test_a_sick_observer_gives_others_more_time_until_it_is_well_again() -> None:
+def test_unhealthy_observer_extends_timeouts_until_it_recovers() -> None:
     health = LocalHealth(1.0)
     assert not health.record_delay(0.9, 1.0)
     assert health.multiplier == 1.0
     assert [health.record_delay(1.7, now) for now in (2.0, 2.05, 2.1)] == [False] * 3
-    assert health.score == 1, "one timer that is late counts once"
+    assert health.score == 1, "one late timer should count only once"
     assert health.record_delay(4.0, 9.0)
     assert (health.resumed_at, health.score) == (9.0, 2)
     assert health.paused_seconds_since(np.array([3.0, 9.5])).tolist() == [5.0, 0.0]

@@ -47,7 +47,7 @@ async def test_documented_example_runs_on_one_owner(cluster: Members) -> None:
     namespace: dict[str, object] = {}
     exec(find_example("in-a-web-service.md", "write_report"), namespace)
     write_report = cast("Callable[..., bool]", namespace["write_report"])
-    await cluster.still_agree(5)
+    await cluster.assert_stays_converged(5)
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE reports (name TEXT PRIMARY KEY, runs INTEGER, epoch INTEGER)")
         database.execute("INSERT INTO reports VALUES ('daily', 0, 0)")

@@ -1,9 +1,9 @@
-"""Changes that are pushed to other members at once, and values that expire."""
+"""Tests for changes that are pushed to other members immediately, and for values that expire."""
 
 from __future__ import annotations
 
 import pytest
-from engine_cluster import Cluster, settled
+from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.effects import (
     ChangeHealth,
@@ -21,146 +21,148 @@ A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 # -- pushes -----------------------------------------------------------------------------------------------------------
 
 
-def knowing(cluster: Cluster, key: str, value: str) -> int:
-    """How many nodes hold this value of C."""
-    return sum(cluster.view(observer)[C][2].get(key) == value for observer in cluster.engines)
+def count_nodes_with_value(cluster: Cluster, key: str, value: str) -> int:
+    """Return the number of nodes that see ``value`` under ``key`` in the state of C."""
+    return sum(cluster.get_view(observer)[C][2].get(key) == value for observer in cluster.engines)
 
 
-def test_news_reaches_everybody_without_a_round() -> None:
-    cluster = settled(40)
+def test_update_reaches_all_nodes_without_gossip_round() -> None:
+    cluster = make_converged_cluster(40)
     changes: list[Publish | ChangeStatus] = [Publish({"a": str(n)}, n) for n in range(3)]
     for change in (*changes, ChangeStatus("LEAVING")):
-        cluster.sent.clear()
-        cluster.do(C, change)
+        cluster.sent_counts.clear()
+        cluster.dispatch(C, change)
         [(key, value)] = change.values.items() if isinstance(change, Publish) else [("STATUS", change.status)]
-        assert knowing(cluster, key, str(value)) >= 34, "random pushes reach nearly all at once"
+        assert count_nodes_with_value(cluster, key, str(value)) >= 34, (
+            "random pushes should reach most nodes immediately"
+        )
         cluster.advance_time(0.2)
-        assert knowing(cluster, key, str(value)) == 40, "neighbours the rest"
-        assert cluster.sent["GossipDigestAck2"] <= 8 * 40
+        assert count_nodes_with_value(cluster, key, str(value)) == 40, "pushes to neighbors should reach the rest"
+        assert cluster.sent_counts["GossipDigestAck2"] <= 8 * 40
 
 
-def test_quick_changes_travel_in_few_messages() -> None:
-    cluster = settled(12)
-    cluster.sent.clear()
+def test_rapid_changes_are_batched() -> None:
+    cluster = make_converged_cluster(12)
+    cluster.sent_counts.clear()
     for n in range(15):
-        cluster.do(C, Publish({"a": str(n)}, n))
+        cluster.dispatch(C, Publish({"a": str(n)}, n))
     cluster.advance_time(0.3)
-    assert knowing(cluster, "a", "14") == 12
-    assert cluster.sent["GossipDigestAck2"] <= 2 * 12 * 8
+    assert count_nodes_with_value(cluster, "a", "14") == 12
+    assert cluster.sent_counts["GossipDigestAck2"] <= 2 * 12 * 8
 
 
-def test_quiet_keys_and_old_news_are_not_pushed() -> None:
-    cluster = settled(30, quiet_keys=("noise",))
-    cluster.sent.clear()
-    cluster.do(C, Publish({"noise": "1", "LOAD": "5"}, 1))
+def test_quiet_keys_and_old_states_are_not_pushed() -> None:
+    cluster = make_converged_cluster(30, quiet_keys=("noise",))
+    cluster.sent_counts.clear()
+    cluster.dispatch(C, Publish({"noise": "1", "LOAD": "5"}, 1))
     cluster.advance_time(0.5)
-    assert not cluster.sent
+    assert not cluster.sent_counts
     cluster.add("10.0.1.1:7000")
     cluster.run(1)
-    pushes = cluster.sent["GossipDigestAck2"]
-    assert pushes < 4 * 40, "the newcomer does not push what it has just learned of thirty others"
+    pushes = cluster.sent_counts["GossipDigestAck2"]
+    assert pushes < 4 * 40, "the new node should not push the 30 states that it has just learned"
 
 
-def test_the_push_can_be_switched_off() -> None:
-    cluster = settled(10, push_fanout=0)
-    cluster.sent.clear()
-    cluster.do(C, ChangeStatus("LEAVING"))
-    assert not cluster.sent
+def test_push_can_be_disabled() -> None:
+    cluster = make_converged_cluster(10, push_fanout=0)
+    cluster.sent_counts.clear()
+    cluster.dispatch(C, ChangeStatus("LEAVING"))
+    assert not cluster.sent_counts
 
 
-def test_pushes_keep_to_their_budget() -> None:
-    cluster = settled(12)
-    cluster.sent.clear()
+def test_pushes_stay_within_budget() -> None:
+    cluster = make_converged_cluster(12)
+    cluster.sent_counts.clear()
     for n in range(200):
-        cluster.do(C, ChangeHealth(n % 2 == 0, str(n)))
-    assert cluster.sent["GossipDigestAck2"] <= 12 * 100 + 100
+        cluster.dispatch(C, ChangeHealth(n % 2 == 0, str(n)))
+    assert cluster.sent_counts["GossipDigestAck2"] <= 12 * 100 + 100
 
 
 # -- publishing -------------------------------------------------------------------------------------------------------
 
 
-def test_values_expire_also_when_their_owner_is_dead() -> None:
-    cluster = settled(3)
+def test_values_expire_even_if_owner_is_dead() -> None:
+    cluster = make_converged_cluster(3)
     expires_at_ms = round((cluster.now.wall + 20) * 1000)
-    cluster.do(C, Publish({"lease": "mine"}, 1, expires_at_ms))
+    cluster.dispatch(C, Publish({"lease": "mine"}, 1, expires_at_ms))
     cluster.run(5)
-    assert cluster.view(A)[C][2]["lease"] == "mine"
+    assert cluster.get_view(A)[C][2]["lease"] == "mine"
     del cluster.engines[C]
     cluster.run(20)
-    assert "lease" not in cluster.view(A)[C][2]
-    changed = [event for event in cluster.events[A] if "lease" in getattr(event, "keys", ())]
-    assert len(changed) == 2, "told when it came and when it expired"
+    assert "lease" not in cluster.get_view(A)[C][2]
+    changes = [event for event in cluster.events[A] if "lease" in getattr(event, "keys", ())]
+    assert len(changes) == 2, "expected one event for the publication and one for the expiry"
 
 
-def test_an_owner_deletes_what_expired_and_drops_old_tombstones() -> None:
-    cluster = settled(2)
-    cluster.do(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
+def test_owner_deletes_expired_values_and_purges_old_tombstones() -> None:
+    cluster = make_converged_cluster(2)
+    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
     cluster.run(8)
     states = cluster.engines[B].state.table.states[0]
     assert states["lease"].deleted
     cluster.time += TOMBSTONE_TICKS + 10
     cluster.run(3)
     assert "lease" not in cluster.engines[B].state.table.states[0]
-    cluster.do(B, Publish({"other": "x"}, 2))
+    cluster.dispatch(B, Publish({"other": "x"}, 2))
     cluster.run(4)
     slot = cluster.engines[A].state.table.find_slot(B)
     assert slot is not None
     assert "lease" not in cluster.engines[A].state.table.states[slot]
     cluster.add(D)
     cluster.run(5)
-    assert cluster.view(D)[B][2]["other"] == "x"
+    assert cluster.get_view(D)[B][2]["other"] == "x"
 
 
 @pytest.mark.parametrize("observer", [A, B])
-def test_an_expiry_is_told_once_with_the_value_that_there_was(observer: str) -> None:
-    """Also where the deletion by the owner arrives before the own round, as at A."""
-    cluster = settled(2)
+def test_expiry_is_reported_once_with_previous_value(observer: str) -> None:
+    """This also holds at A, where the owner's deletion arrives before the next local round."""
+    cluster = make_converged_cluster(2)
     expires_at_ms = round((cluster.now.wall + 5) * 1000)
-    cluster.do(B, Publish({"lease": "mine"}, 1, expires_at_ms))
-    cluster.do(B, Publish({"other": "x"}, 2, expires_at_ms))
+    cluster.dispatch(B, Publish({"lease": "mine"}, 1, expires_at_ms))
+    cluster.dispatch(B, Publish({"other": "x"}, 2, expires_at_ms))
     cluster.run(1)
     cluster.events[observer].clear()
     cluster.advance_time(6)
-    cluster.do(B, RoundDue())
+    cluster.dispatch(B, RoundDue())
     cluster.run(5)
-    (changed,) = [event for event in cluster.events[observer] if isinstance(event, StateChanged)]
-    assert changed.keys == ("lease", "other")
-    assert (changed.old.get("lease"), changed.new.get("lease")) == ("mine", None)
+    (change,) = [event for event in cluster.events[observer] if isinstance(event, StateChanged)]
+    assert change.keys == ("lease", "other")
+    assert (change.old.get("lease"), change.new.get("lease")) == ("mine", None)
 
 
-def test_a_change_tells_also_what_has_expired_since_the_last_round() -> None:
-    cluster = settled(2)
-    cluster.do(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
+def test_change_event_includes_keys_expired_since_last_round() -> None:
+    cluster = make_converged_cluster(2)
+    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
     cluster.run(4)
     cluster.events[A].clear()
     cluster.advance_time(1.5)
-    cluster.do(B, Publish({"other": "x"}, 2))
+    cluster.dispatch(B, Publish({"other": "x"}, 2))
     cluster.run(3)
-    told = [event.keys for event in cluster.events[A] if isinstance(event, StateChanged)]
-    assert told == [("lease", "other")]
+    changed_keys = [event.keys for event in cluster.events[A] if isinstance(event, StateChanged)]
+    assert changed_keys == [("lease", "other")]
 
 
-def test_an_expiry_just_after_a_round_is_told_once() -> None:
-    cluster = settled(2)
-    cluster.do(B, Publish({"lease": "mine"}, 1, round(cluster.now.wall * 1000) + 5000))
+def test_expiry_just_after_round_is_reported_once() -> None:
+    cluster = make_converged_cluster(2)
+    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round(cluster.now.wall * 1000) + 5000))
     cluster.run(1)
     del cluster.engines[B]
     cluster.events[A].clear()
     cluster.advance_time(3.9996)
-    cluster.do(A, RoundDue())
+    cluster.dispatch(A, RoundDue())
     cluster.run(3)
     assert len([event for event in cluster.events[A] if isinstance(event, StateChanged)]) == 1
 
 
-def test_calls_with_different_expiries_wait_apart() -> None:
-    cluster = settled(1)
+def test_pending_publishes_keep_separate_expiries() -> None:
+    cluster = make_converged_cluster(1)
     for n in range(16):
-        cluster.do(A, Publish({"a": str(n)}, n))
-    cluster.do(A, Publish({"b": "1"}, 20, round((cluster.now.wall + 50) * 1000)))
-    cluster.do(A, Publish({"c": "1"}, 21))
+        cluster.dispatch(A, Publish({"a": str(n)}, n))
+    cluster.dispatch(A, Publish({"b": "1"}, 20, round((cluster.now.wall + 50) * 1000)))
+    cluster.dispatch(A, Publish({"c": "1"}, 21))
     cluster.run(1)
     states = cluster.engines[A].state.table.states[0]
     assert states["b"].expires_at_ms
     assert not states["c"].expires_at_ms
     with pytest.raises(PublishError):
-        cluster.do(A, Publish({"HEALTH": "x"}, 22))
+        cluster.dispatch(A, Publish({"HEALTH": "x"}, 22))

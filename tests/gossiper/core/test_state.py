@@ -1,7 +1,7 @@
-"""Merging what peers say: properties against an owner whose whole history is known, and each transition by itself.
+"""Tests for merging endpoint states: properties checked against the owner's full history, and single transitions.
 
-Method: a real ``ClusterState`` is the owner. It publishes, deletes, ticks and restarts; after each step deltas of it
-are taken from several versions. Observers get those messages in any order, with losses and repetitions.
+The owner is a real ``ClusterState`` that publishes, deletes, ticks and restarts. After each step, deltas are built from
+several of its versions. Observers receive these messages in any order, with losses and duplicates.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ NOW = Now(1000.0, WALL)
 GENERATION = int(WALL) - 3600
 
 
-def cluster_state(endpoint: str) -> ClusterState:
+def make_cluster_state(endpoint: str) -> ClusterState:
     windows = ArrivalWindows(size=1000, first_interval_seconds=2.0, interval_seconds_max=2.0)
     detector = PhiAccrualFailureDetector(threshold=8.0, model=ExponentialModel(), windows=windows)
     return ClusterState(detector, endpoint=endpoint, cluster_name="test", now=NOW)
 
 
-def observer() -> ClusterState:
-    state = cluster_state(OBSERVER)
+def make_observer() -> ClusterState:
+    state = make_cluster_state(OBSERVER)
     state.start_generation(GENERATION, 1000)
     state.drain_events()
     return state
 
 
 class Owner:
-    """An endpoint with a memory: ``at[(generation, version)]`` is its whole state when it had published that much."""
+    """An endpoint that records its history. ``snapshots[generation, version]`` is its full state at that version."""
 
     def __init__(self) -> None:
-        self.state = cluster_state(OWNER)
-        self.at: dict[tuple[int, int], dict[str, VersionedValue]] = {}
+        self.state = make_cluster_state(OWNER)
+        self.snapshots: dict[tuple[int, int], dict[str, VersionedValue]] = {}
         self.restart()
 
     @property
@@ -60,13 +60,13 @@ class Owner:
 
     def restart(self) -> None:
         self.state.start_generation((self.generation or GENERATION) + 1, 1000)
-        self.at[self.generation, 0] = {}
+        self.snapshots[self.generation, 0] = {}
         self.publish({"STATUS": "NORMAL"})
 
     def publish(self, values: dict[str, str | None]) -> None:
         version = version_of(self.tick(), 0)
         self.state.publish(values, version, {})
-        self.at[self.generation, version] = dict(self.state.table.states[0])
+        self.snapshots[self.generation, version] = dict(self.state.table.states[0])
 
     def tick(self) -> int:
         self.state.tick(0.0)
@@ -75,14 +75,14 @@ class Owner:
     def purge_tombstones(self) -> None:
         self.state.purge_tombstones(int(self.state.table.states_version[0]))
 
-    def versions(self) -> list[int]:
-        return sorted(version for generation, version in self.at if generation == self.generation)
+    def list_versions(self) -> list[int]:
+        return sorted(version for generation, version in self.snapshots if generation == self.generation)
 
-    def delta(self, from_version: int) -> EndpointState:
+    def build_delta(self, from_version: int) -> EndpointState:
         return self.state.table.build_state(0, from_version)
 
 
-def contents(state: ClusterState) -> tuple[int, int, dict[str, VersionedValue]] | None:
+def get_owner_state(state: ClusterState) -> tuple[int, int, dict[str, VersionedValue]] | None:
     slot = state.table.find_slot(OWNER)
     if slot is None:
         return None
@@ -90,23 +90,23 @@ def contents(state: ClusterState) -> tuple[int, int, dict[str, VersionedValue]] 
 
 
 def check_no_gap(state: ClusterState, owner: Owner) -> None:
-    """Invariants 3 and 4: everything up to states_version is held, and nothing that was deleted below it."""
+    """Check invariants 3 and 4: all values up to ``states_version`` are present, and no deleted value remains."""
     slot = state.table.find_slot(OWNER)
     if slot is None:
         return
-    generation, known = int(state.table.generation[slot]), int(state.table.states_version[slot])
-    truth = owner.at[generation, known]
-    held = state.table.states[slot]
-    for key, value in truth.items():
+    generation, known_version = int(state.table.generation[slot]), int(state.table.states_version[slot])
+    expected_values = owner.snapshots[generation, known_version]
+    stored_values = state.table.states[slot]
+    for key, value in expected_values.items():
         if not value.deleted:
-            assert key in held, f"{key} was published at {value.version} and is missing below {known}"
-            assert held[key].version >= value.version
-    for key, value in held.items():
-        if value.version <= known and not value.deleted:
-            assert truth.get(key) == value, f"{key} at {value.version} does not exist at {known}"
+            assert key in stored_values, f"{key} was published at {value.version} and is missing below {known_version}"
+            assert stored_values[key].version >= value.version
+    for key, value in stored_values.items():
+        if value.version <= known_version and not value.deleted:
+            assert expected_values.get(key) == value, f"{key} at {value.version} does not exist at {known_version}"
 
 
-step = st.one_of(
+actions = st.one_of(
     st.dictionaries(st.sampled_from("abcd"), st.one_of(st.none(), st.text(max_size=3)), min_size=1, max_size=3),
     st.just("restart"),
     st.just("gc"),
@@ -116,8 +116,8 @@ step = st.one_of(
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[Owner, list[EndpointState]]:
     owner = Owner()
-    messages = [owner.delta(0)]
-    for action in draw(st.lists(step, max_size=12)):
+    messages = [owner.build_delta(0)]
+    for action in draw(st.lists(actions, max_size=12)):
         if action == "restart":
             owner.restart()
         elif action == "gc":
@@ -125,104 +125,100 @@ def histories(draw: st.DrawFn) -> tuple[Owner, list[EndpointState]]:
         else:
             assert isinstance(action, dict)
             owner.publish(action)
-        messages += [owner.delta(v) for v in draw(st.lists(st.sampled_from(owner.versions()), max_size=2))]
+        messages += [owner.build_delta(v) for v in draw(st.lists(st.sampled_from(owner.list_versions()), max_size=2))]
     return owner, messages
 
 
 @given(histories(), st.data())
-def test_any_order_and_any_repetition_give_the_same_state(
-    history: tuple[Owner, list[EndpointState]], data: st.DataObject
-) -> None:
+def test_merge_is_commutative_and_idempotent(history: tuple[Owner, list[EndpointState]], data: st.DataObject) -> None:
     owner, messages = history
-    one, other = observer(), observer()
+    one, other = make_observer(), make_observer()
     for message in messages:
         one.apply([message], OWNER)
         check_no_gap(one, owner)
     shuffled = data.draw(st.permutations(messages)) + data.draw(st.lists(st.sampled_from(messages), max_size=5))
     for message in shuffled:
-        before = contents(other)
+        before = get_owner_state(other)
         other.apply([message], OWNER)
         check_no_gap(other, owner)
-        after = contents(other)
+        after = get_owner_state(other)
         assert after is not None
-        assert before is None or before[:2] <= after[:2], "neither generation nor heartbeat may go back"
-    assert contents(one) == contents(other)
+        assert before is None or before[:2] <= after[:2], "generation and heartbeat must not decrease"
+    assert get_owner_state(one) == get_owner_state(other)
 
 
 @given(histories(), st.data())
-def test_a_subset_then_a_relay_through_another_observer_leaves_no_gap(
-    history: tuple[Owner, list[EndpointState]], data: st.DataObject
-) -> None:
-    """A forwarder that has gaps itself must not hide them from the next one."""
+def test_relaying_partial_state_leaves_no_gap(history: tuple[Owner, list[EndpointState]], data: st.DataObject) -> None:
+    """A relay whose own state has gaps must not hide them from the next observer."""
     owner, messages = history
-    relay, last = observer(), observer()
+    relay, receiver = make_observer(), make_observer()
     for message in data.draw(st.lists(st.sampled_from(messages), max_size=8)):
         relay.apply([message], OWNER)
         slot = relay.table.find_slot(OWNER)
         assert slot is not None
         from_version = data.draw(st.sampled_from([0, int(relay.table.states_version[slot])]))
-        last.apply([relay.table.build_state(slot, from_version)], OBSERVER)
-        check_no_gap(last, owner)
-    relay.apply([owner.delta(0)], OWNER)
+        receiver.apply([relay.table.build_state(slot, from_version)], OBSERVER)
+        check_no_gap(receiver, owner)
+    relay.apply([owner.build_delta(0)], OWNER)
     slot = relay.table.find_slot(OWNER)
     assert slot is not None
-    last.apply([relay.table.build_state(slot, 0)], OBSERVER)
-    check_no_gap(last, owner)
-    held = {key: value for key, value in last.table.states[slot].items() if not value.deleted}
-    assert held == {k: v for k, v in owner.state.table.states[0].items() if not v.deleted}
+    receiver.apply([relay.table.build_state(slot, 0)], OBSERVER)
+    check_no_gap(receiver, owner)
+    stored_values = {key: value for key, value in receiver.table.states[slot].items() if not value.deleted}
+    assert stored_values == {k: v for k, v in owner.state.table.states[0].items() if not v.deleted}
 
 
-def test_a_pushed_value_does_not_hide_a_missing_one() -> None:
+def test_pushed_value_does_not_hide_missing_value() -> None:
     owner = Owner()
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
-    known = owner.versions()[-1]
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
+    known_version = owner.list_versions()[-1]
     owner.publish({"a": "1"})
     owner.publish({"b": "2"})
-    state.apply([owner.delta(owner.versions()[-2])], OWNER)
+    state.apply([owner.build_delta(owner.list_versions()[-2])], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     assert set(state.table.states[slot]) == {"STATUS", "b"}
-    assert int(state.table.states_version[slot]) == known, "b must not move the watermark over a"
-    state.apply([owner.delta(known)], OWNER)
+    assert int(state.table.states_version[slot]) == known_version, "b must not advance the version past a"
+    state.apply([owner.build_delta(known_version)], OWNER)
     assert set(state.table.states[slot]) == {"STATUS", "a", "b"}
-    assert int(state.table.states_version[slot]) == owner.versions()[-1]
+    assert int(state.table.states_version[slot]) == owner.list_versions()[-1]
 
 
-def test_a_late_message_does_not_resurrect_what_was_deleted_and_collected() -> None:
+def test_late_message_does_not_resurrect_purged_value() -> None:
     owner = Owner()
     owner.publish({"a": "1"})
-    late = owner.delta(0)
+    late_message = owner.build_delta(0)
     owner.publish({"a": None})
     owner.purge_tombstones()
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
-    assert state.apply([late], OWNER) == 0
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
+    assert state.apply([late_message], OWNER) == 0
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     assert "a" not in state.table.states[slot]
 
 
-def test_a_delta_cannot_convey_collected_tombstones_so_the_whole_state_is_sent() -> None:
+def test_full_state_is_sent_if_delta_would_need_purged_tombstones() -> None:
     owner = Owner()
     owner.publish({"a": "1"})
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
-    known = owner.versions()[-1]
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
+    known_version = owner.list_versions()[-1]
     owner.publish({"a": None, "b": "2"})
     owner.purge_tombstones()
-    whole = owner.delta(known)
-    assert whole.reset
-    assert whole.from_version == 0
-    state.apply([whole], OWNER)
+    full_state = owner.build_delta(known_version)
+    assert full_state.reset
+    assert full_state.from_version == 0
+    state.apply([full_state], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     assert set(state.table.states[slot]) == {"STATUS", "b"}
 
 
-def alive_observer(owner: Owner) -> tuple[ClusterState, int]:
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
+def make_observer_of_live_owner(owner: Owner) -> tuple[ClusterState, int]:
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     state.mark_probe_sent(slot)
@@ -232,54 +228,54 @@ def alive_observer(owner: Owner) -> tuple[ClusterState, int]:
     return state, slot
 
 
-def test_up_only_after_an_echo() -> None:
+def test_endpoint_is_alive_only_after_probe_reply() -> None:
     owner = Owner()
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     assert [type(event) for event in state.drain_events()] == [EndpointJoined]
     assert state.get_view(slot).liveness is Liveness.UNKNOWN
     assert state.probe_candidates().tolist() == [slot]
     state.mark_probe_sent(slot)
-    assert state.probe_candidates().tolist() == [], "one ECHO at a time"
+    assert state.probe_candidates().tolist() == [], "only one probe should be in flight"
     state.handle_probe_failure(slot, owner.generation)
-    assert state.probe_candidates().tolist() == [], "once in each round"
+    assert state.probe_candidates().tolist() == [], "only one probe should be sent per round"
     state.table.probed_this_round[:] = False
-    assert state.probe_candidates().tolist() == [slot], "a failed ECHO is tried again"
+    assert state.probe_candidates().tolist() == [slot], "a failed probe should be retried"
     state.mark_probe_sent(slot)
     state.handle_probe_reply(slot, owner.generation, 2)
     assert [type(event) for event in state.drain_events()] == [EndpointAlive]
 
 
-def test_an_echo_of_an_older_generation_proves_nothing() -> None:
+def test_probe_reply_from_older_generation_is_ignored() -> None:
     owner = Owner()
-    state = observer()
-    state.apply([owner.delta(0)], OWNER)
+    state = make_observer()
+    state.apply([owner.build_delta(0)], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
-    asked = owner.generation
+    probed_generation = owner.generation
     state.mark_probe_sent(slot)
     owner.restart()
-    state.apply([owner.delta(0)], OWNER)
-    state.handle_probe_reply(slot, asked, 99)
+    state.apply([owner.build_delta(0)], OWNER)
+    state.handle_probe_reply(slot, probed_generation, 99)
     assert state.get_view(slot).liveness is Liveness.UNKNOWN
     state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, asked, 99)
+    state.handle_probe_reply(slot, probed_generation, 99)
     assert state.get_view(slot).liveness is Liveness.UNKNOWN
     assert int(state.table.heartbeat[slot]) < 99
 
 
-def test_restart_of_a_live_endpoint_goes_through_unknown_with_a_new_window() -> None:
+def test_restart_resets_liveness_and_arrival_window() -> None:
     owner = Owner()
-    state, slot = alive_observer(owner)
+    state, slot = make_observer_of_live_owner(owner)
     for second in range(5):
-        beat = np.array([owner.tick()])
+        heartbeats = np.array([owner.tick()])
         state.now = Now(1001.0 + second, WALL)
-        state.apply_heartbeats(np.array([slot]), beat, OWNER)
+        state.apply_heartbeats(np.array([slot]), heartbeats, OWNER)
     owner.restart()
     state.now = Now(1010.0, WALL)
-    state.apply([owner.delta(0)], OWNER)
+    state.apply([owner.build_delta(0)], OWNER)
     events = state.drain_events()
     assert [type(event) for event in events] == [EndpointRestarted]
     restarted = events[0]
@@ -289,57 +285,63 @@ def test_restart_of_a_live_endpoint_goes_through_unknown_with_a_new_window() -> 
     assert state.detector.windows.sample_counts(np.array([slot]))[0] == 1
 
 
-def test_shutdown_is_dead_at_once_and_fenced_by_the_generation() -> None:
+def test_shutdown_marks_down_immediately_and_is_fenced_by_generation() -> None:
     owner = Owner()
-    state, slot = alive_observer(owner)
+    state, slot = make_observer_of_live_owner(owner)
     owner.publish({"STATUS": "shutdown,true"})
-    last_words = owner.delta(owner.versions()[-2])
-    state.apply([last_words], OWNER)
+    announcement = owner.build_delta(owner.list_versions()[-2])
+    state.apply([announcement], OWNER)
     events = state.drain_events()
     assert [type(event) for event in events] == [StateChanged, EndpointDead]
     dead = events[1]
     assert isinstance(dead, EndpointDead)
     assert dead.reason == "shutdown"
-    state.apply([replace(last_words, heartbeat=last_words.heartbeat + 5)], OBSERVER)
-    assert state.probe_candidates().tolist() == [], "a stopped generation is not asked for a sign of life"
+    state.apply([replace(announcement, heartbeat=announcement.heartbeat + 5)], OBSERVER)
+    assert state.probe_candidates().tolist() == [], "a stopped generation should not be probed"
     owner.restart()
-    state.apply([owner.delta(0)], OWNER)
+    state.apply([owner.build_delta(0)], OWNER)
     state.mark_probe_sent(slot)
     state.handle_probe_reply(slot, owner.generation, 1)
     state.drain_events()
-    assert state.apply([last_words], OBSERVER) == 0, "a late announcement of the older incarnation"
+    assert state.apply([announcement], OBSERVER) == 0, "an older generation's shutdown should be ignored"
     assert state.get_view(slot).alive
 
 
 def check_within_tick(state: ClusterState) -> None:
-    """Peers refuse whoever says that a version is later than the heartbeat."""
+    """Check that no version is ahead of the heartbeat, because peers reject such a state."""
     slot = state.table.find_slot(OWNER)
     if slot is not None:
         newest = max((value.version for value in state.table.states[slot].values()), default=0)
         assert tick_of(max(newest, int(state.table.states_version[slot]))) <= int(state.table.heartbeat[slot])
 
 
-@pytest.mark.parametrize("last_word", [format_left_status(WALL), "shutdown,true", format_removed_status("host", WALL)])
-def test_what_is_said_after_the_last_word_is_refused_whole(last_word: str) -> None:
+@pytest.mark.parametrize(
+    "final_status", [format_left_status(WALL), "shutdown,true", format_removed_status("host", WALL)]
+)
+def test_updates_after_final_status_are_rejected(final_status: str) -> None:
     owner = Owner()
-    state, _ = alive_observer(owner)
-    owner.publish({"STATUS": last_word})
-    state.apply([owner.delta(0)], OWNER)
-    before = contents(state)
+    state, _ = make_observer_of_live_owner(owner)
+    owner.publish({"STATUS": final_status})
+    state.apply([owner.build_delta(0)], OWNER)
+    before = get_owner_state(state)
     owner.publish({"late": "value"})
-    for late in (owner.delta(owner.versions()[-2]), owner.delta(0), replace(owner.delta(0), values=())):
+    for late_message in (
+        owner.build_delta(owner.list_versions()[-2]),
+        owner.build_delta(0),
+        replace(owner.build_delta(0), values=()),
+    ):
         state.rejected.clear()
-        assert state.apply([late], OWNER) == 0
+        assert state.apply([late_message], OWNER) == 0
         assert state.rejected == {"after_last_words": 1}
-        assert contents(state) == before
+        assert get_owner_state(state) == before
         check_within_tick(state)
 
 
-def test_evidence_tells_path_and_directness() -> None:
+def test_table_records_heartbeat_source_and_reply_time() -> None:
     owner = Owner()
-    state, slot = alive_observer(owner)
+    state, slot = make_observer_of_live_owner(owner)
     third = "10.0.0.3:7000"
-    state.apply([replace(owner.delta(0), endpoint=third)], third)
+    state.apply([replace(owner.build_delta(0), endpoint=third)], third)
     third_slot = state.table.find_slot(third)
     state.now = Now(1001.0, WALL)
     state.apply_heartbeats(np.array([slot]), np.array([7]), third)
@@ -348,10 +350,10 @@ def test_evidence_tells_path_and_directness() -> None:
     assert table.received_from[slot] == third_slot
     state.now = Now(1002.0, WALL)
     state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
-    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), "only an answer is direct evidence"
+    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), "only a reply is direct evidence"
     state.now = Now(1003.0, WALL)
     state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
-    assert table.received_at[slot] == 1002.0, "a repeated heartbeat is no evidence"
+    assert table.received_at[slot] == 1002.0, "a duplicate heartbeat should be ignored"
 
 
 @pytest.mark.parametrize(
@@ -365,26 +367,28 @@ def test_evidence_tells_path_and_directness() -> None:
         ({"heartbeat": 3600 + 2 * 86_400 - 2}, None),
     ],
 )
-@pytest.mark.parametrize("known", [False, True])
-def test_what_the_wall_clock_refutes_changes_nothing(changes: dict[str, int], reason: str | None, known: bool) -> None:
+@pytest.mark.parametrize("is_known", [False, True])
+def test_state_inconsistent_with_wall_clock_is_rejected(
+    changes: dict[str, int], reason: str | None, is_known: bool
+) -> None:
     owner = Owner()
-    state = observer()
-    if known:
-        state.apply([owner.delta(0)], OWNER)
-    before = contents(state)
-    message = replace(owner.delta(0), **{"generation": GENERATION, **changes})  # type: ignore[arg-type]
+    state = make_observer()
+    if is_known:
+        state.apply([owner.build_delta(0)], OWNER)
+    before = get_owner_state(state)
+    message = replace(owner.build_delta(0), **{"generation": GENERATION, **changes})  # type: ignore[arg-type]
     state.apply([message], OWNER)
     if reason is not None:
-        assert contents(state) == before
+        assert get_owner_state(state) == before
         assert state.rejected == {reason: 1}
     else:
         assert not state.rejected
 
 
-def test_nobody_else_writes_the_local_row() -> None:
-    state = observer()
-    forged = EndpointState(OBSERVER, GENERATION + 5, 1000, 99, 0, 16, (("STATUS", VersionedValue(16, "LEFT")),))
-    assert state.apply([forged], OWNER) == 0
+def test_peers_cannot_modify_local_slot() -> None:
+    state = make_observer()
+    forged_state = EndpointState(OBSERVER, GENERATION + 5, 1000, 99, 0, 16, (("STATUS", VersionedValue(16, "LEFT")),))
+    assert state.apply([forged_state], OWNER) == 0
     assert int(state.table.generation[state.local_slot]) == GENERATION
     with pytest.raises(ValueError, match="must be higher"):
         state.start_generation(GENERATION, 1000)
@@ -393,14 +397,14 @@ def test_nobody_else_writes_the_local_row() -> None:
         state.publish({"a": "2"}, 32, {})
 
 
-def test_views_do_not_change_afterwards() -> None:
+def test_views_are_immutable_snapshots() -> None:
     owner = Owner()
-    state, slot = alive_observer(owner)
+    state, slot = make_observer_of_live_owner(owner)
     before = state.get_view(slot)
     owner.publish({"a": "1", "STATUS": None})
-    state.apply([owner.delta(0)], OWNER)
+    state.apply([owner.build_delta(0)], OWNER)
     assert before.status == "NORMAL"
     assert before.get("a") is None
-    assert state.get_view(slot).status == "", "a tombstone is not shown"
+    assert state.get_view(slot).status == "", "a tombstone should be hidden"
     with pytest.raises(TypeError):
         state.get_view(slot).states["a"] = VersionedValue(1, "x")  # type: ignore[index]

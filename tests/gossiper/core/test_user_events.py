@@ -37,10 +37,10 @@ from gossiper.testing.virtual_loop import run
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 
 
-def settled(size: int, *, cluster_class: type[Cluster] = Cluster, **options: Any) -> Any:
+def make_converged_cluster(size: int, *, cluster_class: type[Cluster] = Cluster, **options: Any) -> Any:
     cluster = cluster_class(size, **options)
     cluster.run(12)
-    assert cluster.converged()
+    assert cluster.is_converged()
     return cluster
 
 
@@ -49,7 +49,7 @@ def get_received_events(cluster: Cluster, endpoint: str) -> list[UserEvent | Que
 
 
 def broadcast(cluster: Cluster, endpoint: str, name: str) -> UserEvent:
-    cluster.do(endpoint, Broadcast(UserEvent(endpoint, name)))
+    cluster.dispatch(endpoint, Broadcast(UserEvent(endpoint, name)))
     event = get_received_events(cluster, endpoint)[-1]
     assert isinstance(event, UserEvent)
     return event
@@ -94,7 +94,7 @@ class ReorderingCluster(Cluster):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_events_are_delivered_once_with_increasing_lamport_times_despite_reordering(seed: int) -> None:
-    cluster = settled(12, cluster_class=ReorderingCluster, seed=seed)
+    cluster = make_converged_cluster(12, cluster_class=ReorderingCluster, seed=seed)
     rng = Random(seed)
     sent_events: list[UserEvent] = []
     for n in range(60):
@@ -109,7 +109,9 @@ def test_events_are_delivered_once_with_increasing_lamport_times_despite_reorder
         cluster.deliver_some()
         cluster.advance_time(0.1)
     for endpoint in cluster.engines:
-        assert sorted(map(repr, get_received_events(cluster, endpoint))) == sorted(map(repr, sent_events)), "expected each event exactly once"
+        assert sorted(map(repr, get_received_events(cluster, endpoint))) == sorted(map(repr, sent_events)), (
+            "expected each event exactly once"
+        )
 
 
 # -- dissemination ----------------------------------------------------------------------------------------------------
@@ -117,12 +119,12 @@ def test_events_are_delivered_once_with_increasing_lamport_times_despite_reorder
 
 @pytest.mark.parametrize("fanout", [4, 0])
 def test_event_reaches_all_nodes_without_gossip_round(fanout: int) -> None:
-    cluster = settled(40, push_fanout=fanout)
-    cluster.sent.clear()
+    cluster = make_converged_cluster(40, push_fanout=fanout)
+    cluster.sent_counts.clear()
     event = broadcast(cluster, C, "deploy")
     cluster.advance_time(0.2)
     assert [get_received_events(cluster, endpoint) for endpoint in cluster.engines] == [[event]] * 40
-    assert cluster.sent["GossipDigestAck2"] <= 8 * 40
+    assert cluster.sent_counts["GossipDigestAck2"] <= 8 * 40
 
 
 class LossyCluster(Cluster):
@@ -131,12 +133,12 @@ class LossyCluster(Cluster):
     loss_rate = 0.0
 
     def _deliver(self, source: str, send: Send) -> None:
-        self.cut = {(source, send.peer)} if self.rng.random() < self.loss_rate else set()
+        self.cut_links = {(source, send.peer)} if self.rng.random() < self.loss_rate else set()
         super()._deliver(source, send)
 
 
 def test_event_reaches_all_nodes_despite_message_loss() -> None:
-    cluster = settled(20, cluster_class=LossyCluster)
+    cluster = make_converged_cluster(20, cluster_class=LossyCluster)
     cluster.loss_rate = 0.2
     missing = Counter[int]()
     for n in range(15):
@@ -147,12 +149,12 @@ def test_event_reaches_all_nodes_despite_message_loss() -> None:
 
 
 def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
-    cluster = settled(5)
+    cluster = make_converged_cluster(5)
     for n in range(QUEUED_USER_EVENTS_MAX + 100):
         broadcast(cluster, C, str(n))
-    cluster.do(C, ChangeHealth(serving=False, reason="flooded"))
+    cluster.dispatch(C, ChangeHealth(serving=False, reason="flooded"))
     cluster.advance_time(0.03)
-    assert cluster.view(D)[C][2]["HEALTH"] == "not_serving,flooded"
+    assert cluster.get_view(D)[C][2]["HEALTH"] == "not_serving,flooded"
     assert len(get_received_events(cluster, D)) < QUEUED_USER_EVENTS_MAX
     cluster.advance_time(1.0)
     dropped = sum(effect.amount for effect in cluster.effects if isinstance(effect, Count) and "dropped" in effect.name)
@@ -161,11 +163,11 @@ def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
 
 
 def test_event_from_far_future_does_not_advance_clock_or_block_sender() -> None:
-    cluster = settled(2)
+    cluster = make_converged_cluster(2)
     future_time_event = UserEvent(B, "x", b"", 1, LAMPORT_LEAD_MAX + 1)
     future_generation_event = UserEvent(B, "x", b"", 2**61, 1)
     message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, user_events=(future_time_event, future_generation_event))
-    effects = cluster.do(A, RequestReceived(message))
+    effects = cluster.dispatch(A, RequestReceived(message))
     counts = {effect.label: effect.amount for effect in effects if isinstance(effect, Count)}
     assert {"invalid_lamport_time": 1, "invalid_generation": 1}.items() <= counts.items()
     assert not get_received_events(cluster, A)
@@ -181,16 +183,18 @@ def test_event_from_far_future_does_not_advance_clock_or_block_sender() -> None:
 class RespondingCluster(Cluster):
     """A cluster in which every node responds to queries with its own endpoint."""
 
-    def do(self, endpoint: str, event: Any) -> Any:
+    def dispatch(self, endpoint: str, event: Any) -> Any:
         before = len(self.events[endpoint])
-        effects = super().do(endpoint, event)
+        effects = super().dispatch(endpoint, event)
         for notification in self.events[endpoint][before:]:
             if isinstance(notification, Query):
-                self.do(endpoint, AnswerQuery(notification, endpoint.encode()))
+                self.dispatch(endpoint, AnswerQuery(notification, endpoint.encode()))
         return effects
 
     def get_responders(self, ticket: int) -> list[str]:
-        responses = [effect for effect in self.effects if isinstance(effect, ResponseReceived) and effect.ticket == ticket]
+        responses = [
+            effect for effect in self.effects if isinstance(effect, ResponseReceived) and effect.ticket == ticket
+        ]
         assert all(response.answer.payload == response.answer.peer.encode() for response in responses)
         return sorted(response.answer.peer for response in responses)
 
@@ -204,14 +208,14 @@ class RespondingCluster(Cluster):
 
 
 def test_query_finishes_after_every_node_responds_once() -> None:
-    cluster = settled(12, cluster_class=RespondingCluster)
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000), 7))
+    cluster = make_converged_cluster(12, cluster_class=RespondingCluster)
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000), 7))
     cluster.advance_time(0.3)
     assert cluster.get_responders(7) == sorted(cluster.engines)
     assert cluster.get_unresponsive_peers(7) == [()]
     query = get_received_events(cluster, D)[-1]
     assert isinstance(query, Query)
-    cluster.do(D, AnswerQuery(query, b"again"))
+    cluster.dispatch(D, AnswerQuery(query, b"again"))
     cluster.advance_time(1.0)
     assert cluster.get_responders(7) == sorted(cluster.engines)
 
@@ -229,7 +233,7 @@ def test_query_reaches_only_matching_nodes(filters: dict[str, Any], recipients: 
     cluster = RespondingCluster(6)
     cluster.add("10.0.1.1:7000", values={"role": "worker"})
     cluster.run(12)
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000, **filters), 1))
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000, **filters), 1))
     cluster.advance_time(0.3)
     assert cluster.get_responders(1) == recipients
     assert cluster.get_unresponsive_peers(1) == [()]
@@ -237,50 +241,50 @@ def test_query_reaches_only_matching_nodes(filters: dict[str, Any], recipients: 
 
 
 def test_lost_response_is_retried_until_timeout() -> None:
-    cluster = settled(6, cluster_class=RespondingCluster)
-    cluster.cut = {(D, C)}
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=2000), 1))
+    cluster = make_converged_cluster(6, cluster_class=RespondingCluster)
+    cluster.cut_links = {(D, C)}
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=2000), 1))
     cluster.advance_time(1.0)
     assert D not in cluster.get_responders(1)
-    cluster.cut.clear()
+    cluster.cut_links.clear()
     cluster.advance_time(2 * RETRY_SECONDS)
     assert cluster.get_responders(1) == sorted(cluster.engines)
-    cluster.cut = {(D, C)}
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=2000), 2))
+    cluster.cut_links = {(D, C)}
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=2000), 2))
     cluster.advance_time(3.0)
-    cluster.sent.clear()
+    cluster.sent_counts.clear()
     cluster.advance_time(1.0)
     assert cluster.get_unresponsive_peers(2) == [(D,)]
-    assert not cluster.sent["GossipDigestAck2"], "a response should not be retried after the timeout"
+    assert not cluster.sent_counts["GossipDigestAck2"], "a response should not be retried after the timeout"
 
 
 def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None:
-    cluster = settled(3, cluster_class=RespondingCluster)
+    cluster = make_converged_cluster(3, cluster_class=RespondingCluster)
     unknown_peer = "10.0.9.9:7000"
     query = Query(unknown_peer, "who", timeout_ms=5000, generation=1, lamport_time=5)
-    cluster.sent.clear()
-    cluster.do(A, RequestReceived(GossipDigestAck2(Sender("test", 1, B, 1), (), 64, user_events=(query,))))
+    cluster.sent_counts.clear()
+    cluster.dispatch(A, RequestReceived(GossipDigestAck2(Sender("test", 1, B, 1), (), 64, user_events=(query,))))
     cluster.advance_time(6.0)
     assert get_received_events(cluster, A) == [query]
-    assert not cluster.sent["GossipDigestAck2"]
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
+    assert not cluster.sent_counts["GossipDigestAck2"]
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
     generation = cluster.engines[C].generation
     time = cluster.engines[C].user_events.lamport_time
     forged = QueryAnswer(unknown_peer, unknown_peer.encode(), generation, time)
-    cluster.do(C, RequestReceived(GossipDigestAck2(Sender("test", 1, unknown_peer, 1), (), answers=(forged,))))
-    assert cluster.answers(1) == []
+    cluster.dispatch(C, RequestReceived(GossipDigestAck2(Sender("test", 1, unknown_peer, 1), (), answers=(forged,))))
+    assert cluster.get_responders(1) == []
 
 
 def test_queries_finish_when_gossip_stops_and_work_after_it_resumes() -> None:
-    cluster = settled(4, cluster_class=RespondingCluster)
+    cluster = make_converged_cluster(4, cluster_class=RespondingCluster)
     del cluster.engines[B]
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=60_000), 1))
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=60_000), 1))
     cluster.advance_time(0.3)
-    cluster.do(C, ShutdownRequested())
+    cluster.dispatch(C, ShutdownRequested())
     assert cluster.get_unresponsive_peers(1) == [(B,)]
-    cluster.do(C, EnableRequested(cluster.engines[C].generation + 2))
+    cluster.dispatch(C, EnableRequested(cluster.engines[C].generation + 2))
     cluster.run(3)
-    cluster.do(C, SendQuery(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
+    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
     cluster.advance_time(0.3)
     assert cluster.get_responders(2) == [D]
 
@@ -351,7 +355,9 @@ def test_opinions_are_collected_from_all_live_peers() -> None:
             await asyncio.sleep(5.0)
             await cluster.kill(second)
             dead_node_opinions = await first.opinions(second.endpoint)
-            assert [opinion.peer for opinion in dead_node_opinions] == [node.endpoint for node in (third, *rest)], "the dead node should be skipped"
+            assert [opinion.peer for opinion in dead_node_opinions] == [node.endpoint for node in (third, *rest)], (
+                "the dead node should be skipped"
+            )
             for opinion in dead_node_opinions:
                 assert opinion.liveness is Liveness.ALIVE
                 assert opinion.generation > 0
@@ -362,7 +368,9 @@ def test_opinions_are_collected_from_all_live_peers() -> None:
             assert {opinion.liveness for opinion in await first.opinions(second.endpoint)} == {Liveness.DOWN}
             unknown = await first.opinions("10.9.9.9:1")
             assert {(opinion.liveness, opinion.generation) for opinion in unknown} == {(Liveness.UNKNOWN, 0)}
-            assert {opinion.peer for opinion in await first.opinions(third.endpoint)} == {node.endpoint for node in rest}
+            assert {opinion.peer for opinion in await first.opinions(third.endpoint)} == {
+                node.endpoint for node in rest
+            }
 
     run(scenario())
 
@@ -374,15 +382,15 @@ def test_invalid_or_late_calls_are_rejected() -> None:
             events = node.events()
             text: Any = "text"
             number: Any = 80
-            with pytest.raises(PublishError, match="bytes.*str"):
+            with pytest.raises(PublishError, match=r"bytes.*str"):
                 await node.broadcast("deploy", text)
-            with pytest.raises(PublishError, match="port.*string.*int"):
+            with pytest.raises(PublishError, match=r"port.*string.*int"):
                 await node.publish({"port": number})
-            with pytest.raises(PublishError, match="payload.*1025"):
+            with pytest.raises(PublishError, match=r"payload.*1025"):
                 await node.broadcast("x", bytes(1025))
             with pytest.raises(PublishError, match=r"name.*\b0 bytes"):
                 await node.broadcast("")
-            with pytest.raises(PublishError, match="60 s.*61"):
+            with pytest.raises(PublishError, match=r"60 s.*61"):
                 node.query("x", timeout_seconds=61)
             with pytest.raises(PublishError, match="65 endpoints"):
                 node.query("x", endpoints=[f"10.0.0.{n}:1" for n in range(65)])
@@ -395,7 +403,7 @@ def test_invalid_or_late_calls_are_rejected() -> None:
             answers = node.query("x", timeout_seconds=1.0)
             query = await anext(events)
             assert isinstance(query, Query)
-            with pytest.raises(PublishError, match="payload.*1025"):
+            with pytest.raises(PublishError, match=r"payload.*1025"):
                 await node.answer(query, bytes(1025))
             await asyncio.sleep(2.0)
             assert not await node.answer(query)

@@ -1,4 +1,4 @@
-"""The event loop with virtual time: time, order, threads, what it refuses, and the internals that it stands on."""
+"""Tests for the virtual-time event loop: time, ordering, threads, errors, and the asyncio internals it relies on."""
 
 from __future__ import annotations
 
@@ -40,38 +40,38 @@ DAY_SECONDS = 86_400.0
 # -- time -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_week_passes_without_waiting() -> None:
+def test_week_of_virtual_time_passes_without_waiting() -> None:
     async def scenario() -> float:
         for _ in range(7):
             await asyncio.sleep(DAY_SECONDS)
         return running_virtual_loop().elapsed_seconds
 
-    begun = time.process_time()
+    started_at = time.process_time()
     assert run(scenario(), limit_seconds=8 * DAY_SECONDS) == 7 * DAY_SECONDS
-    assert time.process_time() - begun < DAY_SECONDS
+    assert time.process_time() - started_at < DAY_SECONDS
 
 
-def test_timers_fire_in_order_of_time_and_a_timeout_in_its() -> None:
+def test_timers_and_timeouts_fire_in_chronological_order() -> None:
     async def scenario() -> list[tuple[float, str]]:
-        loop, seen = running_virtual_loop(), []
+        loop, timeline = running_virtual_loop(), []
 
-        async def at(seconds: float, name: str) -> None:
+        async def record_after(seconds: float, name: str) -> None:
             await asyncio.sleep(seconds)
-            seen.append((round(loop.elapsed_seconds, 6), name))
+            timeline.append((round(loop.elapsed_seconds, 6), name))
 
         async with asyncio.TaskGroup() as tasks:
             for seconds, name in ((3.0, "c"), (1.0, "a"), (0.1 + 0.2, "early"), (2.0, "b")):
-                tasks.create_task(at(seconds, name))
+                tasks.create_task(record_after(seconds, name))
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(2.5):
                     await asyncio.Event().wait()
-            seen.append((loop.elapsed_seconds, "timeout"))
-        return seen
+            timeline.append((loop.elapsed_seconds, "timeout"))
+        return timeline
 
     assert run(scenario()) == [(0.3, "early"), (1.0, "a"), (2.0, "b"), (2.5, "timeout"), (3.0, "c")]
 
 
-def test_small_steps_far_from_the_beginning_still_pass() -> None:
+def test_short_sleeps_advance_time_at_large_clock_values() -> None:
     async def scenario() -> float:
         await asyncio.sleep(3e8)
         for _ in range(1000):
@@ -81,85 +81,85 @@ def test_small_steps_far_from_the_beginning_still_pass() -> None:
     assert run(scenario(), limit_seconds=1e9) == pytest.approx(3e8 + 1.0, abs=1e-3)
 
 
-def test_both_clocks_and_how_a_wall_clock_may_be_wrong() -> None:
+def test_wall_clock_supports_offset_drift_and_jumps() -> None:
     async def scenario() -> None:
-        true, wrong = VirtualClock(), VirtualClock(offset_seconds=-60.0, drift=0.01)
-        assert true.now() == Now(START_MONOTONIC_SECONDS, START_WALL_SECONDS)
-        assert wrong.now() == Now(START_MONOTONIC_SECONDS, START_WALL_SECONDS - 60.0)
+        accurate_clock, skewed_clock = VirtualClock(), VirtualClock(offset_seconds=-60.0, drift=0.01)
+        assert accurate_clock.now() == Now(START_MONOTONIC_SECONDS, START_WALL_SECONDS)
+        assert skewed_clock.now() == Now(START_MONOTONIC_SECONDS, START_WALL_SECONDS - 60.0)
         await asyncio.sleep(100.0)
-        assert true.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 100.0)
-        assert wrong.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 41.0)
-        wrong.jump_wall(3600.0)
-        assert wrong.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 3641.0)
-        assert true.elapsed_seconds == 100.0
+        assert accurate_clock.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 100.0)
+        assert skewed_clock.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 41.0)
+        skewed_clock.jump_wall(3600.0)
+        assert skewed_clock.now() == Now(START_MONOTONIC_SECONDS + 100.0, START_WALL_SECONDS + 3641.0)
+        assert accurate_clock.elapsed_seconds == 100.0
 
     run(scenario())
-    assert run(wall(), start_wall=5.0) == 5.0
+    assert run(read_wall_clock(), start_wall=5.0) == 5.0
 
 
-async def wall() -> float:
+async def read_wall_clock() -> float:
     return VirtualClock().now().wall
 
 
-def test_a_stalled_process_runs_its_timers_late_and_in_order() -> None:
+def test_stall_delays_timers_but_preserves_order() -> None:
     async def scenario() -> list[tuple[float, str]]:
         loop = running_virtual_loop()
-        seen: list[tuple[float, str]] = []
+        timeline: list[tuple[float, str]] = []
 
-        def note(name: str) -> None:
-            seen.append((loop.elapsed_seconds, name))
+        def record(name: str) -> None:
+            timeline.append((loop.elapsed_seconds, name))
 
         for seconds, name in ((2.0, "b"), (1.0, "a"), (9.0, "c")):
-            loop.call_later(seconds, note, name)
+            loop.call_later(seconds, record, name)
         VirtualClock().stall(5.0)
-        assert seen == [], "nothing runs meanwhile"
+        assert timeline == [], "no timer should run during the stall"
         await asyncio.sleep(5.0)
         with pytest.raises(ValueError, match="negative"):
             loop.stall(-1.0)
-        return seen
+        return timeline
 
     assert run(scenario()) == [(5.0, "a"), (5.0, "b"), (9.0, "c")]
 
 
-def test_a_runner_goes_on_where_it_was_and_cancels_what_is_left() -> None:
-    ended: list[str] = []
+def test_runner_keeps_state_between_runs_and_cancels_tasks_on_close() -> None:
+    exits: list[str] = []
 
-    async def background() -> None:
+    async def run_in_background() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            ended.append("background")
+            exits.append("background")
 
     async def scenario(seconds: float) -> float:
         await asyncio.sleep(seconds)
         return running_virtual_loop().elapsed_seconds
 
-    async def begin() -> asyncio.Task[None]:
-        return asyncio.create_task(background())
+    async def start_task() -> asyncio.Task[None]:
+        return asyncio.create_task(run_in_background())
 
     with VirtualRunner() as runner:
-        task = runner.run(begin())
+        task = runner.run(start_task())
         assert runner.run(scenario(1.0)) == 1.0
         assert runner.run(scenario(1.0), limit_seconds=1.5) == 2.0
         assert not task.done()
     assert task.cancelled()
-    assert ended == ["background"]
+    assert exits == ["background"]
     assert runner.loop.is_closed()
     runner.close()
 
 
-# -- the same again -------------------------------------------------------------------------------------------------
+# -- determinism ------------------------------------------------------------------------------------------------------
 
 
-def test_sets_of_tasks_have_one_order() -> None:
+def test_task_cancellation_order_is_deterministic() -> None:
     async def scenario() -> list[int]:
-        ended: list[int] = []
+        exits: list[int] = []
 
         async def wait(number: int) -> None:
             try:
                 await asyncio.Event().wait()
             finally:
-                ended.append(number)
+                exits.append(number)
 
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -169,7 +169,7 @@ def test_sets_of_tasks_have_one_order() -> None:
                 raise LookupError
         except* LookupError:
             pass
-        return ended
+        return exits
 
     ballast = [object() for _ in range(1000)]
     first = run(scenario())
@@ -181,9 +181,9 @@ def test_sets_of_tasks_have_one_order() -> None:
 # -- threads --------------------------------------------------------------------------------------------------------
 
 
-def test_work_for_a_thread_runs_here_and_later() -> None:
+def test_thread_work_runs_later_on_loop_thread() -> None:
     variable = contextvars.ContextVar("variable", default="unset")
-    main = threading.get_ident()
+    loop_thread_id = threading.get_ident()
 
     def work() -> tuple[int, str]:
         with pytest.raises(RuntimeError, match="no running event loop"):
@@ -199,38 +199,40 @@ def test_work_for_a_thread_runs_here_and_later() -> None:
         assert order == []
         await future
         assert order == ["before", "work"]
-        assert await asyncio.to_thread(work) == (main, "set"), "to_thread takes the context along"
-        assert await loop.run_in_executor(None, work) == (main, "unset"), "an executor does not"
+        assert await asyncio.to_thread(work) == (loop_thread_id, "set"), "to_thread should copy the context"
+        assert await loop.run_in_executor(None, work) == (loop_thread_id, "unset"), (
+            "an executor should not copy the context"
+        )
         assert asyncio.get_running_loop() is loop
 
     run(scenario())
 
 
-def test_work_for_a_thread_takes_its_time_and_cannot_be_cancelled() -> None:
-    done: list[float] = []
+def test_thread_work_takes_virtual_time_and_cannot_be_canceled() -> None:
+    finish_times: list[float] = []
 
     async def scenario() -> None:
         loop = running_virtual_loop()
-        task = asyncio.create_task(asyncio.to_thread(lambda: done.append(loop.elapsed_seconds)))
+        task = asyncio.create_task(asyncio.to_thread(lambda: finish_times.append(loop.elapsed_seconds)))
         await asyncio.sleep(0.25)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert done == []
+        assert finish_times == []
         await asyncio.sleep(1.0)
-        assert done == [0.5]
-        # What is not done when the program ends is done before the loop is closed.
-        loop.run_in_executor(None, lambda: done.append(loop.elapsed_seconds))
+        assert finish_times == [0.5]
+        # Work that is still pending when the program exits runs before the loop closes.
+        loop.run_in_executor(None, lambda: finish_times.append(loop.elapsed_seconds))
 
     run(scenario(), thread_seconds=0.5)
-    assert done == [0.5, 1.25]
+    assert finish_times == [0.5, 1.25]
 
 
 def fail(error: BaseException) -> NoReturn:
     raise error
 
 
-def test_errors_of_work_for_a_thread_belong_to_the_waiter() -> None:
+def test_thread_work_errors_propagate_to_caller() -> None:
     async def scenario() -> None:
         with pytest.raises(LookupError, match="lost"):
             await asyncio.to_thread(fail, LookupError("lost"))
@@ -246,7 +248,7 @@ async def exit_in_thread() -> None:
     await asyncio.to_thread(fail, SystemExit(3))
 
 
-def test_a_real_thread_may_not_call_back() -> None:
+def test_callback_from_real_thread_is_rejected() -> None:
     errors: list[BaseException] = []
 
     async def scenario() -> None:
@@ -258,40 +260,40 @@ def test_a_real_thread_may_not_call_back() -> None:
             except VirtualTimeError as error:
                 errors.append(error)
 
-        thread = threading.Thread(target=call_back, name="stranger")
+        thread = threading.Thread(target=call_back, name="real-worker")
         thread.start()
         thread.join()
-        here: asyncio.Future[int] = loop.create_future()
-        loop.call_soon_threadsafe(here.set_result, 1)
-        assert await here == 1
+        result_future: asyncio.Future[int] = loop.create_future()
+        loop.call_soon_threadsafe(result_future.set_result, 1)
+        assert await result_future == 1
 
     run(scenario())
-    assert "thread 'stranger'" in str(errors[0])
+    assert "'real-worker'" in str(errors[0])
 
 
 # -- errors ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_deadlock_names_who_waits_and_where() -> None:
-    async def wait_for_ever() -> None:
+def test_deadlock_error_lists_waiting_tasks_and_locations() -> None:
+    async def wait_forever() -> None:
         await asyncio.Event().wait()
 
     async def scenario() -> None:
         async with asyncio.TaskGroup() as tasks:
             for number in range(25):
-                tasks.create_task(wait_for_ever(), name=f"waiter {number}")
+                tasks.create_task(wait_forever(), name=f"waiter {number}")
 
     with pytest.raises(VirtualDeadlockError, match=r"deadlock") as caught:
         run(scenario())
     text = str(caught.value)
-    assert "; 26 tasks:" in text
-    line = inspect.getsourcelines(wait_for_ever)[1] + 1
-    assert f"waiter 3: {wait_for_ever.__qualname__} ({__file__}:{line})" in text
+    assert "26 tasks" in text
+    line = inspect.getsourcelines(wait_forever)[1] + 1
+    assert f"waiter 3: {wait_forever.__qualname__} ({__file__}:{line})" in text
     assert "and 6 more" in text
 
 
-def test_the_limit_of_time_names_who_waits() -> None:
-    ended: list[str] = []
+def test_time_limit_error_lists_waiting_tasks() -> None:
+    exits: list[str] = []
 
     async def scenario() -> None:
         try:
@@ -299,14 +301,14 @@ def test_the_limit_of_time_names_who_waits() -> None:
                 await asyncio.sleep(1.0)
         finally:
             await asyncio.sleep(2.0)
-            ended.append("cleaned up")
+            exits.append("cleaned up")
 
-    with pytest.raises(VirtualLimitError, match=r"within 10 virtual seconds; .*\n.*scenario"):
+    with pytest.raises(VirtualLimitError, match=r"\b10 virtual seconds.*\n.*scenario"):
         run(scenario(), limit_seconds=10.0)
-    assert ended == ["cleaned up"]
+    assert exits == ["cleaned up"]
 
 
-def test_time_that_stands_still_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_loop_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def spin() -> None:
         while True:
             await asyncio.sleep(0.0)
@@ -317,7 +319,7 @@ def test_time_that_stands_still_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize(
-    ("name", "use"),
+    ("name", "operation"),
     [
         ("create_connection", lambda loop: asyncio.open_connection("127.0.0.1", 1)),
         ("create_server", lambda loop: asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)),
@@ -328,9 +330,9 @@ def test_time_that_stands_still_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
         ("sock_recv", lambda loop: loop.sock_recv(None, 1)),
     ],
 )
-def test_what_needs_the_real_world_is_refused(name: str, use: Any) -> None:
+def test_real_io_is_rejected(name: str, operation: Any) -> None:
     async def scenario() -> None:
-        result = use(asyncio.get_running_loop())
+        result = operation(asyncio.get_running_loop())
         if inspect.isawaitable(result):
             await result
 
@@ -338,43 +340,54 @@ def test_what_needs_the_real_world_is_refused(name: str, use: Any) -> None:
         run(scenario())
 
 
-def test_no_network_method_of_the_abstract_loop_is_forgotten() -> None:
-    """What neither runs here nor is refused with our words would fail with none at all."""
-    words = ("sock_", "connect", "server", "endpoint", "reader", "writer", "pipe", "subprocess", "addrinfo", "signal")
+def test_every_io_method_of_abstract_loop_is_overridden() -> None:
+    """A method that is neither implemented nor explicitly rejected would fail without a helpful message."""
+    keywords = (
+        "sock_",
+        "connect",
+        "server",
+        "endpoint",
+        "reader",
+        "writer",
+        "pipe",
+        "subprocess",
+        "addrinfo",
+        "signal",
+    )
     for name, member in inspect.getmembers(asyncio.AbstractEventLoop, inspect.isfunction):
-        if any(word in name for word in words) and not name.startswith(("remove_", "_")):
+        if any(keyword in name for keyword in keywords) and not name.startswith(("remove_", "_")):
             assert getattr(VirtualEventLoop, name) is not member, name
             assert getattr(VirtualEventLoop, name).__qualname__.startswith("_make_unsupported_method"), name
 
 
-async def test_misuse_is_told_from_inside_a_real_loop() -> None:
+async def test_misuse_inside_real_loop_raises_clear_error() -> None:
     with pytest.raises(VirtualTimeError, match="no virtual-time loop"):
         VirtualClock()
     with pytest.raises(VirtualTimeError, match="already running"):
-        run(wall())
+        run(read_wall_clock())
 
 
-def test_misuse_is_told() -> None:
+def test_misuse_raises_clear_error() -> None:
     with pytest.raises(VirtualTimeError, match="no virtual-time loop"):
         VirtualClock()
     with pytest.raises(TypeError, match=r"run\(scenario\(\)\)"):
-        run(wall)  # type: ignore[arg-type]  # that is the mistake
+        run(read_wall_clock)  # type: ignore[arg-type]  # Passing the function is the mistake under test.
     with VirtualRunner() as runner:
         loop = runner.loop
     with pytest.raises(RuntimeError, match="closed"):
         loop.run_in_executor(None, print)
-    coroutine = wall()
+    coroutine = read_wall_clock()
     with pytest.raises(RuntimeError, match="closed"):
         loop.create_task(coroutine)
     coroutine.close()
 
 
 def test_no_socket_is_opened_and_no_thread_is_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object, **__: object) -> NoReturn:
-        raise AssertionError("not in virtual time")
+    def fail_on_call(*_: object, **__: object) -> NoReturn:
+        raise AssertionError("the virtual loop must not open a socket or start a thread")
 
-    monkeypatch.setattr(socket, "socketpair", refuse)
-    monkeypatch.setattr(threading.Thread, "start", refuse)
+    monkeypatch.setattr(socket, "socketpair", fail_on_call)
+    monkeypatch.setattr(threading.Thread, "start", fail_on_call)
 
     async def scenario() -> int:
         await asyncio.sleep(1.0)
@@ -383,56 +396,61 @@ def test_no_socket_is_opened_and_no_thread_is_started(monkeypatch: pytest.Monkey
     assert run(scenario()) == 7
 
 
-# -- internals of asyncio that this stands on -----------------------------------------------------------------------
+# -- assumptions about asyncio internals ------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def loop() -> Iterator[VirtualEventLoop]:
-    made = VirtualEventLoop()
-    yield made
-    made.close()
+    virtual_loop = VirtualEventLoop()
+    yield virtual_loop
+    virtual_loop.close()
 
 
-def test_pins_of_the_base_loop(loop: VirtualEventLoop) -> None:
-    """If a new Python breaks one of these, ``virtual_loop.py`` is the one file to look at."""
+def test_base_event_loop_internals_are_unchanged(loop: VirtualEventLoop) -> None:
+    """If a new Python version breaks one of these assumptions, only ``virtual_loop.py`` needs to change."""
     assert isinstance(loop._ready, deque)
     assert isinstance(loop._clock_resolution, float)
     source = inspect.getsource(vars(base_events.BaseEventLoop)["_run_once"])
-    for needed in ("self._selector.select(timeout)", "self._process_events(", "self._clock_resolution", "self.time()"):
-        assert needed in source
+    for fragment in (
+        "self._selector.select(timeout)",
+        "self._process_events(",
+        "self._clock_resolution",
+        "self.time()",
+    ):
+        assert fragment in source
     assert callable(asyncio._set_running_loop)
-    assert asyncio.Task.__hash__ is object.__hash__, "tasks hash by address, hence our own"
+    assert asyncio.Task.__hash__ is object.__hash__, "the loop assumes that tasks hash by address"
 
 
-def test_pins_of_select(loop: VirtualEventLoop) -> None:
-    """It is called once per turn: with 0 when something is ready, else with the time to the next timer."""
-    seen: list[float | None] = []
-    passed = loop.advance_time
+def test_select_timeout_contract_is_unchanged(loop: VirtualEventLoop) -> None:
+    """Each iteration calls select once, with 0 if a callback is ready and otherwise the time until the next timer."""
+    timeouts: list[float | None] = []
+    original_advance_time = loop.advance_time
 
     def spy(timeout: float | None) -> None:
-        seen.append(timeout)
-        passed(timeout)
+        timeouts.append(timeout)
+        original_advance_time(timeout)
 
-    loop.advance_time = spy  # type: ignore[method-assign]  # a spy
+    loop.advance_time = spy  # type: ignore[method-assign]  # Record the timeouts.
     loop.call_later(5.0, loop.stop)
-    cancelled = loop.call_later(1.0, print)
-    cancelled.cancel()
+    timer = loop.call_later(1.0, print)
+    timer.cancel()
     loop.run_forever()
-    assert seen[0] == pytest.approx(5.0), "a cancelled timer does not count"
-    seen.clear()
+    assert timeouts[0] == pytest.approx(5.0), "a canceled timer should be ignored"
+    timeouts.clear()
     loop.call_soon(loop.call_soon, loop.stop)
     loop.run_forever()
-    assert seen == [0, 0]
+    assert timeouts == [0, 0]
     with pytest.raises(VirtualDeadlockError):
         loop.run_forever()
-    assert seen[-1] is None
+    assert timeouts[-1] is None
 
 
-PYTHONS = ("3.11", "3.12", "3.13")
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
 
 
 def find_python(version: str) -> str | None:
-    """An interpreter of that version that really starts: a shim on the path may stand for none."""
+    """Return a working interpreter for ``version``, or None. A shim on the PATH may point to a missing one."""
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":
         return sys.executable
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
@@ -443,22 +461,22 @@ def find_python(version: str) -> str | None:
     return None
 
 
-@pytest.mark.parametrize("version", PYTHONS)
-def test_every_supported_python(version: str) -> None:
-    """The file itself under each Python that is installed; a continuous integration with all of them runs all."""
+@pytest.mark.parametrize("version", PYTHON_VERSIONS)
+def test_loop_works_on_every_supported_python(version: str) -> None:
+    """Run the module under each installed Python version. Versions that are not installed are skipped."""
     python = find_python(version)
     if python is None:
-        pytest.skip(f"no Python {version} here")
+        pytest.skip(f"Python {version} is not installed")
     root = Path(__file__).resolve().parents[3]
     completed = subprocess.run(
-        [python, "-c", PROBE, str(root)], capture_output=True, text=True, timeout=50, check=False
+        [python, "-c", PROBE_SCRIPT, str(root)], capture_output=True, text=True, timeout=50, check=False
     )
     assert completed.returncode == 0, completed.stderr
     assert completed.stdout.split() == ["3000.0", "5", "VirtualDeadlockError", "VirtualLimitError"]
 
 
-#: Loads the file without the packages around it, since another Python need not have numpy.
-PROBE = """
+#: Imports the module without running its parent packages, because other interpreters may not have numpy.
+PROBE_SCRIPT = """
 import asyncio, importlib.util, sys, types
 root = sys.argv[1]
 for name in ("gossiper", "gossiper.core", "gossiper.testing"):
@@ -466,20 +484,20 @@ for name in ("gossiper", "gossiper.core", "gossiper.testing"):
     package.__path__ = [root + "/" + name.replace(".", "/")]
     sys.modules[name] = package
 from gossiper.testing.virtual_loop import VirtualDeadlockError, VirtualLimitError, run, running_virtual_loop
-async def good():
+async def sleep_in_tasks():
     async with asyncio.TaskGroup() as tasks:
         for seconds in (1000, 3000, 2000):
             tasks.create_task(asyncio.sleep(seconds), name=str(seconds))
     return running_virtual_loop().elapsed_seconds
-async def thread():
+async def run_in_thread():
     return await asyncio.to_thread(lambda: 5)
-async def dead():
+async def deadlock():
     await asyncio.Event().wait()
-print(run(good()))
-print(run(thread()))
-for bad in (dead, lambda: asyncio.sleep(5000)):
+print(run(sleep_in_tasks()))
+print(run(run_in_thread()))
+for scenario in (deadlock, lambda: asyncio.sleep(5000)):
     try:
-        run(bad())
+        run(scenario())
     except Exception as error:
         print(type(error).__name__)
 """
