@@ -1,1 +1,1 @@
-"""Generated from proto/; never edited."""
+"""Protobuf and gRPC code generated from proto/. Do not edit."""

@@ -111,7 +111,7 @@ def test_functions_document_their_arguments_and_results(name: str) -> None:
     assert not problems
 
 
-@pytest.mark.parametrize("name", list(filter(is_constructed_by_users, EXPORTS)))
+@pytest.mark.parametrize("name", [name for name in EXPORTS if is_constructed_by_users(name)])
 def test_classes_document_their_arguments_and_have_an_example(name: str) -> None:
     assert not undocumented_parameters(EXPORTS[name], "Args|Attributes")
     assert doctest.DocTestParser().get_examples(EXPORTS[name].__doc__)

@@ -24,7 +24,7 @@ from antientropy.models import RepairStatistics
 from antientropy.participant.handlers import PeerService
 from antientropy.participant.sessions import new_session_id
 from antientropy.replica.indexed import Replica
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.transport import METHODS, MethodKind
 from antientropy.stores.memory import MemoryRowStore
@@ -102,8 +102,8 @@ class Node:
     service: PeerService
     throttled_sizes: list[int]
 
-    def root(self, token_range: TokenRange = FULL, floors: NDArray[np.uint64] | None = None) -> Root:
-        return self.replica.root(token_range, floors)
+    def root(self, token_range: TokenRange = FULL, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
+        return self.replica.root(token_range, purge_watermarks)
 
     def rows(self) -> list[Row]:
         rows = self.store.scan(limit=100_000)
@@ -214,7 +214,7 @@ def make_compare_request(root: Root, session: int, **fields: Any) -> pb.CompareR
         session=session,
         root_digest=root.digest if root.count else b"",
         row_count=root.count,
-        hash_scheme=wire.encode_hash_scheme(HASH_VERSION, 0),
+        hash_scheme=codec.encode_hash_scheme(HASH_VERSION, 0),
         owner="127.0.0.1:9000",
     )
     request.MergeFrom(pb.CompareRequest(**fields))

@@ -28,12 +28,17 @@ from antientropy import (
     Row,
     TokenRange,
 )
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.tokens import bucket_of
-from antientropy.replica.indexed import EPOCH_MARK
+from antientropy.replica.indexed import EPOCH_KEY
 from peerkit.rpc.fake_network import Fault, FaultKind
 
-METADATA_KEYS = (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY, deletes.PURGE_WATERMARK_KEY, EPOCH_MARK)
+METADATA_KEYS = (
+    tombstones.WRITE_FENCE_KEY,
+    tombstones.REPAIRED_WATERMARK_KEY,
+    tombstones.PURGE_WATERMARK_KEY,
+    EPOCH_KEY,
+)
 KEYS = [b"key %d" % number for number in range(6)]
 ALL_NODES = (0, 1, 2)
 DELAY_SECONDS = 100.0
@@ -62,7 +67,7 @@ def copy_store(store: MemoryRowStore, *, with_watermarks: bool = True) -> Memory
     copy.apply(store.scan(), from_repair=True)
     for name in METADATA_KEYS:
         metadata = store.read_metadata(name)
-        if metadata is not None and (with_watermarks or name == EPOCH_MARK):
+        if metadata is not None and (with_watermarks or name == EPOCH_KEY):
             copy.write_metadata(name, metadata)
     return copy
 
@@ -115,9 +120,9 @@ class Scenario:
         purged_count = 0
         for node in self.cluster.nodes:
             service = node.service
-            tombstones = [row for row in node.store.scan() if row.deleted]
+            tombstone_rows = [row for row in node.store.scan() if row.deleted]
             purged_count += await service._maintenance.purge("kv")
-            self.check_purged([row for row in tombstones if node.store.get(row.key) is None])
+            self.check_purged([row for row in tombstone_rows if node.store.get(row.key) is None])
         self.check_no_resurrection()
         return purged_count
 
@@ -128,11 +133,11 @@ class Scenario:
             assert await self.repair(0) is RepairState.COMPLETED, self.outcomes[-1]
             await self.purge()
 
-    def check_purged(self, tombstones: list[Row]) -> None:
+    def check_purged(self, tombstone_rows: list[Row]) -> None:
         """Assert that any replica with a row older than a purged tombstone is stale, so that repair rejects it."""
         watermarks = [node.service.peer_service.watermarks["kv"].read() for node in self.cluster.nodes]
-        purge_watermarks = deletes.merge_versions(*[entry.purge_watermarks for entry in watermarks])
-        for tombstone in tombstones:
+        purge_watermarks = tombstones.merge_versions(*[entry.purge_watermarks for entry in watermarks])
+        for tombstone in tombstone_rows:
             [bucket] = bucket_of(np.array([tombstone.token], np.uint64))
             for node in ALL_NODES:
                 row = self.store(node).get(tombstone.key)
@@ -159,10 +164,11 @@ class Scenario:
     def is_sole_watermark_holder(self, node: int) -> bool:
         """Return True if losing this node's store would lose the highest purge watermark."""
         purge_watermarks = [
-            deletes.decode_versions(self.store(index).read_metadata(deletes.PURGE_WATERMARK_KEY)) for index in ALL_NODES
+            tombstones.decode_versions(self.store(index).read_metadata(tombstones.PURGE_WATERMARK_KEY))
+            for index in ALL_NODES
         ]
         others = [purge_watermarks[index] for index in ALL_NODES if index != node]
-        return bool((deletes.merge_versions(*others) < purge_watermarks[node]).any())
+        return bool((tombstones.merge_versions(*others) < purge_watermarks[node]).any())
 
     def check_no_resurrection(self) -> None:
         """Assert that no store has a live row older than a version that it held before."""
@@ -257,7 +263,8 @@ async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(sc
             scenario.advance_time()
             assert await scenario.repair(node) is RepairState.COMPLETED
     purge_watermarks = [
-        deletes.decode_versions(scenario.store(node).read_metadata(deletes.PURGE_WATERMARK_KEY)) for node in (0, 1)
+        tombstones.decode_versions(scenario.store(node).read_metadata(tombstones.PURGE_WATERMARK_KEY))
+        for node in (0, 1)
     ]
     assert all(bool(np.all(entry > 0)) for entry in purge_watermarks)
     await scenario.restore()
@@ -336,8 +343,8 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
     # The maintenance task checks the watermarks against the clock before each purge.
     async with memory_cluster(*stores, config=replace(CONFIG, purge_interval_seconds=0.01)) as cluster:
         cluster.clock.offset_seconds = 86_400.0
-        for key in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
-            stores[1].write_metadata(key, deletes.encode_versions(deletes.zero_versions()))
+        for key in (tombstones.WRITE_FENCE_KEY, tombstones.REPAIRED_WATERMARK_KEY):
+            stores[1].write_metadata(key, tombstones.encode_versions(tombstones.zero_versions()))
         await cluster.restart(1)
         # Drop all messages, so that no peer participates in the repair.
         cluster.network.faults = lambda _crossing: Fault(FaultKind.DROP)
@@ -368,7 +375,7 @@ async def test_random_histories_never_resurrect_rows(seed: int) -> None:
 
 async def test_planted_bug_is_detected(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the stale replica check disabled, a restored backup resurrects a deleted row."""
-    monkeypatch.setattr(deletes, "find_stale_buckets", lambda _repaired, empty, _floors: np.zeros_like(empty))
+    monkeypatch.setattr(tombstones, "find_stale_buckets", lambda _repaired, empty, _floors: np.zeros_like(empty))
     scenario.write(KEYS[0])
     scenario.back_up(2)
     scenario.write(KEYS[0], delete=True)
@@ -426,5 +433,5 @@ async def apply_random_step(scenario: Scenario, rng: random.Random) -> None:
 def has_stale_replica(scenario: Scenario) -> bool:
     """Return True if a replica is stale, in which case a forced repair may legitimately resurrect rows."""
     watermarks = [node.service.peer_service.watermarks["kv"].read() for node in scenario.cluster.nodes]
-    purge_watermarks = deletes.merge_versions(*[entry.purge_watermarks for entry in watermarks])
+    purge_watermarks = tombstones.merge_versions(*[entry.purge_watermarks for entry in watermarks])
     return any(bool((entry.repaired < purge_watermarks).any()) for entry in watermarks)

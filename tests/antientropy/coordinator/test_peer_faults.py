@@ -35,7 +35,7 @@ from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.replica.indexed import ReplicaSnapshot
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.codec import OpenSession
 from antientropy.rpc.transport import CallError
@@ -397,7 +397,7 @@ class CannedHandler:
 
 
 def make_chunk(*rows: Row) -> pb.RowColumns:
-    [message] = wire.encode_rows(rows)
+    [message] = codec.encode_rows(rows)
     return message.message
 
 

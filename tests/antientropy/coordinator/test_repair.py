@@ -48,11 +48,10 @@ from antientropy import (
     TokenRange,
     UnknownKeyspaceError,
 )
-from antientropy.core import hashing
-from antientropy.core import tombstones as deletes
+from antientropy.core import hashing, tombstones
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.limits import DETAIL_LINES_MAX
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
@@ -816,12 +815,12 @@ def make_lease_rejection(_request_count: int) -> pb.CompareResponse:
 
 def make_purge_response(version: int) -> pb.CompareResponse:
     return pb.CompareResponse(
-        purge_watermarks=wire.encode_purge_watermarks(deletes.uniform_versions(version), TokenRange.full())
+        purge_watermarks=codec.encode_purge_watermarks(tombstones.uniform_versions(version), TokenRange.full())
     )
 
 
 def make_epoch_response(epoch: int) -> pb.CompareResponse:
-    return pb.CompareResponse(hash_scheme=wire.encode_hash_scheme(hashing.HASH_VERSION, epoch))
+    return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, epoch))
 
 
 @pytest.mark.parametrize(
@@ -841,8 +840,8 @@ async def test_misbehaving_replica_is_skipped_and_reported(
     stores = make_stores(3)
     stores[0].apply(make_rows(10, version=2))
     for store in stores:
-        for key in (deletes.WRITE_FENCE_KEY, deletes.REPAIRED_WATERMARK_KEY):
-            store.write_metadata(key, deletes.encode_versions(deletes.uniform_versions(2**20)))
+        for key in (tombstones.WRITE_FENCE_KEY, tombstones.REPAIRED_WATERMARK_KEY):
+            store.write_metadata(key, tombstones.encode_versions(tombstones.uniform_versions(2**20)))
     async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0)) as cluster:
         original_unary, request_count = cluster[2].service.peer_service.unary, 0
 

@@ -24,7 +24,7 @@ from repair_peers import (
     wait_until,
 )
 
-from antientropy.core import tombstones as deletes
+from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.rows import Row
@@ -287,8 +287,10 @@ async def test_tombstones_below_higher_purge_watermark_are_excluded(peers: PeerN
     local = peers.add_node(common)
     remote = peers.add_node([*common, *(make_tombstone(number, 5) for number in range(1_000, 1_020))])
     purge_watermarks = np.full(256, 9, np.uint64)
-    assert (await peers.make_client(remote).compare(local.root(floors=purge_watermarks), purge_watermarks)).equal
-    remote.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(purge_watermarks))
+    assert (
+        await peers.make_client(remote).compare(local.root(purge_watermarks=purge_watermarks), purge_watermarks)
+    ).equal
+    remote.store.write_metadata(tombstones.REPAIRED_WATERMARK_KEY, tombstones.encode_versions(purge_watermarks))
     remote.store.purge(purge_watermarks, 0)
     response = await peers.make_client(remote).compare(replace(local.root(), count=1))
     assert response.purge_watermarks.tolist() == [9] * 256
@@ -300,7 +302,7 @@ async def test_reported_purge_watermarks_cover_purge_just_before_snapshot(
 ) -> None:
     remote = peers.add_node([make_row(1), make_tombstone(2, 5)])
     purge_watermarks = np.full(256, 9, np.uint64)
-    remote.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, deletes.encode_versions(purge_watermarks))
+    remote.store.write_metadata(tombstones.REPAIRED_WATERMARK_KEY, tombstones.encode_versions(purge_watermarks))
     open_snapshot = remote.replica.snapshot
 
     def purge_then_snapshot(*arguments: Any) -> Any:
@@ -352,7 +354,7 @@ async def test_stale_replica_is_rejected_with_recovery_advice(peers: PeerNetwork
 
 async def test_corrupt_watermark_is_reported(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
-    remote.store.write_metadata(deletes.REPAIRED_WATERMARK_KEY, b"\xff\xff")
+    remote.store.write_metadata(tombstones.REPAIRED_WATERMARK_KEY, b"\xff\xff")
     with pytest.raises(PeerError, match="watermark is corrupt"):
         await peers.make_client(remote).compare(EMPTY_ROOT)
 

@@ -16,7 +16,7 @@ from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
 from antientropy.errors import PeerError
 from antientropy.models import RepairStatistics
-from antientropy.rpc import codec as wire
+from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.transport import CallError, GrpcTransport, register
 from antientropy.testing.transport import MemoryTransport
@@ -113,7 +113,7 @@ async def test_fetch_rejects_invalid_tokens(peers: PeerNetwork, tokens: bytes) -
 
 
 def make_chunk(*rows: Row) -> pb.RowColumns:
-    [message] = wire.encode_rows(rows)
+    [message] = codec.encode_rows(rows)
     return message.message
 
 

@@ -298,6 +298,11 @@ def test_monitors_are_the_nearest_members_on_the_hash_ring(count: int, peer_coun
     assert node.list_targets() == {name for name in ring if LOCAL in expected[name]}
 
 
+def test_an_empty_set_of_targets_can_index_the_table() -> None:
+    node = MonitorDriver([])
+    assert node.table.generation[node.monitors.target_slots()].tolist() == []
+
+
 def test_in_majority_mode_every_member_monitors_every_other() -> None:
     node = MonitorDriver(PEERS, majority=True)
     node.step()
