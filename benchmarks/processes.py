@@ -33,7 +33,7 @@ START_SECONDS_MAX: Final = 120.0
 #: A failure that is not detected within this time counts as undetected.
 DETECTION_SECONDS_MAX: Final = 40.0
 IDLE_SECONDS: Final = 10.0
-#: One in this many members is killed. The same number of hosts are stopped, and of members are blocked.
+#: One in this many members is killed. Equally large groups are stopped and blocked.
 MEMBERS_PER_FAILURE: Final = 10
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 

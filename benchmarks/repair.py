@@ -126,7 +126,7 @@ class Replica:
         return hasher.hexdigest()
 
     def start_writes(self, first_write_time: float) -> None:
-        """Start writing single rows at a steady rate. Replicas with the same start time write the same rows."""
+        """Start writing rows at a steady rate. Replicas with the same ``first_write_time`` write the same rows."""
         self._is_writing, self._write_samples = True, []
         self._writer = threading.Thread(target=self._write, args=(first_write_time,))
         self._writer.start()

@@ -300,7 +300,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a quorum read takes the newest row",
-        1,
+        3,
         "lost_write",
         SourcePatch(coordinator.Coordinator, "_reconcile", ("or (row != current and row.wins_over(current))", "")),
     ),
@@ -340,7 +340,7 @@ STORE_BUGS = (
     PlantedBug("a tombstone is purged only after all replicas are repaired", 0, "never_repaired", EARLY_PURGE_PATCH),
     PlantedBug(
         "a stale replica is rejected",
-        4,
+        1,
         "older_row",
         EARLY_PURGE_PATCH,
         SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),

@@ -367,7 +367,7 @@ def test_new_endpoints_are_limited(
     node: StateDriver, monkeypatch: pytest.MonkeyPatch, solicited: bool, accepted: int
 ) -> None:
     monkeypatch.setattr(state_module, "ENDPOINTS_MAX", 6)
-    monkeypatch.setattr(state_module, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", 3)
     node.add_member(A)
     node.apply(B)
     deltas = [build_delta(f"127.0.1.{host}:7000") for host in range(5)]
@@ -379,7 +379,7 @@ def test_new_endpoints_are_limited(
 def test_only_down_unconfirmed_endpoints_are_evicted_at_the_limit(
     node: StateDriver, monkeypatch: pytest.MonkeyPatch, limit: int, solicited: bool, is_evicted: bool
 ) -> None:
-    monkeypatch.setattr(state_module, "STRANGERS_MAX", limit)
+    monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", limit)
     member, newcomer = "127.0.1.1:7000", "127.0.1.2:7000"
     node.state.mark_dead(node.add_member(member), "convicted")
     node.state.apply([build_delta(A), build_delta(B), build_delta(C, {"STATUS": LEFT})], member)
@@ -399,12 +399,12 @@ def test_an_impossible_heartbeat_of_a_stopped_generation_is_not_counted(node: St
 
 
 def test_states_are_solicited_by_default(node: StateDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_module, "STRANGERS_MAX", 1)
+    monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", 1)
     assert node.state.apply([build_delta(A), build_delta(B)], A) == 2
 
 
 def test_each_eviction_makes_room_for_one_new_endpoint(node: StateDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_module, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", 3)
     node.state.apply([build_delta(A), build_delta(B), build_delta(C)], A)
     node.state.mark_dead(node.slot(A), "convicted")
     deltas = [build_delta(f"127.0.1.{host}:7000") for host in range(3)]

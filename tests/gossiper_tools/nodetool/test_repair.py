@@ -393,9 +393,9 @@ async def test_repair_without_updates_is_awaited_while_the_node_responds(repair:
 async def test_repair_is_cancelled_after_the_session_timeout(repair: Run) -> None:
     service = FakeRepairService(updates=[STARTING], should_block=True)
     async with serve_node(service) as port:
-        result = await repair(port, "--session-timeout", "0.3")
+        result = await repair(port, "--repair-timeout", "0.3")
         await asyncio.wait_for(service.closed.wait(), 10)
-    result.assert_error(1, "--session-timeout", "cancelled")
+    result.assert_error(1, "--repair-timeout", "cancelled")
 
 
 def build_command(port: int, *args: str) -> list[str]:

@@ -139,7 +139,7 @@ def test_usage_error_prints_one_line_with_the_cause(run: Run, arguments: list[st
         ["status", "--wait-alive", "0"],
         ["repair", "-st", "-1"],
         ["repair", "-et", str(2**64)],
-        ["repair", "--session-timeout", "0"],
+        ["repair", "--repair-timeout", "0"],
         ["repair_admin", "--bogus"],
         ["repair_admin", "history", "--limit", "1001"],
         ["repair_admin", "throttle", "--bytes-per-second", "-1"],
