@@ -25,8 +25,8 @@ SUSPICIONS_PER_MESSAGE_MAX: Final = 256
 
 #: The maximum number of endpoints, ten times the largest tested cluster. It bounds the memory for fabricated endpoints.
 ENDPOINTS_MAX: Final = 100_000
-#: The maximum number of unconfirmed endpoints that unsolicited messages may add. It exceeds the number of nodes that
-#: ever start together. Replies to this node's requests may add more, for example when it joins a large cluster.
+#: The maximum number of unconfirmed endpoints that unsolicited messages may add. It is more than the number of nodes
+#: likely to start at once. Replies to this node's requests may add more, for example when it joins a large cluster.
 UNCONFIRMED_ENDPOINTS_MAX: Final = 1_024
 CLUSTER_NAME_BYTES_MAX: Final = 128
 #: The shortest gossip interval. A Python process cannot gossip faster.

@@ -138,8 +138,8 @@ JOINED_STATUSES: Final = frozenset(
 #: clients and failed bootstraps.
 GUEST_STATUSES: Final = frozenset({Status.NONE, Status.BOOT, Status.BOOT_REPLACE})
 
-#: The time for which a node that left or was removed is remembered, so that every peer with a shorter outage learns of
-#: it. This is Cassandra's ``aVeryLongTime``.
+#: How long a node that left or was removed is remembered. Any peer whose outage is shorter than this still learns of
+#: the departure. This is Cassandra's ``aVeryLongTime``.
 GONE_EXPIRE_SECONDS: Final = 3 * 86_400
 #: The cap on how far ahead an expiry time may be. A later one must come from a wrong clock.
 GONE_EXPIRE_SECONDS_MAX: Final = 30 * 86_400
@@ -207,7 +207,7 @@ def parse_replaces(value: str | None) -> tuple[ReplacedNode, ...]:
 
 
 def format_replaces(nodes: Iterable[ReplacedNode]) -> str | None:
-    """Format nodes, given newest first, as a REPLACES value with one entry per host id. Return None if empty."""
+    """Return the REPLACES value for ``nodes`` (newest first), with one entry per host id, or None if there are none."""
     generations: dict[str, int] = {}
     for host_id, generation in nodes:
         generations[host_id] = max(generation, generations.get(host_id, 0))

@@ -26,19 +26,19 @@ from gossiper.core.state import ClusterState
 from gossiper.core.table import NO_PEER, LivenessCode
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
-#: An address is reported as unreachable when no request has arrived for this many intervals and this many seconds.
+#: An address is reported as unreachable after this many intervals or this many seconds, whichever is longer.
 UNREACHABLE_INTERVALS: Final = 10
 UNREACHABLE_SECONDS: Final = 30.0
 #: The time for which exchanges with a responsive peer must fail before a warning is logged.
-NO_EXCHANGE_SECONDS: Final = 50.0
+EXCHANGE_FAILURE_WARNING_SECONDS: Final = 50.0
 #: The uptime after which a merge of two clusters is reported. Clusters that start together may merge harmlessly, but a
 #: later merge is either an accident or the end of a long partition.
-SETTLED_SECONDS: Final = 60
-SETTLED_INTERVALS: Final = 60
+SETTLED_UPTIME_SECONDS: Final = 60
+SETTLED_UPTIME_INTERVALS: Final = 60
 
 
 class Diagnostics:
-    """A detector of connectivity problems. The engine reports each request's outcome and checks once per round."""
+    """Detects connectivity problems from request outcomes and from a check that the engine runs once per round."""
 
     def __init__(self, state: ClusterState, interval_seconds: float) -> None:
         self.was_probed = False
@@ -87,7 +87,7 @@ class Diagnostics:
         self._failing_since.pop((peer, type(request)), None)
 
     def handle_events(self, events: Iterable[Event]) -> list[Effect]:
-        """Warn if a long-running node joins this long-running node, which means that two clusters have merged."""
+        """Return a warning if ``events`` show that two long-running clusters have merged."""
         joined_views = [event.new for event in events if isinstance(event, EndpointJoined)]
         settled_views = [view for view in joined_views if _is_settled(view) and view.status not in GONE_STATUSES]
         if not settled_views or not _is_settled(self._state.get_view(self._state.local_slot)):
@@ -118,8 +118,10 @@ class Diagnostics:
                 f"named {self._state.cluster_name!r}, give one of them a different `cluster_name`"
             )
         elif isinstance(request, EchoRequest):
-            contacts_us = table.received_from[slot] == NO_PEER and now - table.received_at[slot] < self._timeout_seconds
-            if not contacts_us or failing_seconds <= self._timeout_seconds:
+            has_contacted_us = (
+                table.received_from[slot] == NO_PEER and now - table.received_at[slot] < self._timeout_seconds
+            )
+            if not has_contacted_us or failing_seconds <= self._timeout_seconds:
                 return []
             text = (
                 f"{peer} contacts this node, but cannot be reached at that address ({reason}). Check its `advertise`, "
@@ -127,11 +129,12 @@ class Diagnostics:
             )
         else:
             is_responsive = (
-                table.liveness[slot] == LivenessCode.ALIVE and now - table.replied_at[slot] < NO_EXCHANGE_SECONDS
+                table.liveness[slot] == LivenessCode.ALIVE
+                and now - table.replied_at[slot] < EXCHANGE_FAILURE_WARNING_SECONDS
             )
             if not is_responsive:
                 del self._failing_since[peer, kind]  # The peer is down, so restart the timer when it returns.
-            if not is_responsive or failing_seconds <= NO_EXCHANGE_SECONDS:
+            if not is_responsive or failing_seconds <= EXCHANGE_FAILURE_WARNING_SECONDS:
                 return []
             text = (
                 f"{peer} replies to probes, but every exchange with it has failed for {failing_seconds:.0f} s "
@@ -142,7 +145,7 @@ class Diagnostics:
 
 
 def _is_settled(view: EndpointView) -> bool:
-    return view.heartbeat >= SETTLED_INTERVALS and _uptime_seconds(view) >= SETTLED_SECONDS
+    return view.heartbeat >= SETTLED_UPTIME_INTERVALS and _uptime_seconds(view) >= SETTLED_UPTIME_SECONDS
 
 
 def _uptime_seconds(view: EndpointView) -> float:

@@ -52,8 +52,8 @@ class SendFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectionEnded:
-    """The connection to ``peer`` closed without this node closing it. The peer's process may have exited."""
+class ConnectionLost:
+    """The connection to ``peer`` closed unexpectedly, which may mean that the peer's process has exited."""
 
     peer: str
 
@@ -78,7 +78,7 @@ class GenerationNotPersisted:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Set local application states, where None deletes a key. ``Published`` follows with the same ``ticket``."""
+    """A request to set local states. None deletes a key. ``Published`` follows with the same ``ticket``."""
 
     values: Mapping[str, str | None]
     ticket: int
@@ -87,15 +87,15 @@ class Publish:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeStatus:
-    """Change the local STATUS, for example from BOOT to NORMAL."""
+class StatusChangeRequested:
+    """A request to change the local STATUS, for example from BOOT to NORMAL."""
 
     status: str
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeHealth:
-    """Publish whether the application can serve requests, and the reason if it cannot."""
+class HealthChangeRequested:
+    """A request to publish whether the application is serving, and the reason if it is not."""
 
     serving: bool
     reason: str = ""
@@ -103,24 +103,24 @@ class ChangeHealth:
 
 @dataclass(frozen=True, slots=True)
 class LeaveRequested:
-    """Leave the cluster permanently. ``GossipEngine.split_peers_by_ack`` then reports which peers know of it."""
+    """A request to leave the cluster permanently."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownRequested:
-    """Stop gossiping in this generation."""
+    """A request to announce a shutdown and stop gossiping."""
 
 
 @dataclass(frozen=True, slots=True)
 class EnableRequested:
-    """Resume gossip after a shutdown, in a new generation that is already persisted."""
+    """A request to resume gossip after a shutdown. ``generation`` must already be persisted."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveRequested:
-    """Remove a dead node by its host id. ``order`` is the operator's signed authorization, which TLS requires."""
+    """A request to remove a dead node by host id. With TLS, ``order`` must be the operator's signed authorization."""
 
     host_id: str
     order: str = ""
@@ -128,7 +128,7 @@ class RemoveRequested:
 
 @dataclass(frozen=True, slots=True)
 class AssassinateRequested:
-    """Remove whichever node is at an endpoint. ``force`` is required if it is still sending heartbeats."""
+    """A request to remove the node at ``endpoint``. ``force`` is required if it is still sending heartbeats."""
 
     endpoint: str
     force: bool = False
@@ -137,29 +137,29 @@ class AssassinateRequested:
 
 @dataclass(frozen=True, slots=True)
 class SeedsChanged:
-    """Replace the list of seeds."""
+    """The list of seeds has changed."""
 
     seeds: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """Send a user event to every node."""
+    """A request to send a user event to every node."""
 
     user_event: UserEvent
 
 
 @dataclass(frozen=True, slots=True)
-class SendQuery:
-    """Send a query to its target nodes. ``ResponseReceived`` and ``QueryFinished`` follow with the same ``ticket``."""
+class QueryRequested:
+    """A request to send a query. ``ResponseReceived`` and ``QueryFinished`` follow with the same ``ticket``."""
 
     query: Query
     ticket: int
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerQuery:
-    """Respond to a query. This has no effect if the query has expired or already has a response."""
+class QueryResponseRequested:
+    """A request to respond to a query. It is ignored if the query has expired or already has a response."""
 
     query: Query
     payload: bytes
@@ -171,12 +171,12 @@ EngineEvent = (
     | RequestReceived
     | ReplyReceived
     | SendFailed
-    | ConnectionEnded
+    | ConnectionLost
     | GenerationPersisted
     | GenerationNotPersisted
     | Publish
-    | ChangeStatus
-    | ChangeHealth
+    | StatusChangeRequested
+    | HealthChangeRequested
     | LeaveRequested
     | ShutdownRequested
     | EnableRequested
@@ -184,8 +184,8 @@ EngineEvent = (
     | AssassinateRequested
     | SeedsChanged
     | Broadcast
-    | SendQuery
-    | AnswerQuery
+    | QueryRequested
+    | QueryResponseRequested
 )
 
 # -- effects -----------------------------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class WakeAt:
-    """Report ``TimerDue`` at the given monotonic time. Earlier ``WakeAt`` effects remain scheduled."""
+    """Schedule a ``TimerDue`` event for the given monotonic time. Earlier ``WakeAt`` effects remain scheduled."""
 
     monotonic: float
 

@@ -60,7 +60,7 @@ def _canonical_host(host: str, text: str) -> str:
 
 
 def is_port(text: str) -> bool:
-    """Return True if ``text`` is a bare port, which denotes a local Unix socket that only serves administration."""
+    """Return True if ``text`` is a bare port number, which refers to a node's local admin socket."""
     return text.isascii() and text.isdigit() and int(text[:6]) <= 65535
 
 
@@ -105,12 +105,12 @@ LOOPBACK: Final = ("127.0.0.0/8", "::1", "localhost")
 
 
 def format_endpoint(host: str, port: int) -> str:
-    """Return the canonical endpoint for a port and a host in the form that :func:`parse_endpoint` returns."""
+    """Join a canonical ``host`` and a ``port`` into an endpoint, adding brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def expand_port_range(text: str) -> tuple[str, ...]:
-    """Return the endpoints denoted by ``host:port`` or ``host:first-last``, in the order in which to try them.
+    """Return the endpoints in ``host:port`` or ``host:first-last``, in ascending port order.
 
     For example, ``10.0.0.1:7000-7002`` expands to three endpoints.
 

@@ -39,21 +39,21 @@ from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.rumours import FANOUT_DEFAULT, TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
-    AnswerQuery,
     AssassinateRequested,
     Broadcast,
-    ChangeHealth,
-    ChangeStatus,
-    ConnectionEnded,
+    ConnectionLost,
     Count,
     Effect,
     EnableRequested,
     EngineEvent,
     GenerationNotPersisted,
     GenerationPersisted,
+    HealthChangeRequested,
     LeaveRequested,
     Notify,
     Publish,
+    QueryRequested,
+    QueryResponseRequested,
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
@@ -61,9 +61,9 @@ from gossiper.core.effects import (
     SeedsChanged,
     Send,
     SendFailed,
-    SendQuery,
     SendReply,
     ShutdownRequested,
+    StatusChangeRequested,
     TimerDue,
     WakeAt,
     Warn,
@@ -100,7 +100,7 @@ from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, LifecycleError, NotRunningError, PeerProtocolError
 
 #: The number of heartbeat intervals that the failure detector keeps per endpoint.
-PHI_WINDOW: Final = 1000
+PHI_WINDOW_SIZE: Final = 1000
 #: The CAPABILITIES values of a node with and without support for compact digests.
 CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
@@ -110,7 +110,7 @@ HEARTBEAT_FALLBACK_FACTOR: Final = 4.0
 #: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
 #: separately would never merge.
 SEED_ALIAS_PROBABILITY: Final = 0.5
-#: The number of probes in flight at which further ones have to wait, so that slow replies reduce the probe rate.
+#: The number of in-flight probes at which further probes are deferred, so that slow replies reduce the probe rate.
 PROBES_IN_FLIGHT_MAX: Final = 8
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 64
@@ -118,7 +118,7 @@ ANNOUNCE_PEERS_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineConfig:
-    """The settings of the engine. ``GossipConfig`` documents the fields that it shares with this class."""
+    """The engine's settings. See ``GossipConfig`` for the fields that both classes share."""
 
     cluster_name: str
     endpoint: str
@@ -149,11 +149,11 @@ class GossipEngine:
         """Start ``generation``, which must already be persisted, and publish ``values`` in it."""
         status = parse_status(values.get(ApplicationState.STATUS))
         if status not in INITIAL_STATUSES:
-            expected = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
-            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected}")
+            expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
+            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
         interval_seconds = config.interval_ms / 1000
         windows = ArrivalWindows(
-            size=PHI_WINDOW, first_interval_seconds=2 * interval_seconds, interval_seconds_max=2 * interval_seconds
+            size=PHI_WINDOW_SIZE, first_interval_seconds=2 * interval_seconds, interval_seconds_max=2 * interval_seconds
         )
         detector = PhiAccrualFailureDetector(threshold=config.phi_threshold, model=ExponentialModel(), windows=windows)
         self.config = config
@@ -185,7 +185,7 @@ class GossipEngine:
         self._digests = DigestExchange(self.state, compact=supports_compact)
         self._peer_selector = PeerSelector(config.partners, rng)
         self._rng = rng
-        self._last_round = now.monotonic
+        self._last_round_at = now.monotonic
         self._round_due = math.inf
         self._no_conviction_until = -math.inf
         self._wake_at = math.inf
@@ -207,13 +207,13 @@ class GossipEngine:
         return self.local.heartbeat
 
     def split_peers_by_ack(self, version: int) -> tuple[list[str], list[str]]:
-        """Return the live peers that have received the local state up to ``version``, and those that may not have."""
+        """Split the live peers into those known to have the local state up to ``version``, and the rest."""
         table, slots = self.state.table, self.state.live_slots()
         has_version = table.acked_local_version[slots] >= version
-        informed, uninformed = (
+        informed_peers, uninformed_peers = (
             [table.get_endpoint(slot) for slot in group.tolist()] for group in (slots[has_version], slots[~has_version])
         )
-        return informed, uninformed
+        return informed_peers, uninformed_peers
 
     def handle(self, event: EngineEvent, now: Now) -> list[Effect]:
         """Process one event. ``now.monotonic`` must never decrease between calls.
@@ -247,7 +247,7 @@ class GossipEngine:
         return [*(Notify(change) for change in changes), *map(self._address_to_receiver, effects)]
 
     def _report_rejections(self, event: EngineEvent) -> list[Effect]:
-        """Count the message entries that were rejected, and warn about forged ones."""
+        """Return the metrics for rejected message entries, and a warning if any were forged."""
         rejections, self.state.rejected = self.state.rejected, Counter()
         effects: list[Effect] = [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
         if "forged" in rejections:
@@ -271,7 +271,7 @@ class GossipEngine:
                 return self._handle_reply(event)
             case SendFailed():
                 return self._handle_send_failure(event)
-            case ConnectionEnded(peer):
+            case ConnectionLost(peer):
                 slot = self.state.table.find_slot(peer)
                 return (
                     []
@@ -300,8 +300,8 @@ class GossipEngine:
     def _run_round(self) -> list[Effect]:
         """Run one gossip round: advance the heartbeat, check all endpoints and exchange digests with a few peers."""
         state, now, policy = self.state, self.state.now.monotonic, self.config.monitor_policy
-        paused_seconds = now - self._last_round
-        self._last_round = now
+        paused_seconds = now - self._last_round_at
+        self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
         effects: list[Effect] = [*self.local.tick()]
         if paused_seconds > max(self.config.local_pause_seconds, 2 * self.config.interval_ms / 1000):
@@ -355,7 +355,7 @@ class GossipEngine:
         return effects
 
     def _send_rumours(self) -> list[Effect]:
-        """Send the rumours that are due, and schedule a wakeup for the next timer."""
+        """Return the effects that send due rumours and schedule the next wakeup."""
         now = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self._wake_at <= now:
             self._wake_at = math.inf
@@ -375,7 +375,7 @@ class GossipEngine:
         return effects
 
     def _send_probes(self) -> list[Effect]:
-        """Probe endpoints that sent a heartbeat while not alive, at most once per round each."""
+        """Return probes for endpoints that are not alive but sent a heartbeat. Each is probed at most once a round."""
         table = self.state.table
         if self.stopped or not np.count_nonzero(table.needs_probe):
             return []
@@ -477,7 +477,7 @@ class GossipEngine:
             raise PeerProtocolError("not_allowed", f"{sender.endpoint} is not in this node's allowed_networks")
 
     def _check_identity(self, request: Request) -> None:
-        """Check that the host id in the sender's TLS certificate belongs to the endpoint that it claims."""
+        """Reject the request if the host id in the sender's TLS certificate does not own the claimed endpoint."""
         sender, table = request.sender, self.state.table
         slot = table.find_slot(sender.endpoint)
         if not sender.host_id or slot is None or sender.generation == SHADOW_GENERATION:
@@ -556,25 +556,25 @@ class GossipEngine:
     def _handle_command(
         self,
         event: Publish
-        | ChangeStatus
-        | ChangeHealth
+        | StatusChangeRequested
+        | HealthChangeRequested
         | LeaveRequested
         | RemoveRequested
         | AssassinateRequested
         | Broadcast
-        | SendQuery
-        | AnswerQuery,
+        | QueryRequested
+        | QueryResponseRequested,
     ) -> list[Effect]:
         match event:
             case Publish():
                 return [*self.local.publish(event)]
-            case ChangeStatus(status):
+            case StatusChangeRequested(status):
                 if status in {Status.LEFT, Status.SHUTDOWN}:
                     raise LifecycleError(
                         f"cannot set status {status} directly; leave the cluster or stop the node instead"
                     )
                 return [*self.local.change_status(status, {})]
-            case ChangeHealth(serving, reason):
+            case HealthChangeRequested(serving, reason):
                 health = "serving" if serving else f"not_serving,{reason}"
                 self.local.publish_managed({ApplicationState.HEALTH: health})
                 return []
@@ -583,20 +583,20 @@ class GossipEngine:
                 keeps_replaces = (
                     self.local.status in JOINED_STATUSES or ApplicationState.REPLACES not in self.local.values()
                 )
-                published = self.local.change_status(
+                published_effects = self.local.change_status(
                     format_left_status(self.state.now.wall), {} if keeps_replaces else {ApplicationState.REPLACES: None}
                 )
-                return [*published, *self._announce()]
+                return [*published_effects, *self._announce()]
             case RemoveRequested(host_id, order):
                 return self._remove(build_removal(self.state, host_id), order)
             case AssassinateRequested(endpoint, force, order):
                 removal_state = build_assassination(self.state, endpoint, health=self.monitors.health, force=force)
                 return self._remove(removal_state, order)
-            case Broadcast() | SendQuery() | AnswerQuery():
+            case Broadcast() | QueryRequested() | QueryResponseRequested():
                 return self.user_events.handle_command(event)
 
     def _remove(self, removal_state: EndpointState, order: str) -> list[Effect]:
-        """Apply a removal and notify the removed node. All other nodes receive it as a rumour."""
+        """Apply a removal and return a message for the removed node. All other nodes receive it as a rumour."""
         signatures = self.state.signatures
         if signatures is not None:
             proof = (str(ApplicationState.ORDER), VersionedValue(removal_state.states_version, order))
@@ -615,10 +615,12 @@ class GossipEngine:
         return effects
 
     def _announce(self) -> list[Effect]:
-        """Send the full local state to live peers, because they will soon be unable to request missing parts."""
+        """Return messages with the full local state for live peers, which will soon be unable to request it."""
         announcement = GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
-        live = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
-        return [Send(peer, announcement) for peer in self._rng.sample(live, min(len(live), ANNOUNCE_PEERS_MAX))]
+        live_peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
+        return [
+            Send(peer, announcement) for peer in self._rng.sample(live_peers, min(len(live_peers), ANNOUNCE_PEERS_MAX))
+        ]
 
     def _enable(self, generation: int) -> None:
         if not self.stopped:
@@ -629,8 +631,8 @@ class GossipEngine:
         self.local.stopped = False
         # Every peer appears to have been silent, but this was not a pause and must not lower local health.
         now = self.state.now.monotonic
-        self.monitors.health.record_gossip_disabled(self._last_round, now)
-        self._last_round, self._round_due = now, math.inf
+        self.monitors.health.record_gossip_disabled(self._last_round_at, now)
+        self._last_round_at, self._round_due = now, math.inf
         self._no_conviction_until = now + self.config.local_pause_seconds
         self.owners = Owners(self.state, self.config.monitor_policy.fresh_seconds)
 

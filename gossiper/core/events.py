@@ -131,7 +131,7 @@ class EndpointDead:
 
 @dataclass(frozen=True, slots=True)
 class EndpointSuspected:
-    """A monitor gets no reply from an endpoint.
+    """An endpoint is suspected of having failed, because it stopped replying to a monitor.
 
     ``EndpointTrusted`` follows if the suspicion is refuted, or ``EndpointDead`` if enough monitors agree.
 
@@ -260,7 +260,7 @@ class EndpointForgotten:
 
 @dataclass(frozen=True, slots=True)
 class LocalStopped:
-    """The local node had to stop, for example because another node has its host id. No further events follow.
+    """The local node was forced to stop, for example by a host id conflict. No further events follow.
 
     Attributes:
         endpoint: The ``host:port`` address of the local node.

@@ -41,7 +41,7 @@ _PHI_EXACT_MAX: Final = 300.0
 #: The number of standard deviations above which the complementary error function underflows.
 _DEVIATIONS_EXACT_MAX: Final = 37.0
 #: The number of heartbeats after which an owner's clock origin is estimated again. It must be a power of two.
-ORIGIN_HEARTBEATS: Final = 64
+ORIGIN_WINDOW_HEARTBEATS: Final = 64
 #: The largest sample, in sample units. It is chosen so that the sum of 100,000 squared samples fits in 64 bits.
 _SAMPLE_MAX: Final = 1 << 20
 
@@ -54,8 +54,8 @@ class ArrivalWindows:
 
     def __init__(self, *, size: int, first_interval_seconds: float, interval_seconds_max: float) -> None:
         self._size = size
-        self._first_seconds = first_interval_seconds
-        self._max_seconds = interval_seconds_max
+        self._first_interval_seconds = first_interval_seconds
+        self._interval_seconds_max = interval_seconds_max
         self._unit_seconds = max(first_interval_seconds, interval_seconds_max) / _SAMPLE_MAX
         """The unit of a sample. Samples are integer multiples of it, so that the running sums are exact."""
         self._samples = np.zeros((0, min(8, size)), dtype=np.int32)
@@ -70,17 +70,17 @@ class ArrivalWindows:
         if not len(slots):
             return
         self._reserve(slots)
-        interval = now - self._last_arrivals[slots]
-        is_first = interval == np.inf
-        interval[is_first] = self._first_seconds
+        interval_seconds = now - self._last_arrivals[slots]
+        is_first = interval_seconds == np.inf
+        interval_seconds[is_first] = self._first_interval_seconds
         self._last_arrivals[slots] = now
-        is_usable = is_first | (interval <= self._max_seconds)
-        self._record(slots[is_usable], interval[is_usable])
+        is_usable = is_first | (interval_seconds <= self._interval_seconds_max)
+        self._record(slots[is_usable], interval_seconds[is_usable])
 
     def seed(self, slots: Slots) -> None:
         """Reset ``slots`` and record the assumed first interval, so that phi is defined before anything arrives."""
         self.reset(slots)
-        self._record(slots, np.full(len(slots), self._first_seconds))
+        self._record(slots, np.full(len(slots), self._first_interval_seconds))
 
     def reset(self, slots: Slots) -> None:
         """Clear the history of ``slots``."""
@@ -95,14 +95,14 @@ class ArrivalWindows:
         counts: Int64Column = np.minimum(self._total_counts[slots], self._size)
         return counts
 
-    def means_seconds(self, slots: Slots) -> Seconds:
+    def mean_interval_seconds(self, slots: Slots) -> Seconds:
         """Return the mean interval of each slot, or NaN for slots without samples."""
         counts = self.sample_counts(slots)
         with np.errstate(invalid="ignore"):
             means: Seconds = self._sum[slots] / counts * self._unit_seconds
         return means
 
-    def deviations_seconds(self, slots: Slots) -> Seconds:
+    def standard_deviation_seconds(self, slots: Slots) -> Seconds:
         """Return the standard deviation of each slot's intervals, or NaN for slots without samples."""
         counts = self.sample_counts(slots)
         with np.errstate(invalid="ignore"):
@@ -129,22 +129,22 @@ class ArrivalWindows:
             width = self._samples.shape[1]
         position = total_counts % width
         # Positions that were never written hold 0, so they do not affect the sums.
-        oldest = self._samples[slots, position].astype(np.int64)
+        oldest_sample = self._samples[slots, position].astype(np.int64)
         self._samples[slots, position] = sample
-        self._sum[slots] += sample - oldest
-        self._sum_of_squares[slots] += sample * sample - oldest * oldest
+        self._sum[slots] += sample - oldest_sample
+        self._sum_of_squares[slots] += sample * sample - oldest_sample * oldest_sample
         self._total_counts[slots] = total_counts + 1
 
     def _reserve(self, slots: Slots) -> None:
-        missing_slots = int(slots.max(initial=-1)) + 1 - len(self._total_counts)
-        if missing_slots <= 0:
+        missing_slot_count = int(slots.max(initial=-1)) + 1 - len(self._total_counts)
+        if missing_slot_count <= 0:
             return
-        extra_slots = max(missing_slots, len(self._total_counts))
-        self._samples = np.pad(self._samples, ((0, extra_slots), (0, 0)))
-        self._total_counts = np.pad(self._total_counts, (0, extra_slots))
-        self._sum = np.pad(self._sum, (0, extra_slots))
-        self._sum_of_squares = np.pad(self._sum_of_squares, (0, extra_slots))
-        self._last_arrivals = np.pad(self._last_arrivals, (0, extra_slots), constant_values=-np.inf)
+        extra_slot_count = max(missing_slot_count, len(self._total_counts))
+        self._samples = np.pad(self._samples, ((0, extra_slot_count), (0, 0)))
+        self._total_counts = np.pad(self._total_counts, (0, extra_slot_count))
+        self._sum = np.pad(self._sum, (0, extra_slot_count))
+        self._sum_of_squares = np.pad(self._sum_of_squares, (0, extra_slot_count))
+        self._last_arrivals = np.pad(self._last_arrivals, (0, extra_slot_count), constant_values=-np.inf)
 
 
 class ArrivalModel(Protocol):
@@ -164,12 +164,12 @@ class ExponentialModel:
     def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, slots: Slots) -> Seconds:
         """Return the phi of each slot, using P(later than t) = exp(-t / mean)."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            phi: Seconds = silence_seconds / windows.means_seconds(slots) * PHI_FACTOR
+            phi: Seconds = silence_seconds / windows.mean_interval_seconds(slots) * PHI_FACTOR
         return phi
 
     def silence_at(self, phi: float, windows: ArrivalWindows, slots: Slots) -> Seconds:
         """Return the seconds of silence after which each slot reaches ``phi``."""
-        return windows.means_seconds(slots) * (phi * _LN_10)
+        return windows.mean_interval_seconds(slots) * (phi * _LN_10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,17 +183,17 @@ class NormalModel:
 
     def phi(self, silence_seconds: Seconds, windows: ArrivalWindows, slots: Slots) -> Seconds:
         """Return the phi of each slot after ``silence_seconds`` of silence."""
-        expected = windows.means_seconds(slots) + self.acceptable_pause_seconds
-        deviations = (silence_seconds - expected) / self._clamped_deviations(windows, slots)
+        expected_seconds = windows.mean_interval_seconds(slots) + self.acceptable_pause_seconds
+        deviations = (silence_seconds - expected_seconds) / self._clamped_deviations(windows, slots)
         return np.array([_deviations_to_phi(z) for z in deviations.tolist()], dtype=np.float64)
 
     def silence_at(self, phi: float, windows: ArrivalWindows, slots: Slots) -> Seconds:
         """Return the seconds of silence after which each slot reaches ``phi``."""
-        expected = windows.means_seconds(slots) + self.acceptable_pause_seconds
-        return np.maximum(0.0, expected + _phi_to_deviations(phi) * self._clamped_deviations(windows, slots))
+        expected_seconds = windows.mean_interval_seconds(slots) + self.acceptable_pause_seconds
+        return np.maximum(0.0, expected_seconds + _phi_to_deviations(phi) * self._clamped_deviations(windows, slots))
 
     def _clamped_deviations(self, windows: ArrivalWindows, slots: Slots) -> Seconds:
-        return np.maximum(windows.deviations_seconds(slots), self.deviation_seconds_min)
+        return np.maximum(windows.standard_deviation_seconds(slots), self.deviation_seconds_min)
 
 
 def _deviations_to_phi(deviations: float) -> float:
@@ -231,11 +231,11 @@ class PhiAccrualFailureDetector:
 
 
 class OwnerClocks(Protocol):
-    """The columns of the endpoint table that are used to estimate the age of heartbeats."""
+    """The endpoint table columns that are needed to estimate the age of heartbeats."""
 
     heartbeat: Int64Column
     clock_origin: Seconds
-    """The local time at which the owner's clock started, as the minimum estimate over its latest heartbeats."""
+    """The estimated local time at which the owner's clock started. It is the minimum over the current window."""
     previous_clock_origin: Seconds
     """The minimum estimate over the preceding window of heartbeats."""
 
@@ -244,18 +244,20 @@ class OwnerClocks(Protocol):
         """The time between two heartbeats of each endpoint, in milliseconds."""
 
 
-def is_possible(generation: Int64Column, interval_ms: Int64Column, heartbeat: Int64Column, *, wall: float) -> Mask:
-    """Return a mask of the heartbeats that can have been reached by now, allowing a day for clock skew.
+def is_plausible_heartbeat(
+    generation: Int64Column, interval_ms: Int64Column, heartbeat: Int64Column, *, wall: float
+) -> Mask:
+    """Return a mask of the heartbeats that are plausible at time ``wall``, allowing a day for clock skew.
 
     A generation may itself be a day ahead and must still be able to send heartbeats, so the total margin is two days.
     """
     # Use floating point, because a peer may send numbers whose product overflows 64 bits.
-    possible: Mask = 1.0 * heartbeat * interval_ms <= (wall + 2 * GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
-    return possible
+    is_plausible: Mask = 1.0 * heartbeat * interval_ms <= (wall + 2 * GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
+    return is_plausible
 
 
 def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int64Column, arrival: float) -> Seconds:
-    """Return the local times at which newer heartbeats were generated, given that they arrived at ``arrival``.
+    """Return the estimated local time at which each of ``heartbeats`` was generated, given their ``arrival`` time.
 
     A heartbeat counts the intervals since its generation started. Therefore ``arrival - heartbeat * interval`` is the
     origin of the owner's clock plus the transit time of the message. The minimum over the last 64 to 128 heartbeats
@@ -266,8 +268,8 @@ def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int6
     """
     uptime_seconds = heartbeats * (clocks.interval_ms[slots] / 1000)
     estimate = arrival - uptime_seconds
-    # A new window starts if a multiple of ORIGIN_HEARTBEATS lies between the old and the new heartbeat.
-    is_new_window = (heartbeats ^ clocks.heartbeat[slots]) >= ORIGIN_HEARTBEATS
+    # A new window starts if a multiple of ORIGIN_WINDOW_HEARTBEATS lies between the old and the new heartbeat.
+    is_new_window = (heartbeats ^ clocks.heartbeat[slots]) >= ORIGIN_WINDOW_HEARTBEATS
     previous_origin = np.where(is_new_window, clocks.clock_origin[slots], clocks.previous_clock_origin[slots])
     origin = np.where(is_new_window, estimate, np.minimum(clocks.clock_origin[slots], estimate))
     clocks.previous_clock_origin[slots] = previous_origin
@@ -277,12 +279,14 @@ def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int6
 
 
 def correct_clock(clocks: OwnerClocks, slot: int, heartbeat: int, age_seconds: float, arrival: float) -> None:
-    """Correct the clock origin from a probe reply whose ``heartbeat`` had been due for ``age_seconds``.
+    """Correct the clock origin of ``slot`` using a probe reply whose ``heartbeat`` was ``age_seconds`` old.
 
     A direct reply determines the origin of the owner's clock to within the transit time of the reply.
     """
-    interval = int(clocks.interval_ms[slot]) / 1000
-    latest = arrival - age_seconds - heartbeat * interval
-    earliest = min(latest, arrival - (heartbeat + 1) * interval)
-    clocks.clock_origin[slot] = min(latest, max(earliest, float(clocks.clock_origin[slot])))
-    clocks.previous_clock_origin[slot] = min(latest, max(earliest, float(clocks.previous_clock_origin[slot])))
+    interval_seconds = int(clocks.interval_ms[slot]) / 1000
+    latest_origin = arrival - age_seconds - heartbeat * interval_seconds
+    earliest_origin = min(latest_origin, arrival - (heartbeat + 1) * interval_seconds)
+    clocks.clock_origin[slot] = min(latest_origin, max(earliest_origin, float(clocks.clock_origin[slot])))
+    clocks.previous_clock_origin[slot] = min(
+        latest_origin, max(earliest_origin, float(clocks.previous_clock_origin[slot]))
+    )

@@ -152,7 +152,7 @@ class DigestColumns:
 
 @dataclass(frozen=True, slots=True)
 class EndpointState:
-    """A delta with the values that an endpoint published after ``from_version``, as far as the sender knows them.
+    """A delta containing the known values that an endpoint published after ``from_version``.
 
     A receiver that is complete up to ``from_version`` is complete up to ``states_version`` after merging the delta. If
     ``reset`` is set, this is the full state, and any other value up to ``states_version`` has been deleted.
@@ -201,7 +201,7 @@ class Signatures(Protocol):
         ...
 
     def find_error(self, full_state: EndpointState) -> str:
-        """Return why a full state is invalid, or "" if its owner signed it or it is an authorized removal."""
+        """Return the reason why ``full_state`` fails verification, or an empty string if it is authentic."""
         ...
 
 
@@ -241,7 +241,7 @@ class CompactAnswer:
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestSyn:
-    """The first message of an exchange, with digests of all that the sender knows at wall-clock time ``as_of_ms``.
+    """The first message of an exchange, with digests of the sender's state at wall-clock time ``as_of_ms``.
 
     If ``compact`` is set, ``digests`` only lists the endpoints that ``compact`` does not cover.
     """
@@ -331,7 +331,7 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class Opinion:
-    """A peer's view of one endpoint, at the time when the peer responded.
+    """A peer's view of one endpoint at the time of its response.
 
     Attributes:
         peer: The endpoint of the peer that was queried.
@@ -363,7 +363,7 @@ class Opinion:
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """A peer's view of all other members, at the time when the peer responded."""
+    """A peer's view of all other members at the time of its response."""
 
     peer: str
     not_alive: Mapping[str, Liveness] | None = None

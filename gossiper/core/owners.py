@@ -1,4 +1,4 @@
-"""Key ownership: each key hashes to one of 65,536 buckets, which are shared by the live members that match a filter.
+"""Key ownership: each key hashes to one of 65,536 buckets, which are divided among the eligible live members.
 
 Rendezvous hashing ranks all members for each bucket, and the first member owns it. The buckets of a lost member pass to
 the next in rank, a new member takes only the buckets in which it ranks first, and no other bucket moves. Nodes that see
@@ -28,12 +28,12 @@ from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
-#: The number of buckets that are ranked together, because numpy takes as long for a few as for one.
+#: The number of buckets that are ranked at a time. Ranking a small block with numpy costs no more than one bucket.
 BUCKETS_PER_BLOCK: Final = 64
 #: The number of rounds without a change after which the cluster has settled. This is Cassandra's default.
-SETTLED_ROUNDS: Final = 3
+STABLE_ROUNDS_MIN: Final = 3
 #: The number of rounds after which the cluster counts as settled anyway, so a flapping member cannot block a new one.
-SETTLED_ROUNDS_MAX: Final = 30
+SETTLING_ROUNDS_MAX: Final = 30
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
 
@@ -118,7 +118,7 @@ class Owners:
         member: Callable[[str], EndpointView | None],
         wall_seconds: float,
     ) -> tuple[Owner, ...]:
-        """Return up to ``count`` owners of ``key`` in rank order, or none until the cluster has settled."""
+        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until the cluster has settled."""
         if not self._is_settled:
             return ()
         # Read the cache before ``members``, so that an outdated result is stored in the dict that was discarded.
@@ -152,13 +152,13 @@ class Owners:
             self._rounds += 1
             self._stable_rounds = self._stable_rounds + 1 if snapshot == self._snapshot and not is_unknown.any() else 1
             self._snapshot = snapshot
-            self._is_settled = self._stable_rounds >= SETTLED_ROUNDS or self._rounds >= SETTLED_ROUNDS_MAX
-        members = table.in_use & (table.generation > 0) & ~(table.is_guest | table.is_stopped | table.has_dead_status)
-        members[self._state.local_slot] = False
-        last_contacts = np.sort(np.maximum(table.generated_at, table.replied_at)[members])[::-1]
+            self._is_settled = self._stable_rounds >= STABLE_ROUNDS_MIN or self._rounds >= SETTLING_ROUNDS_MAX
+        is_member = table.in_use & (table.generation > 0) & ~(table.is_guest | table.is_stopped | table.has_dead_status)
+        is_member[self._state.local_slot] = False
+        last_contacts = np.sort(np.maximum(table.generated_at, table.replied_at)[is_member])[::-1]
         # Together with this node, these members form a majority.
-        quorum_peers = (len(last_contacts) + 1) // 2
-        silence_seconds = now.monotonic - float(last_contacts[quorum_peers - 1]) if quorum_peers else 0.0
+        quorum_peer_count = (len(last_contacts) + 1) // 2
+        silence_seconds = now.monotonic - float(last_contacts[quorum_peer_count - 1]) if quorum_peer_count else 0.0
         self._epoch_max = max(0.0, now.wall - silence_seconds + self._pause_seconds)
 
 

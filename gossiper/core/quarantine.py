@@ -21,7 +21,7 @@ from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.core.versions import version_of
 
 #: The maximum number of endpoints per kind of quarantine, at 100 bytes each. The oldest entries are evicted first.
-QUARANTINE_MAX: Final = 10_000
+QUARANTINE_ENTRIES_MAX: Final = 10_000
 FOREVER: Final = math.inf
 
 #: The granularity of ``SavedPeer.seen_seconds``. Whole hours avoid rewriting the file in every round.
@@ -31,25 +31,25 @@ PLACEHOLDER_HEARTBEAT: Final = 0
 
 
 class Quarantine:
-    """The endpoints that were dropped, each with the highest generation that is rejected."""
+    """A record of dropped endpoints and the highest generation to reject for each."""
 
     def __init__(self) -> None:
-        self._permanent: dict[str, int] = {}
-        self._temporary: dict[str, tuple[int, float]] = {}
+        self._permanent_entries: dict[str, int] = {}
+        self._temporary_entries: dict[str, tuple[int, float]] = {}
         """The rejected generation of each endpoint, and the monotonic time at which the entry expires."""
 
     def __len__(self) -> int:
         """Return the number of quarantine entries."""
-        return len(self._permanent) + len(self._temporary)
+        return len(self._permanent_entries) + len(self._temporary_entries)
 
     def add(self, endpoint: str, generation: int, until: float) -> None:
         """Reject ``endpoint`` up to ``generation`` until the monotonic time ``until``, which may be ``FOREVER``."""
         if until == FOREVER:
-            self._permanent[endpoint] = max(generation, self._permanent.pop(endpoint, 0))
+            self._permanent_entries[endpoint] = max(generation, self._permanent_entries.pop(endpoint, 0))
         else:
-            self._temporary[endpoint] = (generation, until)
-        for endpoints in (self._permanent, self._temporary):
-            if len(endpoints) > QUARANTINE_MAX:
+            self._temporary_entries[endpoint] = (generation, until)
+        for endpoints in (self._permanent_entries, self._temporary_entries):
+            if len(endpoints) > QUARANTINE_ENTRIES_MAX:
                 endpoints.pop(next(iter(endpoints)))
 
     def is_rejected(self, endpoint: str, generation: int, now: float) -> bool:
@@ -58,18 +58,20 @@ class Quarantine:
         return rejected_generation is not None and generation <= rejected_generation
 
     def is_rejected_forever(self, endpoint: str, generation: int) -> bool:
-        """Return True if this generation of ``endpoint`` can never return."""
-        return generation <= self._permanent.get(endpoint, -1)
+        """Return True if this generation of ``endpoint`` is permanently rejected."""
+        return generation <= self._permanent_entries.get(endpoint, -1)
 
     def last_rejected_generation(self, endpoint: str, now: float) -> int | None:
         """Return the highest rejected generation of ``endpoint``, or None if it is not quarantined."""
-        generation, until = self._temporary.get(endpoint, (-1, now))
-        rejected_generation = max(self._permanent.get(endpoint, -1), generation if now < until else -1)
+        generation, until = self._temporary_entries.get(endpoint, (-1, now))
+        rejected_generation = max(self._permanent_entries.get(endpoint, -1), generation if now < until else -1)
         return None if rejected_generation < 0 else rejected_generation
 
     def drop_expired(self, now: float) -> None:
         """Remove the temporary entries that have expired."""
-        self._temporary = {endpoint: entry for endpoint, entry in self._temporary.items() if entry[1] > now}
+        self._temporary_entries = {
+            endpoint: entry for endpoint, entry in self._temporary_entries.items() if entry[1] > now
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ def round_seen_time(wall_seconds: float) -> int:
 
 
 class SavedPeers:
-    """The peers of an earlier run for which no gossip has been received in this run.
+    """The peers saved by an earlier run that have not appeared in gossip during this run.
 
     They are kept for three days after this node last saw them, which is as long as peers remember a removal.
     """
@@ -108,11 +110,15 @@ class SavedPeers:
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
         """Add the peers that have a host id and a generation. If two share a host id, keep the newer one."""
         for peer in peers:
-            existing = self.find_by_host_id(peer.host_id)
-            if not peer.host_id or not peer.generation or (existing and existing.generation >= peer.generation):
+            existing_peer = self.find_by_host_id(peer.host_id)
+            if (
+                not peer.host_id
+                or not peer.generation
+                or (existing_peer and existing_peer.generation >= peer.generation)
+            ):
                 continue
-            if existing:
-                self.drop(existing.endpoint)
+            if existing_peer:
+                self.drop(existing_peer.endpoint)
             self.drop(peer.endpoint)
             self._endpoints[peer.host_id] = peer.endpoint
             # Clamp the time, because one in the future must come from a wrong clock.
@@ -147,7 +153,7 @@ class SavedPeers:
 
 
 def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
-    """Build a state that notifies the node at ``endpoint`` that it is rejected up to ``generation``."""
+    """Build the notice that tells a node its generations up to ``generation`` are rejected."""
     return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
 
 

@@ -66,7 +66,7 @@ from gossiper.core.failure_detector import (
     PhiAccrualFailureDetector,
     correct_clock,
     estimate_heartbeat_times,
-    is_possible,
+    is_plausible_heartbeat,
 )
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -133,20 +133,20 @@ class ClusterState:
         self._host_ids: dict[str, str] = {}
         """The endpoint that owns each host id."""
         self._events: list[Event] = []
-        self._new_endpoints_allowed = ENDPOINTS_MAX
+        self._new_endpoint_budget = ENDPOINTS_MAX
         """The number of new endpoints that the current message may still add."""
 
         # Claims that peers make about this node. ``identity.local`` handles them.
         self.claims: list[EndpointState] = []
         """The states of the local endpoint that were received from peers."""
         self.needs_new_generation = False
-        """Whether a peer rejects the local generation, or knows more of it than this node has published."""
+        """Whether a peer rejects the local generation, or holds state for it that this node never published."""
         self.host_id_winner: str | None = None
         """The endpoint, if any, that has this node's host id, replies to probes and started later."""
 
     @property
-    def latest_wall(self) -> float:
-        """The wall-clock time, ignoring backward jumps, so that input that was once valid stays valid."""
+    def latest_wall_seconds(self) -> float:
+        """The wall-clock time with backward jumps ignored, so that valid input never becomes invalid."""
         self._wall_offset = max(self._wall_offset, self.now.wall - self.now.monotonic)
         return self.now.monotonic + self._wall_offset
 
@@ -205,8 +205,12 @@ class ClusterState:
 
     def has_new_certificate(self) -> bool:
         """Return True if the local certificate differs from the published one."""
-        published = self.table.states[self.local_slot].get(ApplicationState.CERTIFICATE)
-        return published is not None and self.signatures is not None and published.value != self.signatures.certificate
+        published_certificate = self.table.states[self.local_slot].get(ApplicationState.CERTIFICATE)
+        return (
+            published_certificate is not None
+            and self.signatures is not None
+            and published_certificate.value != self.signatures.certificate
+        )
 
     def purge_tombstones(self, up_to_version: int) -> None:
         """Purge local tombstones up to ``up_to_version``. Peers that are further behind receive the full state."""
@@ -248,18 +252,18 @@ class ClusterState:
             The number of endpoints for which more than the heartbeat changed.
         """
         table = self.table
-        unconfirmed = table.in_use & ~table.is_confirmed
-        if not solicited and np.count_nonzero(unconfirmed) >= UNCONFIRMED_ENDPOINTS_MAX:
+        is_unconfirmed = table.in_use & ~table.is_confirmed
+        if not solicited and np.count_nonzero(is_unconfirmed) >= UNCONFIRMED_ENDPOINTS_MAX:
             # Evict unconfirmed endpoints that do not reply, to make room for nodes that want to join.
             for slot in (
-                (unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status).nonzero()[0].tolist()
+                (is_unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status).nonzero()[0].tolist()
             ):
                 self._forget(slot, "silent", self.now.monotonic + QUARANTINE_INTERVALS)
-            unconfirmed = table.in_use & ~table.is_confirmed
-        self._new_endpoints_allowed = ENDPOINTS_MAX - len(table)
+            is_unconfirmed = table.in_use & ~table.is_confirmed
+        self._new_endpoint_budget = ENDPOINTS_MAX - len(table)
         if not solicited:
-            self._new_endpoints_allowed = min(
-                self._new_endpoints_allowed, UNCONFIRMED_ENDPOINTS_MAX - int(np.count_nonzero(unconfirmed))
+            self._new_endpoint_budget = min(
+                self._new_endpoint_budget, UNCONFIRMED_ENDPOINTS_MAX - int(np.count_nonzero(is_unconfirmed))
             )
         return sum(self._apply_one(state, sender) for state in sorted(states, key=_apply_sort_key))
 
@@ -271,12 +275,14 @@ class ClusterState:
         is_newer = (heartbeats > table.heartbeat[slots]) & ~table.is_stopped[slots]
         is_local = slots == self.local_slot
         self.needs_new_generation |= bool((is_newer & is_local).any())
-        is_plausible = is_possible(table.generation[slots], table.interval_ms[slots], heartbeats, wall=self.latest_wall)
+        is_plausible = is_plausible_heartbeat(
+            table.generation[slots], table.interval_ms[slots], heartbeats, wall=self.latest_wall_seconds
+        )
         invalid_count = int(np.count_nonzero(is_newer & ~is_local & ~is_plausible))
         if invalid_count:
             self.rejected["invalid_heartbeat"] += invalid_count
-        accepted = is_newer & ~is_local & is_plausible
-        self._record_heartbeats(slots[accepted], heartbeats[accepted], self.table.find_slot(sender))
+        is_accepted = is_newer & ~is_local & is_plausible
+        self._record_heartbeats(slots[is_accepted], heartbeats[is_accepted], self.table.find_slot(sender))
 
     def _apply_one(self, state: EndpointState, sender: str) -> bool:
         reason = self._find_rejection_reason(state)
@@ -309,12 +315,14 @@ class ClusterState:
 
     def _find_rejection_reason(self, state: EndpointState) -> str | None:
         now = self.now
-        if state.generation > self.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
+        if state.generation > self.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
             return "invalid_generation"
         if state.endpoint == self.endpoint:
             return None
         numbers = np.array([state.generation, state.interval_ms, state.heartbeat])
-        if state.heartbeat <= PLACEHOLDER_HEARTBEAT or not is_possible(*numbers, wall=self.latest_wall):
+        if state.heartbeat <= PLACEHOLDER_HEARTBEAT or not is_plausible_heartbeat(
+            *numbers, wall=self.latest_wall_seconds
+        ):
             return "invalid_heartbeat"
         if self.quarantine.is_rejected(state.endpoint, state.generation, now.monotonic):
             return "quarantined"
@@ -344,17 +352,17 @@ class ClusterState:
         return False
 
     def is_allowed(self, endpoint: str) -> bool:
-        """Return True if the endpoint is known or in an allowed network. Others are never stored or contacted."""
+        """Return True if ``endpoint`` is already known or belongs to an allowed network."""
         return endpoint in self.table or endpoint in self._networks
 
     def _add_endpoint(self, state: EndpointState, sender_slot: int | None) -> bool:
         if not self.is_allowed(state.endpoint):
             self.rejected["not_allowed"] += 1
             return False
-        if self._new_endpoints_allowed <= 0:
+        if self._new_endpoint_budget <= 0:
             self.rejected["too_many_endpoints"] += 1
             return False
-        self._new_endpoints_allowed -= 1
+        self._new_endpoint_budget -= 1
         slot = self.table.add(state.endpoint)
         self._install(slot, state, sender_slot)
         self._events.append(EndpointJoined(state.endpoint, self.get_view(slot)))
@@ -429,7 +437,7 @@ class ClusterState:
         return True
 
     def _get_notified_view(self, slot: int) -> EndpointView:
-        """Return the view that subscribers last saw, which includes values whose expiry was not yet reported."""
+        """Return the view that subscribers last saw, including expired values that have not been reported yet."""
         return self.get_view(slot, wall_ms=min(self.now.wall_ms, int(self.table.value_expiry_ms[slot]) - 1))
 
     def _change_states(self, slot: int, states: dict[str, VersionedValue], old: EndpointView) -> None:
@@ -491,9 +499,9 @@ class ClusterState:
 
     def _apply_host_id(self, host_id: str, slot: int) -> None:
         table = self.table
-        self._forget_saved(host_id, int(table.generation[slot]))
-        other = self.find_endpoint(host_id)
-        other_slot = None if other is None else table.find_slot(other)
+        self._forget_saved_peer(host_id, int(table.generation[slot]))
+        other_endpoint = self.find_endpoint(host_id)
+        other_slot = None if other_endpoint is None else table.find_slot(other_endpoint)
         if other_slot is None or other_slot == slot:
             self._host_ids[host_id] = table.get_endpoint(slot)
             return
@@ -524,9 +532,9 @@ class ClusterState:
             if not self.table.in_use[slot] or self.get_view(slot).status not in JOINED_STATUSES:
                 continue
             for host_id, generation in parse_replaces(self.get_view(slot).get(ApplicationState.REPLACES)):
-                self._forget_saved(host_id, generation)
-                old = self.find_endpoint(host_id)
-                old_slot = None if old is None else self.table.find_slot(old)
+                self._forget_saved_peer(host_id, generation)
+                old_endpoint = self.find_endpoint(host_id)
+                old_slot = None if old_endpoint is None else self.table.find_slot(old_endpoint)
                 if old_slot is None or old_slot in (slot, self.local_slot):
                     continue
                 # If the local node is the replacement, it verified at startup that the old node is dead.
@@ -540,7 +548,7 @@ class ClusterState:
         self._drop(old_slot)
         self._events.append(EndpointReplaced(new.endpoint, old, new))
 
-    def _forget_saved(self, host_id: str, generation: int) -> None:
+    def _forget_saved_peer(self, host_id: str, generation: int) -> None:
         """Drop a saved peer that was replaced or has moved. Subscribers never saw it, so no event is emitted."""
         peer = self.saved_peers.find_by_host_id(host_id)
         slot = None if peer is None else self.table.find_slot(peer.endpoint)
@@ -575,16 +583,16 @@ class ClusterState:
         for slot in (table.expire_ms <= now.wall_ms).nonzero()[0].tolist():
             if slot != self.local_slot:
                 self._forget(slot, "expired", FOREVER)
-        self._forget_silent()
+        self._forget_silent_endpoints()
         for slot in (table.value_expiry_ms <= now.wall_ms).nonzero()[0].tolist():
             self._change_states(slot, table.states[slot], self._get_notified_view(slot))
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
 
-    def _forget_silent(self) -> None:
-        """Forget endpoints that are down: members after ``forget_seconds``, and all others after a shorter timeout."""
+    def _forget_silent_endpoints(self) -> None:
+        """Forget down members after ``forget_seconds``, and other down endpoints after a shorter timeout."""
         table, now = self.table, self.now.monotonic
-        address_only = table.generation == 0
+        is_address_only = table.generation == 0
         # No peer ever sent the full state, so the slot came from a late message about a forgotten endpoint.
         is_partial = table.states_version == 0
         # The last heartbeat dates when the endpoint was last alive, so all nodes forget it at the same time, even those
@@ -596,18 +604,20 @@ class ClusterState:
         is_overdue &= ~has_replied | (now - np.maximum(table.replied_at, table.generated_at) > self._forget_seconds)
         is_down = table.in_use & (table.liveness == LivenessCode.DOWN)
         # An unconfirmed endpoint may have been fabricated by a peer.
-        unconfirmed = ~table.is_confirmed & ~table.has_dead_status
+        is_unconfirmed = ~table.is_confirmed & ~table.has_dead_status
         for slot in (
-            (is_down & (table.is_guest | address_only | is_partial | is_overdue | unconfirmed)).nonzero()[0].tolist()
+            (is_down & (table.is_guest | is_address_only | is_partial | is_overdue | is_unconfirmed))
+            .nonzero()[0]
+            .tolist()
         ):
-            interval = max(int(table.interval_ms[self.local_slot]), int(table.interval_ms[slot])) / 1000
-            is_joining = (table.is_guest | unconfirmed)[slot] and ApplicationState.STATUS in table.states[slot]
-            timeout_seconds = interval * (JOINING_SILENCE_INTERVALS if is_joining else GUEST_SILENCE_INTERVALS)
+            interval_seconds = max(int(table.interval_ms[self.local_slot]), int(table.interval_ms[slot])) / 1000
+            is_joining = (table.is_guest | is_unconfirmed)[slot] and ApplicationState.STATUS in table.states[slot]
+            timeout_seconds = interval_seconds * (JOINING_SILENCE_INTERVALS if is_joining else GUEST_SILENCE_INTERVALS)
             silence_seconds = now - max(float(table.received_at[slot]), float(table.known_since[slot]))
             if silence_seconds > (
-                min(GONE_EXPIRE_SECONDS, self._forget_seconds) if address_only[slot] else timeout_seconds
+                min(GONE_EXPIRE_SECONDS, self._forget_seconds) if is_address_only[slot] else timeout_seconds
             ):
-                self._forget(slot, "silent", now + QUARANTINE_INTERVALS * interval)
+                self._forget(slot, "silent", now + QUARANTINE_INTERVALS * interval_seconds)
 
     def _forget(self, slot: int, reason: str, quarantined_until: float) -> None:
         old = self.get_view(slot)
@@ -626,7 +636,7 @@ class ClusterState:
     # -- liveness ----------------------------------------------------------------------------------------------------
 
     def _record_heartbeats(self, slots: Slots, heartbeats: Int64Column, sender_slot: int | None) -> None:
-        """Record newer heartbeats for ``slots``, which must be unique, and flag those not alive for a probe."""
+        """Record newer heartbeats for the unique ``slots``, and flag any endpoint that is not alive for probing."""
         if not len(slots):
             return
         table, now = self.table, self.now.monotonic
@@ -651,19 +661,21 @@ class ClusterState:
         self.table.probed_this_round[slot] = True
 
     def handle_probe_failure(self, slot: int, generation: int) -> None:
-        """Record a failed probe. It is retried next round or, if the endpoint is down, after its next heartbeat."""
+        """Record a failed probe. A down endpoint is retried after its next heartbeat, and any other next round."""
         if int(self.table.probe_generation[slot]) == generation:
             self.table.probe_generation[slot] = 0
             # One late heartbeat from a dead endpoint must not make this node probe it forever.
             self.table.needs_probe[slot] &= self.table.liveness[slot] != LivenessCode.DOWN
 
     def handle_probe_reply(self, slot: int, generation: int, heartbeat: int, age_seconds: float = 0.0) -> None:
-        """Apply a probe reply from ``generation``, whose ``heartbeat`` had been due for ``age_seconds``."""
+        """Apply a probe reply from ``generation`` whose ``heartbeat`` was ``age_seconds`` old when it was sent."""
         table = self.table
         table.probe_generation[slot] = 0
         if generation != int(table.generation[slot]) or table.is_stopped[slot] or table.has_dead_status[slot]:
             return
-        if is_possible(table.generation[slot], table.interval_ms[slot], np.array(heartbeat), wall=self.latest_wall):
+        if is_plausible_heartbeat(
+            table.generation[slot], table.interval_ms[slot], np.array(heartbeat), wall=self.latest_wall_seconds
+        ):
             correct_clock(table, slot, heartbeat, age_seconds, self.now.monotonic)
             if heartbeat > int(table.heartbeat[slot]):
                 self._record_heartbeats(_as_slots(slot), np.array([heartbeat]), slot)
@@ -676,7 +688,7 @@ class ClusterState:
         self._apply_identity(table.get_endpoint(slot))
 
     def mark_suspect(self, slot: int) -> None:
-        """Mark a live endpoint as suspect because a monitor gets no reply from it."""
+        """Mark a live endpoint as suspect because it stopped replying to a monitor."""
         if self.table.liveness[slot] == LivenessCode.ALIVE:
             self._change_liveness(slot, LivenessCode.SUSPECT, EndpointSuspected)
 
@@ -709,12 +721,14 @@ class ClusterState:
         about the others.
         """
         table = self.table
-        eligible: Mask = table.liveness == LivenessCode.UNKNOWN if only_unknown else table.liveness != LivenessCode.DOWN
-        slots = (eligible & table.in_use).nonzero()[0]
+        is_eligible: Mask = (
+            table.liveness == LivenessCode.UNKNOWN if only_unknown else table.liveness != LivenessCode.DOWN
+        )
+        slots = (is_eligible & table.in_use).nonzero()[0]
         slots = slots[slots != self.local_slot]
         silence_seconds = self.now.monotonic - table.silent_since()[slots]
-        convicted = (silence_seconds > self.detector.timeout_seconds(slots)) & (silence_seconds >= seconds_min)
-        for slot in slots[convicted].tolist():
+        is_convicted = (silence_seconds > self.detector.timeout_seconds(slots)) & (silence_seconds >= seconds_min)
+        for slot in slots[is_convicted].tolist():
             if table.in_use[slot]:  # An earlier conviction may have dropped this slot in a host id conflict.
                 endpoint = table.get_endpoint(slot)
                 self.mark_dead(slot, "convicted")
@@ -728,9 +742,9 @@ class ClusterState:
 
     def live_slots(self) -> Slots:
         """Return the slots of all peers that are ALIVE, excluding the local node."""
-        live = self.table.liveness == LivenessCode.ALIVE
-        live[self.local_slot] = False
-        return np.flatnonzero(live)
+        is_live = self.table.liveness == LivenessCode.ALIVE
+        is_live[self.local_slot] = False
+        return np.flatnonzero(is_live)
 
     def unreachable_slots(self) -> Slots:
         """Return the slots of endpoints that are down but may come back."""

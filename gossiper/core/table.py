@@ -62,7 +62,7 @@ LIVENESS: Final = (Liveness.UNKNOWN, Liveness.ALIVE, Liveness.DOWN, Liveness.SUS
 
 
 class LivenessTransitionError(RuntimeError):
-    """A change of liveness is not listed in ``LIVENESS_TRANSITIONS``. This is a bug: no input can cause it."""
+    """Raised for a liveness change that ``LIVENESS_TRANSITIONS`` does not allow. It always indicates a bug."""
 
 
 def _new_column(dtype: type[_Number], default: float) -> NDArray[_Number]:
@@ -84,7 +84,7 @@ class EndpointTable:
         self.interval_ms = _new_column(np.int64, 0)
         self.heartbeat = _new_column(np.int64, 0)
         self.states_version = _new_column(np.int64, 0)
-        """All application states up to this version are known."""
+        """The version up to which all application states are known."""
         self.gc_version = _new_column(np.int64, 0)
         """The version up to which the owner has purged its tombstones."""
 
@@ -299,9 +299,8 @@ class EndpointTable:
         self.generation[slot] = generation
         self.interval_ms[slot] = interval_ms
         self.started_ms[slot] = started_ms
-        self.states_version[slot] = self.older_version_1[slot] = self.older_version_2[slot] = self.older_version_3[
-            slot
-        ] = 0
+        self.states_version[slot] = 0
+        self.older_version_1[slot] = self.older_version_2[slot] = self.older_version_3[slot] = 0
         self.generated_at[slot] = self.replied_at[slot] = NEVER
         self.clock_origin[slot] = self.previous_clock_origin[slot] = np.inf
         self.acked_local_version[slot] = 0

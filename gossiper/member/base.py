@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
-from gossiper.core.effects import AssassinateRequested, ChangeHealth, ChangeStatus, RemoveRequested
+from gossiper.core.effects import AssassinateRequested, HealthChangeRequested, RemoveRequested, StatusChangeRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event
@@ -45,9 +45,9 @@ class GossiperBase:
 
     @property
     def failure(self) -> str | None:
-        """The reason why this gossiper stopped by itself, or None if it did not.
+        """The reason for an unrequested stop, or None if there was none.
 
-        A gossiper stops by itself when it is removed from the cluster, or when another node has its host id.
+        For example, a gossiper stops when it is removed from the cluster, or when another node has its host id.
         """
         return self._runner.failure
 
@@ -109,7 +109,7 @@ class GossiperBase:
         return self._runner.startup_result.previous_values
 
     def info(self) -> NodeInfo:
-        """Describe this node.
+        """Return information about the local node.
 
         Returns:
             A snapshot of the node's identity, settings and counters.
@@ -206,7 +206,7 @@ class GossiperBase:
         return next(iter(self.owners(key, 1, where=where, serving=serving)), None)
 
     def owners(self, key: str, count: int, *, where: Where | None = None, serving: bool = False) -> tuple[Owner, ...]:
-        """Find the owner of ``key`` and the members that would succeed it.
+        """Find the owner of ``key``, followed by its fallback owners.
 
         Args:
             key: An arbitrary string, such as a job name or a customer id.
@@ -276,7 +276,7 @@ class GossiperBase:
             return subscription
 
     def watch(self, key_prefix: str) -> Watch:
-        """Subscribe to the application states that have a given key prefix, on all members.
+        """Watch all members for changes to application states whose keys start with ``key_prefix``.
 
         Args:
             key_prefix: The prefix of the keys to watch.
@@ -291,7 +291,7 @@ class GossiperBase:
 
         def catch_up() -> tuple[EndpointView, ...]:
             with self._lock_engine():
-                subscription.skip()
+                subscription.discard_pending()
                 return self.members()
 
         return Watch(subscription, key_prefix, catch_up)
@@ -342,7 +342,7 @@ class GossiperBase:
             LifecycleError: The transition from the current status is not allowed.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.execute, ChangeStatus(status))
+        self._loop.call(self._runner.execute, StatusChangeRequested(status))
 
     def set_health(self, *, serving: bool, reason: str = "") -> None:
         """Publish whether the application can serve requests. The node remains UP either way.
@@ -355,7 +355,7 @@ class GossiperBase:
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.set_health, ChangeHealth(serving, reason))
+        self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
     def remove(self, host_id: str, *, order: str = "") -> str:
         """Permanently remove a dead node from the cluster.
@@ -397,7 +397,7 @@ class GossiperBase:
     # -- failure detection -------------------------------------------------------------------------------------------
 
     def evidence_ages(self) -> dict[str, float]:
-        """Report how long ago each endpoint was last known to be alive.
+        """Return the time since each endpoint was last known to be alive.
 
         Returns:
             The seconds since the last heartbeat or probe reply, by endpoint. Endpoints without either are omitted.
@@ -422,5 +422,5 @@ class GossiperBase:
 
 
 def to_milliseconds(timeout_seconds: float) -> int:
-    """Convert a timeout to whole milliseconds, clamping infinity to a finite value that the engine will reject."""
+    """Convert a timeout to integer milliseconds. Very large values, including infinity, are capped."""
     return round(1000 * min(timeout_seconds, 1e6))

@@ -17,7 +17,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
 from gossiper.core.dissemination.peer_views import VIEW_QUERY, decode_view
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
-from gossiper.core.effects import AnswerQuery, Broadcast, LeaveRequested, ShutdownRequested
+from gossiper.core.effects import Broadcast, LeaveRequested, QueryResponseRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -59,7 +59,7 @@ T = TypeVar("T")
 def _in_protocol_loop(
     method: Callable[Concatenate[G, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[G, P], Coroutine[Any, Any, T]]:
-    """Wrap a coroutine method so that it runs on the protocol's event loop, whichever loop calls it."""
+    """Wrap a coroutine method so that it always runs on the protocol's event loop."""
 
     @functools.wraps(method)
     async def call(self: G, /, *args: P.args, **options: P.kwargs) -> T:
@@ -177,7 +177,7 @@ class AsyncGossiper(GossiperBase):
         """Wait until this gossiper has stopped.
 
         Returns:
-            The reason why the gossiper stopped by itself (see ``failure``), or None after a normal stop.
+            The value of ``failure``, which is None after a normal stop.
         """
         await self._loop.run(self._runner.wait_stopped)
         return self.failure
@@ -275,7 +275,7 @@ class AsyncGossiper(GossiperBase):
             NotRunningError: The gossiper has not been started or is stopping.
         """
         is_open = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
-        self._runner.execute(AnswerQuery(query, payload))
+        self._runner.execute(QueryResponseRequested(query, payload))
         return is_open
 
     @_in_protocol_loop
@@ -377,7 +377,7 @@ class AsyncGossiper(GossiperBase):
 
     @_in_protocol_loop
     async def peer_views(self, *, timeout_seconds: float = 2.0) -> tuple[PeerView, ...]:
-        """Ask all live peers which members they do not consider alive.
+        """Query every live peer for the members that it does not consider alive.
 
         Processing each answer takes about 1 ms of CPU time on this node.
 
@@ -393,7 +393,7 @@ class AsyncGossiper(GossiperBase):
         """
         runner = self._runner
         endpoints = [view.endpoint for view in self.members()]
-        views = [PeerView(self.endpoint, runner.engine.monitors.find_not_alive())]
+        views = [PeerView(self.endpoint, runner.engine.monitors.find_non_live_members())]
         answers = runner.send_query(Query(self.endpoint, VIEW_QUERY, timeout_ms=to_milliseconds(timeout_seconds)))
         views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
         return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))
@@ -514,7 +514,7 @@ class Gossiper(GossiperBase):
         self.stop()
 
     def alive(self, *, within_seconds: float = 10.0) -> None:
-        """Report that the application is making progress, like resetting a watchdog timer. This method does not block.
+        """Reset the application watchdog to signal that the application is making progress. This method does not block.
 
         If the next call is late, the node reports itself as up but not serving until that call arrives. The watchdog is
         inactive until the first call.
@@ -523,10 +523,10 @@ class Gossiper(GossiperBase):
             within_seconds: The deadline for the next call, in seconds from now.
         """
         if self._runner.watchdog is not None:
-            self._runner.watchdog.alive(within_seconds)
+            self._runner.watchdog.record_heartbeat(within_seconds)
 
     def start(self) -> None:
-        """Join the cluster and start gossiping. A gossiper that is still running at interpreter exit is stopped.
+        """Join the cluster and start gossiping. The gossiper is stopped automatically at interpreter exit.
 
         Raises:
             LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this

@@ -45,7 +45,7 @@ class PhiReport:
     silence_seconds: float
     """The time since the last heartbeat or probe reply. It is negative if there has been none."""
     patience_seconds: float
-    """The length of silence at which phi reaches the threshold. It is 0 until the first heartbeat arrives."""
+    """The suspicion timeout: the seconds of silence after which phi reaches the threshold, or 0 without heartbeats."""
     liveness: Liveness
     detector: str
     """Either "monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
@@ -57,7 +57,7 @@ class FailureDetectorReport:
 
     phi_threshold: float
     local_pause_remaining_seconds: float
-    """The remaining time during which this node convicts no endpoint, because its own process was paused."""
+    """The seconds left in the grace period after a local pause, during which no endpoint is convicted."""
     endpoints: tuple[PhiReport, ...]
     """The reports for all endpoints except the local one, sorted by endpoint."""
 
@@ -83,7 +83,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaveReport:
-    """The peers that were alive when this node left, split by whether they confirmed its departure."""
+    """The result of leaving the cluster: which live peers acknowledged the departure and which did not."""
 
     informed_peers: tuple[str, ...]
     uninformed_peers: tuple[str, ...]
@@ -99,10 +99,10 @@ def compute_evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
 
 
 def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) -> FailureDetectorReport:
-    """Return the suspicion level of every other member, excluding members that have left or been removed."""
+    """Build a report with the phi value of every peer that has not left or been removed."""
     state, monitors = engine.state, engine.monitors
     # Silence is meaningless while gossip is disabled, so report the state as of the last round.
-    as_of = recorder.round_at if engine.stopped else now.monotonic
+    as_of = recorder.last_round_at if engine.stopped else now.monotonic
     slots = state.table.used_slots()
     slots = slots[slots != state.local_slot]
     reports = _build_phi_reports(state, slots, as_of - state.table.silent_since()[slots], "heartbeats", state.detector)
@@ -127,24 +127,26 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
 
 
 def _build_phi_reports(
-    state: ClusterState, slots: Slots, silence: Seconds, name: str, detector: PhiAccrualFailureDetector
+    state: ClusterState, slots: Slots, silence_seconds: Seconds, detector_name: str, detector: PhiAccrualFailureDetector
 ) -> dict[str, PhiReport]:
-    """Return the report for each of ``slots``, keyed by endpoint."""
+    """Return a mapping from endpoint to ``PhiReport`` for the members in ``slots``."""
     columns = zip(
         slots.tolist(),
-        np.nan_to_num(detector.phi(slots, silence)).tolist(),
-        np.nan_to_num(detector.windows.means_seconds(slots)).tolist(),
+        np.nan_to_num(detector.phi(slots, silence_seconds)).tolist(),
+        np.nan_to_num(detector.windows.mean_interval_seconds(slots)).tolist(),
         detector.windows.sample_counts(slots).tolist(),
-        np.where(np.isfinite(silence), silence, -1.0).tolist(),
+        np.where(np.isfinite(silence_seconds), silence_seconds, -1.0).tolist(),
         np.nan_to_num(detector.timeout_seconds(slots)).tolist(),
         strict=True,
     )
     reports = {}
-    for slot, phi, mean, samples, seconds, timeout in columns:
+    for slot, phi, mean, sample_count, silence, timeout in columns:
         view = state.get_view(slot)
         if view.status in GONE_STATUSES:
             continue
-        reports[view.endpoint] = PhiReport(view.endpoint, phi, mean, samples, seconds, timeout, view.liveness, name)
+        reports[view.endpoint] = PhiReport(
+            view.endpoint, phi, mean, sample_count, silence, timeout, view.liveness, detector_name
+        )
     return reports
 
 

@@ -24,19 +24,20 @@ import numpy as np
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
 from gossiper.core.effects import (
-    ChangeHealth,
-    ConnectionEnded,
+    ConnectionLost,
     Count,
     Effect,
     EnableRequested,
     EngineEvent,
     GenerationNotPersisted,
     GenerationPersisted,
+    HealthChangeRequested,
     Notify,
     PersistGeneration,
     Publish,
     Published,
     QueryFinished,
+    QueryRequested,
     ReplyReceived,
     RequestReceived,
     ResponseReceived,
@@ -44,7 +45,6 @@ from gossiper.core.effects import (
     SeedsChanged,
     Send,
     SendFailed,
-    SendQuery,
     SendReply,
     ShutdownRequested,
     Stop,
@@ -68,7 +68,7 @@ from gossiper.errors import (
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
-from gossiper.member.persistence import MemberFiles, collect_peer_states, has_peer_changes
+from gossiper.member.persistence import MemberFiles, affects_saved_peers, collect_peer_states
 from gossiper.member.reports import log_event
 from gossiper.member.startup import Startup, StartupResult
 from gossiper.member.subscriptions import Answers, Subscription
@@ -92,7 +92,7 @@ PEERS_STORE_INTERVALS: Final = 2
 
 
 def system_clock() -> Now:
-    """Return the monotonic and wall-clock times. Unlike ``time.monotonic``, this includes time spent suspended."""
+    """Return the current monotonic and wall-clock times. The monotonic time includes system suspension."""
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS
     return Now(time.clock_gettime(clock), time.time())
 
@@ -139,12 +139,12 @@ class ProtocolRunner:
         self.running = False
         """True while the engine accepts events: from the end of startup until the shutdown has been announced."""
         self.failure: str | None = None
-        """The reason why this node stopped by itself, or None if it did not."""
+        """The reason for an unrequested stop, or None if there was none."""
         self.subscriptions: WeakValueDictionary[int, Subscription] = WeakValueDictionary()
         """The active subscriptions. They are numbered so that events are delivered in a deterministic order."""
         self.watchdog: ApplicationWatchdog | None = None
         """The application watchdog. It is set before startup if the protocol runs in a dedicated thread."""
-        self._health = ChangeHealth(serving=True, reason="")
+        self._health = HealthChangeRequested(serving=True, reason="")
         """The health that the application reported most recently."""
         self._stall_reason = ""
         """The reason why the watchdog marked the application as not serving, or an empty string."""
@@ -160,9 +160,9 @@ class ProtocolRunner:
         """The id of the latest publish or query. The engine includes it in the effect that reports the result."""
         self._pending_publishes: dict[int, asyncio.Future[int]] = {}
         self._queries: dict[int, Answers] = {}
-        self._warnings = LogLimiter(lambda: clock().monotonic)
+        self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
-        """The hour in which the peers were last saved, or 0 if they have changed since then."""
+        """The Unix time of the last save of the peers, rounded to the hour, or 0 if they have changed since."""
 
     @property
     def startup_result(self) -> StartupResult:
@@ -187,7 +187,7 @@ class ProtocolRunner:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Join the cluster and start gossiping. This implements ``AsyncGossiper.start``."""
+        """Join the cluster and start gossiping."""
         if self._main_task is not None:
             raise LocalStateError("this gossiper has already been started; create a new one")
         main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
@@ -204,7 +204,7 @@ class ProtocolRunner:
             main_task.result()
 
     async def stop(self) -> None:
-        """Announce the shutdown and stop. This implements ``AsyncGossiper.stop``."""
+        """Announce the shutdown to peers and wait for the runner to stop."""
         if self._main_task is None:
             return
         if self._startup_result is None and not self._stop_requested.is_set():
@@ -216,7 +216,7 @@ class ProtocolRunner:
             self._main_task.result()
 
     async def abort(self) -> None:
-        """Stop immediately to simulate a crash. This implements ``AsyncGossiper.abort``."""
+        """Stop immediately without notifying peers, to simulate a crash."""
         if self._main_task is None or self._main_task.done():
             return
         # Stop the transport first, so that no peer observes the shutdown.
@@ -325,7 +325,9 @@ class ProtocolRunner:
             stall_reason = watchdog.poll()
             if stall_reason != self._stall_reason:
                 with suppress(GossipError):  # gossip is disabled, or the node is leaving
-                    self.execute(ChangeHealth(serving=False, reason=stall_reason) if stall_reason else self._health)
+                    self.execute(
+                        HealthChangeRequested(serving=False, reason=stall_reason) if stall_reason else self._health
+                    )
                     self._stall_reason = stall_reason
 
     async def _store_peers_periodically(self) -> None:
@@ -334,7 +336,7 @@ class ProtocolRunner:
             await self._store_peers()
 
     async def _store_peers(self) -> None:
-        """Save the peers if they have changed, and at least hourly because saved entries expire after a few days."""
+        """Save the peers to disk if they have changed or if the last save was in an earlier hour."""
         wall_seconds = self.clock().wall
         if self.config.data_dir is None or self._peers_stored_at == round_seen_time(wall_seconds):
             return
@@ -368,13 +370,13 @@ class ProtocolRunner:
         except UnicodeEncodeError as error:
             raise PublishError(f"{error.object!r} is not valid Unicode: it contains a lone surrogate") from None
 
-    def set_health(self, health: ChangeHealth) -> None:
-        """Publish the health that the application reports. If it is still stalled, the watchdog overrides it again."""
+    def set_health(self, health: HealthChangeRequested) -> None:
+        """Publish the application's health. The watchdog overrides it again if the application is still stalled."""
         self.execute(health)
         self._health, self._stall_reason = health, ""
 
     async def publish(self, values: dict[str, str | None], expires_at_ms: int) -> int:
-        """Publish values of this node and return the version assigned to them."""
+        """Publish ``values`` as local application states and return their version."""
         self._last_ticket += 1
         ticket = self._last_ticket
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -390,7 +392,7 @@ class ProtocolRunner:
         self._last_ticket += 1
         answers = self._queries[self._last_ticket] = Answers()
         try:
-            self.execute(SendQuery(query, self._last_ticket))
+            self.execute(QueryRequested(query, self._last_ticket))
         except GossipError:
             del self._queries[self._last_ticket]
             raise
@@ -441,7 +443,7 @@ class ProtocolRunner:
     def _handle_request(self, request: Request) -> Reply:
         """Handle a request from a peer and return the reply."""
         if self._startup_result is None and self._startup is not None:
-            return self._startup.answer(request)
+            return self._startup.handle_request(request)
         if not self.running:
             raise PeerProtocolError("not_running", "this node has stopped")
         reply = self._handle(RequestReceived(request))
@@ -483,7 +485,7 @@ class ProtocolRunner:
             case QueryFinished(ticket, unresponsive_peers):
                 self._queries.pop(ticket).end(unresponsive_peers)
             case PersistGeneration(generation):
-                self._spawn(self._persist(generation), name="persist generation")
+                self._spawn(self._persist_generation(generation), name="persist generation")
             case Stop(reason):
                 self.failure = reason
                 self._stop_requested.set()
@@ -498,7 +500,7 @@ class ProtocolRunner:
 
     def _on_connection_closed(self, peer: str) -> None:
         if self.running:
-            self.dispatch(ConnectionEnded(peer))
+            self.dispatch(ConnectionLost(peer))
 
     def _on_seeds_changed(self, result: ReloadResult) -> None:
         if self.running:  # otherwise the engine receives the seeds when it is created
@@ -506,10 +508,10 @@ class ProtocolRunner:
 
     def _notify(self, event: Event) -> None:
         log_event(event)
-        if has_peer_changes(event):
+        if affects_saved_peers(event):
             self._peers_stored_at = 0
 
-    async def _persist(self, generation: int) -> None:
+    async def _persist_generation(self, generation: int) -> None:
         try:
             await asyncio.to_thread(self.files.store_generation, generation)
         except Exception as error:  # noqa: BLE001 - even starting a worker thread can fail; the engine retries
@@ -518,18 +520,20 @@ class ProtocolRunner:
             self.dispatch(GenerationPersisted(generation))
 
     def _warn(self, key: str, text: str) -> None:
-        self._warnings.log(logger, logging.WARNING, key, "%s", text)
+        self._log_limiter.log(logger, logging.WARNING, key, "%s", text)
 
     def _collect_gauges(self) -> list[Sample]:
         monitors, table, tls = self.engine.monitors, self.engine.state.table, self.config.credentials()
-        certificate = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
+        certificate_samples = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
         with self.lock:
-            members = table.liveness[table.in_use & ~table.has_dead_status]
+            liveness_codes = table.liveness[table.in_use & ~table.has_dead_status]
             return [
-                *certificate,
+                *certificate_samples,
                 *(
                     Sample("gossiper_members", float(count), (("liveness", str(liveness)),))
-                    for liveness, count in zip(LIVENESS, np.bincount(members, minlength=len(LIVENESS)), strict=True)
+                    for liveness, count in zip(
+                        LIVENESS, np.bincount(liveness_codes, minlength=len(LIVENESS)), strict=True
+                    )
                 ),
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
                 Sample("gossiper_monitored", float(len(monitors.targets))),
@@ -539,15 +543,15 @@ class ProtocolRunner:
     # -- sending -----------------------------------------------------------------------------------------------------
 
     def _send(self, peer: str, request: Request) -> None:
-        kind = (peer, type(request))
+        request_key = (peer, type(request))
         # Under load, limit retries to unresponsive peers so that capacity remains for the other peers.
         per_peer_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self._send_tasks) < SENDS_IN_FLIGHT_MAX // 2 else 1
-        if self._in_flight[kind] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX:
+        if self._in_flight[request_key] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX:
             # Skipping is safe, because gossip sends the same information again in the next round.
             self.metrics.increment("gossiper_sends_skipped_total")
             self.dispatch(SendFailed(peer, request, "busy"))
             return
-        self._in_flight[kind] += 1
+        self._in_flight[request_key] += 1
         self._spawn(self._deliver(peer, request), name=f"send {type(request).__name__} to {peer}")
 
     def _spawn(self, work: Coroutine[object, object, None], *, name: str) -> None:
@@ -574,8 +578,8 @@ class ProtocolRunner:
             logger.exception("internal_error send=%s peer=%s", type(request).__name__, peer)
             event = SendFailed(peer, request, "internal_error")
         finally:
-            kind = (peer, type(request))
-            self._in_flight[kind] -= 1
-            if not self._in_flight[kind]:
-                del self._in_flight[kind]
+            request_key = (peer, type(request))
+            self._in_flight[request_key] -= 1
+            if not self._in_flight[request_key]:
+                del self._in_flight[request_key]
         self.dispatch(event)

@@ -111,7 +111,7 @@ class Observer:
         self._retired_generations: dict[str, int] = {}
         """The replaced or expired generation of each endpoint, which must not reappear."""
         self._publishes: dict[int, Publish] = {}
-        self._last_round = math.inf
+        self._last_round_at = math.inf
         self._distrust_until = -math.inf
         self._local_state: tuple[int, int, object] = (0, 0, None)
         if owners.get_generation(self._name, engine.generation) is not None:
@@ -123,9 +123,9 @@ class Observer:
         self._check_effects(event, effects)
         self._check_local_slot(event, now)
         if type(event) is RoundDue:
-            if now.monotonic - self._last_round > PAUSE_SECONDS:
+            if now.monotonic - self._last_round_at > PAUSE_SECONDS:
                 self._distrust_until = now.monotonic + PAUSE_SECONDS
-            self._last_round = now.monotonic
+            self._last_round_at = now.monotonic
         table = self._table
         columns = (
             table.in_use.tobytes(),

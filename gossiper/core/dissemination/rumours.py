@@ -1,4 +1,4 @@
-"""Rumours: updates that are pushed immediately, and forwarded by every node to which they are new.
+"""Rumours: updates that are pushed immediately and forwarded by each node the first time it receives them.
 
 A node that learns of an update sends it to four random live peers, which reaches almost all nodes within a few message
 delays. Shortly afterward, it also sends the update to those ring neighbors that did not send it themselves, so that no
@@ -86,7 +86,7 @@ class _Rumour:
 
 
 class Rumours:
-    """The scheduler of outgoing rumours. ``send`` must be called next at the monotonic time ``due``."""
+    """Queues and batches outgoing rumours. The caller must call ``send`` again at the monotonic time ``due``."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class Rumours:
             self._enqueue(suspicion, _Rumour(is_urgent=True), source, hops)
 
     def queue_local_heartbeat(self) -> None:
-        """Queue the local heartbeat for dissemination, to show all nodes that this node is alive."""
+        """Queue the local heartbeat for dissemination, to refute a suspicion about this node."""
         version = int(self._state.table.states_version[self._state.local_slot])
         self._enqueue(self._state.endpoint, _Rumour(version, is_urgent=True), "", 0)
 
@@ -189,7 +189,7 @@ class Rumours:
         self.due = min(self.due, self._next_message_at)
 
     def record_duplicate(self, message: GossipDigestAck2) -> None:
-        """Record that the sender of ``message`` knows the rumours in it, so that they are not sent back."""
+        """Record that the sender of ``message`` already has its rumours, so that they are not sent back."""
         if self._neighbor_queue:
             states = [state.endpoint for state in message.states]
             for update in (*states, *message.suspicions, *message.user_events):
@@ -213,10 +213,10 @@ class Rumours:
         return [Send(peer, message) for peer, message in messages]
 
     def _schedule(self) -> None:
-        times = [self._next_message_at] if self._queue or self._user_event_queue else []
+        due_times = [self._next_message_at] if self._queue or self._user_event_queue else []
         if self._neighbor_queue:
-            times.append(max(self._next_message_at, min(rumour.due for rumour in self._neighbor_queue.values())))
-        self.due = min(times, default=math.inf)
+            due_times.append(max(self._next_message_at, min(rumour.due for rumour in self._neighbor_queue.values())))
+        self.due = min(due_times, default=math.inf)
 
     def _push_to_random_peers(self) -> list[tuple[str, GossipDigestAck2]]:
         rumours, self._queue = self._queue, {}
@@ -227,9 +227,10 @@ class Rumours:
         known_by = set.intersection(*(rumour.known_by for rumour in rumours.values()))
         if len(rumours) == 1:
             known_by |= {endpoint for endpoint in rumours if isinstance(endpoint, str)}
-        live = self._state.live_slots().tolist()
+        live_slots = self._state.live_slots().tolist()
         candidates = [
-            self._state.table.get_endpoint(slot) for slot in self._rng.sample(live, min(len(live), self._fanout + 2))
+            self._state.table.get_endpoint(slot)
+            for slot in self._rng.sample(live_slots, min(len(live_slots), self._fanout + 2))
         ]
         peers = [peer for peer in candidates if peer not in known_by][: self._fanout]
         now = self._state.now.monotonic
@@ -244,7 +245,7 @@ class Rumours:
         return [(peer, message) for peer in peers]
 
     def _push_to_neighbors(self) -> list[tuple[str, GossipDigestAck2]]:
-        """Send recently pushed rumours to the ring neighbors that are not known to have them."""
+        """Build messages for the ring neighbors that may have missed recently pushed rumours."""
         now = self._state.now.monotonic
         due_rumours = (
             (update, rumour)
@@ -256,9 +257,11 @@ class Rumours:
             del self._neighbor_queue[update]
         messages = []
         for neighbor in self._find_neighbors() if due else ():
-            unsent = {update: rumour for update, rumour in due.items() if neighbor not in {update, *rumour.known_by}}
-            if unsent:
-                messages.append((neighbor, self._build_message(unsent)))
+            unsent_rumours = {
+                update: rumour for update, rumour in due.items() if neighbor not in {update, *rumour.known_by}
+            }
+            if unsent_rumours:
+                messages.append((neighbor, self._build_message(unsent_rumours)))
         return messages
 
     def _build_message(self, rumours: dict[Update, _Rumour]) -> GossipDigestAck2:
@@ -279,10 +282,10 @@ class Rumours:
         )
 
     def _find_neighbors(self) -> list[str]:
-        table, live = self._state.table, self._state.live_slots()
+        table, live_slots = self._state.table, self._state.live_slots()
         return [
             table.get_endpoint(slot)
-            for slot in table.find_neighbors(self._state.local_slot, live, NEIGHBOR_COUNT).tolist()
+            for slot in table.find_neighbors(self._state.local_slot, live_slots, NEIGHBOR_COUNT).tolist()
         ]
 
 

@@ -26,14 +26,14 @@ from gossiper.core.application_states import is_valid_key
 from gossiper.core.dissemination.peer_views import VIEW_QUERY, encode_view
 from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.effects import (
-    AnswerQuery,
     Broadcast,
     Effect,
     Notify,
     QueryFinished,
+    QueryRequested,
+    QueryResponseRequested,
     ResponseReceived,
     Send,
-    SendQuery,
 )
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.messages import GossipDigestAck2, Opinion, Query, QueryAnswer, UserEvent
@@ -56,16 +56,16 @@ ORIGINS_MAX: Final = 16_384
 #: The maximum number of incoming queries that await a response. Further queries are ignored.
 INCOMING_QUERIES_MAX: Final = 1024
 #: The target rate of responses to one node, at about 1 ms of CPU each. Large clusters spread their responses over time.
-ANSWERS_PER_SECOND: Final = 500.0
+RESPONSES_PER_SECOND: Final = 500.0
 #: The largest fraction of the remaining timeout over which responses are spread.
-SPREAD_FRACTION: Final = 0.5
+RESPONSE_SPREAD_FRACTION_MAX: Final = 0.5
 #: The delay before a response that could not be delivered is sent again.
 RETRY_SECONDS: Final = 0.25
 
 
 @dataclass(slots=True)
 class _OutgoingQuery:
-    """A query that this node sent and is collecting responses for."""
+    """A query sent by this node that is still awaiting responses."""
 
     ticket: int
     generation: int
@@ -86,7 +86,7 @@ class _IncomingQuery:
 
 
 class UserEvents:
-    """The handler of user events and queries. ``step`` must be called next at the monotonic time ``due``."""
+    """Handles user events and queries. The caller must call ``step`` again at the monotonic time ``due``."""
 
     def __init__(self, state: ClusterState, rumours: Rumours, rng: Random, monitors: Monitors) -> None:
         self.due = math.inf
@@ -98,9 +98,9 @@ class UserEvents:
         self._monitors = monitors
         self._replay_windows: dict[str, tuple[int, int, int]] = {}
         """The replay window of each origin: its generation, its latest Lamport time, and a bitmap of seen times."""
-        self._outgoing: dict[int, _OutgoingQuery] = {}
+        self._outgoing_queries: dict[int, _OutgoingQuery] = {}
         """The outgoing queries, by Lamport time."""
-        self._incoming: dict[tuple[str, int, int], _IncomingQuery] = {}
+        self._incoming_queries: dict[tuple[str, int, int], _IncomingQuery] = {}
         """The incoming queries, by origin, generation and Lamport time."""
 
     @property
@@ -110,7 +110,7 @@ class UserEvents:
 
     # -- user events -------------------------------------------------------------------------------------------------
 
-    def handle_command(self, event: Broadcast | SendQuery | AnswerQuery) -> list[Effect]:
+    def handle_command(self, event: Broadcast | QueryRequested | QueryResponseRequested) -> list[Effect]:
         """Execute a command from the application: broadcast an event, send a query or respond to one.
 
         Returns:
@@ -119,27 +119,27 @@ class UserEvents:
         Raises:
             PublishError: If a name, payload or filter is invalid. Nothing is sent.
         """
-        if isinstance(event, AnswerQuery):
+        if isinstance(event, QueryResponseRequested):
             check_payload(event.payload)
             return self._respond(event.query, event.payload)
         user_event = event.user_event if isinstance(event, Broadcast) else event.query
-        check(user_event)
+        check_user_event(user_event)
         self.lamport_time += 1
         stamped_event = replace(user_event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
         self._rumours.queue_user_event(stamped_event)
-        if isinstance(event, SendQuery) and isinstance(stamped_event, Query):
+        if isinstance(event, QueryRequested) and isinstance(stamped_event, Query):
             self._register_outgoing(stamped_event, event.ticket)
         return self._deliver(stamped_event)
 
     def handle_message(self, message: GossipDigestAck2) -> list[Effect]:
-        """Process the user events and responses in a message, and forward the events that are new."""
+        """Process the user events and responses in ``message``, and queue new events for forwarding."""
         effects: list[Effect] = []
         for event in message.user_events:
             if event.lamport_time > self.lamport_time + LAMPORT_LEAD_MAX:
                 self._state.rejected["invalid_lamport_time"] += 1
-            elif event.generation > self._state.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
+            elif event.generation > self._state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
                 self._state.rejected["invalid_generation"] += 1
-            elif event.endpoint != self._state.endpoint and self._is_new(event):
+            elif event.endpoint != self._state.endpoint and self._record_if_new(event):
                 self.lamport_time = max(self.lamport_time, event.lamport_time)
                 self._rumours.queue_user_event(event, source=message.sender.endpoint, hops=message.hops)
                 effects += self._deliver(event)
@@ -147,7 +147,7 @@ class UserEvents:
             effects += self._handle_response(answer)
         return effects
 
-    def _is_new(self, event: UserEvent | Query) -> bool:
+    def _record_if_new(self, event: UserEvent | Query) -> bool:
         """Record an event in its origin's replay window, and return True if it has not been seen before."""
         generation, latest_time, bitmap = self._replay_windows.get(event.endpoint, (0, 0, 0))
         if event.generation > generation:
@@ -157,9 +157,8 @@ class UserEvents:
             return False
         if age < 0:
             latest_time, bitmap, age = event.lamport_time, bitmap << min(-age, REPLAY_WINDOW), 0
-        self._replay_windows.pop(
-            event.endpoint, None
-        )  # Reinsert the origin, so that the least recent one is evicted first.
+        # Reinsert the origin, so that the least recent one is evicted first.
+        self._replay_windows.pop(event.endpoint, None)
         self._replay_windows[event.endpoint] = (
             generation,
             latest_time,
@@ -177,7 +176,7 @@ class UserEvents:
     # -- outgoing queries --------------------------------------------------------------------------------------------
 
     def _register_outgoing(self, query: Query, ticket: int) -> None:
-        """Record the targets of a query: live nodes that match, and listed ``endpoints`` regardless of liveness."""
+        """Register a query sent by this node, along with its deadline and the peers that are expected to respond."""
         slots = [self._state.local_slot, *self._state.live_slots().tolist()]
         targets = {self._state.table.get_endpoint(slot) for slot in slots if self._is_target(query, slot)}
         if query.where is None:
@@ -186,27 +185,27 @@ class UserEvents:
             targets -= {self._state.endpoint, query.opinion_of}
         now = self._state.now.monotonic
         deadline = now + query.timeout_ms / 1000 if targets else now
-        self._outgoing[query.lamport_time] = _OutgoingQuery(ticket, query.generation, deadline, targets)
+        self._outgoing_queries[query.lamport_time] = _OutgoingQuery(ticket, query.generation, deadline, targets)
         self._schedule()
 
     def _handle_response(self, answer: QueryAnswer) -> list[Effect]:
-        outgoing = self._outgoing.get(answer.lamport_time)
+        outgoing_query = self._outgoing_queries.get(answer.lamport_time)
         is_known = self._state.table.find_slot(answer.peer) is not None
         if (
-            outgoing is None
-            or outgoing.generation != answer.generation
-            or answer.peer in outgoing.responders
+            outgoing_query is None
+            or outgoing_query.generation != answer.generation
+            or answer.peer in outgoing_query.responders
             or not is_known
         ):
             return []
-        outgoing.responders.add(answer.peer)
-        outgoing.pending_peers.discard(answer.peer)
-        effects: list[Effect] = [ResponseReceived(outgoing.ticket, answer)]
-        return effects if outgoing.pending_peers else [*effects, self._finish_query(answer.lamport_time)]
+        outgoing_query.responders.add(answer.peer)
+        outgoing_query.pending_peers.discard(answer.peer)
+        effects: list[Effect] = [ResponseReceived(outgoing_query.ticket, answer)]
+        return effects if outgoing_query.pending_peers else [*effects, self._finish_query(answer.lamport_time)]
 
     def _finish_query(self, lamport_time: int) -> QueryFinished:
-        outgoing = self._outgoing.pop(lamport_time)
-        return QueryFinished(outgoing.ticket, tuple(sorted(outgoing.pending_peers)))
+        outgoing_query = self._outgoing_queries.pop(lamport_time)
+        return QueryFinished(outgoing_query.ticket, tuple(sorted(outgoing_query.pending_peers)))
 
     def _is_target(self, query: Query, slot: int) -> bool:
         if query.endpoints and self._state.table.get_endpoint(slot) not in query.endpoints:
@@ -220,77 +219,89 @@ class UserEvents:
         now = self._state.now.monotonic
         if not self._is_target(query, self._state.local_slot):
             return False
-        if len(self._incoming) >= INCOMING_QUERIES_MAX:
-            self._incoming = {key: query for key, query in self._incoming.items() if query.deadline > now}
-        if len(self._incoming) >= INCOMING_QUERIES_MAX:
+        if len(self._incoming_queries) >= INCOMING_QUERIES_MAX:
+            self._incoming_queries = {
+                key: query for key, query in self._incoming_queries.items() if query.deadline > now
+            }
+        if len(self._incoming_queries) >= INCOMING_QUERIES_MAX:
             return False
-        self._incoming[_query_key(query)] = _IncomingQuery(now + query.timeout_ms / 1000)
+        self._incoming_queries[_query_key(query)] = _IncomingQuery(now + query.timeout_ms / 1000)
         if _is_internal(query) and query.endpoint != self._state.endpoint:
             if query.opinion_of:
                 self._respond(query, b"", self._monitors.build_opinion(query.opinion_of))
             else:
-                self._respond(query, encode_view(self._monitors.find_not_alive()))
+                self._respond(query, encode_view(self._monitors.find_non_live_members()))
         return not _is_internal(query)
 
     def is_open(self, query: Query, now: float) -> bool:
         """Return True if this node can still respond to ``query``."""
-        incoming = self._incoming.get(_query_key(query))
-        return incoming is not None and incoming.answer is None and now < incoming.deadline
+        incoming_query = self._incoming_queries.get(_query_key(query))
+        return incoming_query is not None and incoming_query.answer is None and now < incoming_query.deadline
 
     def _respond(self, query: Query, payload: bytes, opinion: Opinion | None = None) -> list[Effect]:
         now = self._state.now.monotonic
         if not self.is_open(query, now):
             return []
         answer = QueryAnswer(self._state.endpoint, payload, query.generation, query.lamport_time, opinion)
-        incoming = self._incoming[_query_key(query)]
-        incoming.answer = answer
+        incoming_query = self._incoming_queries[_query_key(query)]
+        incoming_query.answer = answer
         if query.endpoint == self._state.endpoint:
             return self._handle_response(answer)
         spread_seconds = min(
-            len(self._state.live_slots()) / ANSWERS_PER_SECOND, SPREAD_FRACTION * (incoming.deadline - now)
+            len(self._state.live_slots()) / RESPONSES_PER_SECOND,
+            RESPONSE_SPREAD_FRACTION_MAX * (incoming_query.deadline - now),
         )
-        incoming.due = now + self._rng.random() * spread_seconds
+        incoming_query.due = now + self._rng.random() * spread_seconds
         self._schedule()
         return []
 
     def handle_send_failure(self, peer: str, message: GossipDigestAck2) -> None:
         """Schedule a retry for the responses in a message that could not be delivered to ``peer``."""
         for answer in message.answers:
-            incoming = self._incoming.get((peer, answer.generation, answer.lamport_time))
-            if incoming is not None:
-                incoming.due = self._state.now.monotonic + RETRY_SECONDS
+            incoming_query = self._incoming_queries.get((peer, answer.generation, answer.lamport_time))
+            if incoming_query is not None:
+                incoming_query.due = self._state.now.monotonic + RETRY_SECONDS
                 self._schedule()
 
     # -- timers ------------------------------------------------------------------------------------------------------
 
     def step(self) -> list[Effect]:
-        """Send the responses that are due, and finish the queries that have timed out."""
+        """Return the effects for responses that are due and for queries that have timed out."""
         now = self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
         effects: list[Effect] = []
-        for (peer, _, _), incoming in self._incoming.items():
-            if incoming.answer is None or incoming.due > now:
+        for (peer, _, _), incoming_query in self._incoming_queries.items():
+            if incoming_query.answer is None or incoming_query.due > now:
                 continue
-            incoming.due = math.inf
+            incoming_query.due = math.inf
             if self._state.table.find_slot(peer) is not None:
-                effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(incoming.answer,))))
-            elif now < incoming.deadline:
-                incoming.due = now + RETRY_SECONDS  # The sender may have just joined, and will be known soon.
+                effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(incoming_query.answer,))))
+            elif now < incoming_query.deadline:
+                incoming_query.due = now + RETRY_SECONDS  # The sender may have just joined, and will be known soon.
         effects += [
-            self._finish_query(time) for time, outgoing in list(self._outgoing.items()) if outgoing.deadline <= now
+            self._finish_query(time)
+            for time, outgoing_query in list(self._outgoing_queries.items())
+            if outgoing_query.deadline <= now
         ]
         self._schedule()
         return effects
 
     def close(self) -> list[Effect]:
-        """Finish all queries because gossip is stopping."""
-        self._incoming.clear()
-        effects: list[Effect] = [self._finish_query(time) for time in list(self._outgoing)]
+        """Discard incoming queries and finish outgoing ones when gossip stops."""
+        self._incoming_queries.clear()
+        effects: list[Effect] = [self._finish_query(time) for time in list(self._outgoing_queries)]
         self._schedule()
         return effects
 
     def _schedule(self) -> None:
-        answers = (incoming.due for incoming in self._incoming.values() if incoming.due < incoming.deadline)
-        self.due = min((*answers, *(outgoing.deadline for outgoing in self._outgoing.values())), default=math.inf)
+        response_times = (
+            incoming_query.due
+            for incoming_query in self._incoming_queries.values()
+            if incoming_query.due < incoming_query.deadline
+        )
+        self.due = min(
+            (*response_times, *(outgoing_query.deadline for outgoing_query in self._outgoing_queries.values())),
+            default=math.inf,
+        )
 
 
 def _is_internal(query: Query) -> bool:
@@ -302,7 +313,7 @@ def _query_key(query: Query) -> tuple[str, int, int]:
     return query.endpoint, query.generation, query.lamport_time
 
 
-def check(event: UserEvent | Query) -> None:
+def check_user_event(event: UserEvent | Query) -> None:
     """Check that peers will accept a user event or query.
 
     Raises:

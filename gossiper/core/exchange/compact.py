@@ -32,9 +32,9 @@ from gossiper.limits import INTEGER_MAX
 ESCAPE: Final = 0
 BEHIND: Final = 1
 SUPERSEDED: Final = 2
-#: The symbol of a heartbeat with the same lag as the sender's own. Higher symbols mean more lag.
-LEVEL: Final = 19
-#: The lag, in ticks, from which a heartbeat has no regular symbol.
+#: The symbol for a heartbeat that lags exactly as much as the sender's own. Higher symbols mean more lag.
+BASELINE_SYMBOL: Final = 19
+#: The lag, in ticks, at which a heartbeat can no longer be encoded as a regular symbol.
 BEHIND_TICKS: Final = 120
 #: The number of ticks for which a new version is listed individually. With 10% message loss and no rumours, an update
 #: takes up to 12 intervals to reach all of 1,000 nodes.
@@ -42,8 +42,8 @@ RECENT_TICKS: Final = 12
 #: The upper bound for heartbeats. Versions are heartbeats times 16 and must stay below ``INTEGER_MAX``.
 _HEARTBEAT_MAX: Final = INTEGER_MAX >> COUNTER_BITS
 #: The ACK symbol for a heartbeat that is not newer at the responder, and the size of the symbol alphabet.
-_EQUAL: Final = 1
-_SYMBOLS: Final = 256
+_NOT_NEWER_SYMBOL: Final = 1
+_SYMBOL_COUNT: Final = 256
 
 EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
 NO_SLOTS: Final = np.zeros(0, dtype=np.intp)
@@ -85,22 +85,22 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
     heartbeats = table.heartbeat[roster.slots]
     lag = roster.expected_heartbeats(as_of_ms) - heartbeats
     base = int(lag[max(roster.local_index, 0)])
-    lag += LEVEL - base
+    lag += BASELINE_SYMBOL - base
     symbols = lag.astype(np.uint8)
-    if int(lag.min()) <= SUPERSEDED or int(lag.max()) >= LEVEL + BEHIND_TICKS:
-        no_symbol = (lag <= SUPERSEDED) | (lag >= LEVEL + BEHIND_TICKS)
-        symbols[no_symbol] = ESCAPE
-        symbols[no_symbol & (table.liveness[roster.slots] == LivenessCode.DOWN)] = BEHIND
+    if int(lag.min()) <= SUPERSEDED or int(lag.max()) >= BASELINE_SYMBOL + BEHIND_TICKS:
+        is_out_of_range = (lag <= SUPERSEDED) | (lag >= BASELINE_SYMBOL + BEHIND_TICKS)
+        symbols[is_out_of_range] = ESCAPE
+        symbols[is_out_of_range & (table.liveness[roster.slots] == LivenessCode.DOWN)] = BEHIND
     if not roster.is_current:
         symbols[roster.superseded] = SUPERSEDED
-    escapes, behind = EMPTY_COLUMN, EMPTY_COLUMN
+    escapes, behind_heartbeats = EMPTY_COLUMN, EMPTY_COLUMN
     if _has_reserved_symbols(symbols):
-        escapes, behind = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
+        escapes, behind_heartbeats = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
     versions = _zero_superseded(roster, table.states_version[roster.slots])
     thresholds = _compute_recent_thresholds(symbols, heartbeats, RECENT_TICKS)
-    recent = (versions >= thresholds).nonzero()[0]
-    offsets = versions[recent] - thresholds[recent]
-    versions[recent] = 0
+    recent_indexes = (versions >= thresholds).nonzero()[0]
+    offsets = versions[recent_indexes] - thresholds[recent_indexes]
+    versions[recent_indexes] = 0
     compact = CompactDigests(
         cut_ms=roster.cut_ms,
         count=len(roster),
@@ -108,9 +108,9 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
         base=base,
         symbols=symbols,
         escapes=escapes,
-        behind_hash=_hash(behind, as_of_ms),
+        behind_hash=_hash(behind_heartbeats, as_of_ms),
         recent_ticks=RECENT_TICKS,
-        recent_index=recent,
+        recent_index=recent_indexes,
         recent_offsets=offsets,
         states_hash=_hash(versions, as_of_ms),
     )
@@ -142,31 +142,40 @@ def compare_compact(
     local_lead = _zero_superseded(roster, local_heartbeats - peer_heartbeats)
     thresholds = _compute_recent_thresholds(compact.symbols, peer_heartbeats, compact.recent_ticks)
     listed_indexes = compact.recent_index
-    index, versions, differences = _compare_listed(
+    index, versions, differences = _compare_listed_versions(
         table, roster, listed_indexes, compact.recent_offsets + thresholds[listed_indexes]
     )
-    settled_versions, recent = _find_settled_versions(table, roster, compact, thresholds)
-    if len(recent):
+    settled_versions, recent_indexes = _find_settled_versions(table, roster, compact, thresholds)
+    if len(recent_indexes):
         # These versions are recent locally but not listed in the SYN, so the peer only knows the previous version.
-        recent = recent[~roster.superseded[recent]]
-        differences.states_to_send += zip(roster.slots[recent].tolist(), settled_versions[recent].tolist(), strict=True)
+        recent_indexes = recent_indexes[~roster.superseded[recent_indexes]]
+        differences.states_to_send += zip(
+            roster.slots[recent_indexes].tolist(), settled_versions[recent_indexes].tolist(), strict=True
+        )
     differs = _hash(settled_versions, as_of_ms) != compact.states_hash
     if roster.local_index >= 0 and not (differs or differences.local_version):
         differences.local_version = int(settled_versions[roster.local_index])
     newer_indexes = (local_lead < 0).nonzero()[0]
     newer_indexes = newer_indexes[newer_indexes != roster.local_index]
     differences.newer_slots, differences.newer_heartbeats = roster.slots[newer_indexes], peer_heartbeats[newer_indexes]
-    behind = local_heartbeats[compact.symbols == BEHIND]
-    if not compact.behind_hash or _hash(behind, as_of_ms) == compact.behind_hash:
-        behind = EMPTY_COLUMN
+    behind_heartbeats = local_heartbeats[compact.symbols == BEHIND]
+    if not compact.behind_hash or _hash(behind_heartbeats, as_of_ms) == compact.behind_hash:
+        behind_heartbeats = EMPTY_COLUMN
     symbols, escapes = _encode_lead(local_lead)
-    return CompactAnswer(symbols, escapes, index, versions, behind, differs), roster, differences
+    return CompactAnswer(symbols, escapes, index, versions, behind_heartbeats, differs), roster, differences
 
 
-def _compare_listed(
+def _compare_listed_versions(
     table: EndpointTable, roster: Roster, listed_indexes: Int64Column, peer_versions: Int64Column
 ) -> tuple[Int64Column, Int64Column, Differences]:
-    """Compare the versions listed in a SYN. Return the indexes and local versions to request, and the differences."""
+    """Compare the versions listed in a SYN with the local ones.
+
+    Returns:
+        The roster indexes to request, the local version of each, and the differences.
+
+    Raises:
+        PeerProtocolError: If a version is out of range.
+    """
     if not len(listed_indexes):
         return EMPTY_COLUMN, EMPTY_COLUMN, Differences(NO_SLOTS, EMPTY_COLUMN, [])
     if int(peer_versions.max()) >= INTEGER_MAX:
@@ -185,19 +194,19 @@ def _compare_listed(
 
 
 def _encode_lead(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
-    """Encode the lead of the local heartbeats as symbols and escapes. Both are empty if no heartbeat is newer."""
-    newer = np.maximum(ticks, 0)
-    if not newer.any():
+    """Encode how far each local heartbeat is ahead as symbols and escapes. Both are empty if none is ahead."""
+    lead_ticks = np.maximum(ticks, 0)
+    if not lead_ticks.any():
         return _NO_SYMBOLS, EMPTY_COLUMN
-    needs_escape = newer + _EQUAL >= _SYMBOLS
-    return np.where(needs_escape, ESCAPE, newer + _EQUAL).astype(np.uint8), newer[needs_escape]
+    needs_escape = lead_ticks + _NOT_NEWER_SYMBOL >= _SYMBOL_COUNT
+    return np.where(needs_escape, ESCAPE, lead_ticks + _NOT_NEWER_SYMBOL).astype(np.uint8), lead_ticks[needs_escape]
 
 
 # -- after the ACK -----------------------------------------------------------------------------------------------------
 
 
 def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer) -> Differences:
-    """Return the differences revealed by the reply to a compact SYN from this node."""
+    """Return the differences revealed by the reply to a compact SYN."""
     if not (len(reply.symbols) or len(reply.behind_heartbeats) or len(reply.request_index)):
         return Differences(NO_SLOTS, EMPTY_COLUMN, [])
     roster, slots = sent.roster, sent.roster.slots
@@ -210,20 +219,25 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
         same_generation = same_endpoint & (table.generation[slots] == roster.generations)
     newer_slots, heartbeats = NO_SLOTS, EMPTY_COLUMN
     if len(reply.symbols):
-        newer = same_generation & (reply.symbols != _EQUAL) & (sent.symbols != BEHIND) & (sent.symbols != SUPERSEDED)
-        ticks = reply.symbols.astype(np.int64) - _EQUAL
+        has_newer_heartbeat = (
+            same_generation
+            & (reply.symbols != _NOT_NEWER_SYMBOL)
+            & (sent.symbols != BEHIND)
+            & (sent.symbols != SUPERSEDED)
+        )
+        ticks = reply.symbols.astype(np.int64) - _NOT_NEWER_SYMBOL
         ticks[reply.symbols == ESCAPE] = reply.escapes
-        newer_slots, heartbeats = roster.slots[newer], (sent.heartbeats + ticks)[newer]
+        newer_slots, heartbeats = roster.slots[has_newer_heartbeat], (sent.heartbeats + ticks)[has_newer_heartbeat]
     states_to_send: StateRequests = []
     if len(reply.behind_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
-        behind = (sent.symbols == BEHIND).nonzero()[0]
-        peer_heartbeats, local_heartbeats = reply.behind_heartbeats, sent.heartbeats[behind]
-        is_newer = same_generation[behind] & (peer_heartbeats > local_heartbeats)
-        stale_slots = slots[behind][
-            same_generation[behind] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
+        behind_indexes = (sent.symbols == BEHIND).nonzero()[0]
+        peer_heartbeats, local_heartbeats = reply.behind_heartbeats, sent.heartbeats[behind_indexes]
+        is_newer = same_generation[behind_indexes] & (peer_heartbeats > local_heartbeats)
+        stale_slots = slots[behind_indexes][
+            same_generation[behind_indexes] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
         ]
         newer_slots, heartbeats = (
-            np.concatenate((newer_slots, slots[behind][is_newer])),
+            np.concatenate((newer_slots, slots[behind_indexes][is_newer])),
             np.concatenate((heartbeats, peer_heartbeats[is_newer])),
         )
         # A delta without values carries just the heartbeat.
@@ -249,7 +263,7 @@ def _get_versions(table: EndpointTable, roster: Roster) -> Int64Column:
 
 
 def _compute_recent_thresholds(symbols: Symbols, heartbeats: Int64Column, recent_ticks: int) -> Int64Column:
-    """Return the lowest version that counts as recent for each entry. None does if the SYN omits the heartbeat."""
+    """Return each entry's lowest recent version, or ``INTEGER_MAX`` where the SYN omits the heartbeat."""
     thresholds: Int64Column = heartbeats - recent_ticks
     thresholds <<= COUNTER_BITS
     np.maximum(thresholds, 1, out=thresholds)
@@ -269,20 +283,22 @@ def _find_settled_versions(
     versions[compact.recent_index] = 0
     if _has_reserved_symbols(compact.symbols):
         versions[compact.symbols == SUPERSEDED] = 0
-    recent = (versions >= thresholds).nonzero()[0]
-    if not len(recent):
-        return versions, recent
-    slots, limits = roster.slots[recent], thresholds[recent]
-    settled = np.zeros(len(recent), dtype=np.int64)
+    recent_indexes = (versions >= thresholds).nonzero()[0]
+    if not len(recent_indexes):
+        return versions, recent_indexes
+    slots, limits = roster.slots[recent_indexes], thresholds[recent_indexes]
+    settled_versions = np.zeros(len(recent_indexes), dtype=np.int64)
     for older_versions in (table.older_version_3[slots], table.older_version_2[slots], table.older_version_1[slots]):
-        settled = np.where(older_versions < limits, older_versions, settled)
-    versions[recent] = settled
-    return versions, recent
+        settled_versions = np.where(older_versions < limits, older_versions, settled_versions)
+    versions[recent_indexes] = settled_versions
+    return versions, recent_indexes
 
 
-def _decode_heartbeats(compact: CompactDigests, expected: Int64Column, local_heartbeats: Int64Column) -> Int64Column:
+def _decode_heartbeats(
+    compact: CompactDigests, expected_heartbeats: Int64Column, local_heartbeats: Int64Column
+) -> Int64Column:
     """Decode the sender's heartbeat for each entry, using the local heartbeat where the SYN omits it."""
-    peer_heartbeats = expected - (compact.base - LEVEL) - compact.symbols
+    peer_heartbeats = expected_heartbeats - (compact.base - BASELINE_SYMBOL) - compact.symbols
     if _has_reserved_symbols(compact.symbols):
         is_reserved = compact.symbols <= SUPERSEDED
         peer_heartbeats[is_reserved] = local_heartbeats[is_reserved]
@@ -297,7 +313,7 @@ def _decode_heartbeats(compact: CompactDigests, expected: Int64Column, local_hea
 
 
 def _zero_superseded(roster: Roster, column: Int64Column) -> Int64Column:
-    """Zero the entries of ``column`` whose roster generation has ended, in place, and return the column."""
+    """Zero the superseded entries of ``column`` in place, and return it."""
     if not roster.is_current:
         column[roster.superseded] = 0
     return column
@@ -305,7 +321,7 @@ def _zero_superseded(roster: Roster, column: Int64Column) -> Int64Column:
 
 def _has_reserved_symbols(symbols: Symbols) -> bool:
     """Return True if any symbol is reserved. A stable cluster has none, which lets callers skip extra passes."""
-    return int(symbols.min(initial=LEVEL)) <= SUPERSEDED
+    return int(symbols.min(initial=BASELINE_SYMBOL)) <= SUPERSEDED
 
 
 def _hash(column: Int64Column, seed: int) -> int:

@@ -3,7 +3,7 @@
 The receiver handles each digest as follows:
 
 =============================================  =========================================================
-what the digest says                           what the receiver does
+digest                                         action
 =============================================  =========================================================
 unknown endpoint, or higher generation         request the full state
 same generation, higher states_version         request the values above the local states_version
@@ -86,14 +86,15 @@ def compare_digests(
 ) -> PlainDifferences:
     """Return the differences between a peer's digests and the local state, without modifying that state.
 
-    ``uncovered_slots`` are the slots that the peer lacks unless ``digests`` lists them. None means all slots.
+    ``uncovered_slots`` are the slots that compact digests did not cover, or None for all slots. The peer is assumed to
+    lack any of them that ``digests`` does not list.
     """
     if not len(digests) and uncovered_slots is not None and not len(uncovered_slots):
         return _NO_DIFFERENCES
     table, now = state.table, state.now
     slots = table.find_slots(digests.endpoints)
     is_known, is_local = slots >= 0, slots == state.local_slot
-    is_plausible = digests.generations <= state.latest_wall + GENERATION_AHEAD_SECONDS_MAX
+    is_plausible = digests.generations <= state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX
     generation = np.where(is_known, table.generation[slots], -1)
     heartbeat = np.where(is_known, table.heartbeat[slots], 0)
     states_version = np.where(is_known, table.states_version[slots], 0)
@@ -118,13 +119,13 @@ def compare_digests(
         np.where(same_generation, states_version, 0)[requested_indexes],
     )
     if uncovered_slots is None:
-        unlisted = table.in_use & (table.generation > 0)
+        is_unlisted = table.in_use & (table.generation > 0)
     else:
-        unlisted = np.zeros(table.capacity, dtype=np.bool_)
-        unlisted[uncovered_slots] = True
-    unlisted[slots[is_known]] = False
+        is_unlisted = np.zeros(table.capacity, dtype=np.bool_)
+        is_unlisted[uncovered_slots] = True
+    is_unlisted[slots[is_known]] = False
     states_to_send = list(zip(slots[should_send].tolist(), digests.states_versions[should_send].tolist(), strict=True))
-    full_state_slots = np.concatenate((slots[is_known & (digests.generations < generation)], unlisted.nonzero()[0]))
+    full_state_slots = np.concatenate((slots[is_known & (digests.generations < generation)], is_unlisted.nonzero()[0]))
     return PlainDifferences(
         newer_slots=slots[has_newer_heartbeat],
         newer_heartbeats=digests.heartbeats[has_newer_heartbeat],
@@ -138,7 +139,7 @@ def compare_digests(
 
 
 def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple[int, int]]:
-    """Return the (slot, from_version) pairs that a peer requests. Restarted endpoints get their full state sent."""
+    """Convert a peer's requests to (slot, from_version) pairs. The version is 0 if the endpoint has restarted."""
     table = state.table
     slots = table.find_slots(requests.endpoints)
     can_serve = (slots >= 0) & (requests.generations <= table.generation[slots])
@@ -176,7 +177,7 @@ class DigestExchange:
     # -- ACK ---------------------------------------------------------------------------------------------------------
 
     def handle_syn(self, syn: GossipDigestSyn) -> list[Effect]:
-        """Reply to a SYN with an ACK, and apply the newer heartbeats that the SYN contains."""
+        """Apply the newer heartbeats in a SYN, and return the effects that reply with an ACK."""
         state, peer = self._state, syn.sender.endpoint
         compact_reply: CompactAnswer | None = None
         compact_differences = Differences(NO_SLOTS, EMPTY_COLUMN, [])
@@ -205,7 +206,7 @@ class DigestExchange:
         if compact_differences.local_version:
             state.record_peer_knowledge(peer, state.sender.generation, compact_differences.local_version)
         entry_count = len(syn.digests) + (syn.compact.count if syn.compact is not None else 0)
-        return effects + _count_rejected(plain_differences.rejected_generations, entry_count)
+        return effects + _report_rejected_generations(plain_differences.rejected_generations, entry_count)
 
     def _build_ack(
         self,
@@ -214,7 +215,7 @@ class DigestExchange:
         plain_differences: PlainDifferences,
         compact_reply: CompactAnswer | None,
     ) -> list[Effect]:
-        requests, deferred_saved = plain_differences.requests, 0
+        requests, deferred_saved_count = plain_differences.requests, 0
         if syn.sender.generation == SHADOW_GENERATION:
             # A starting node has no state to offer, and needs the cluster's record of its own endpoint first.
             requests = DigestColumns.empty()
@@ -225,7 +226,7 @@ class DigestExchange:
             states_to_send.sort(key=lambda pair: pair[0] != sender_slot)
         states, deferred = self._table.build_states(states_to_send)
         if syn.sender.generation == SHADOW_GENERATION:
-            saved_states, deferred_saved = self._build_saved_states(
+            saved_states, deferred_saved_count = self._build_saved_states(
                 syn, 0 if deferred else STATES_PER_MESSAGE_MAX - 1 - len(states)
             )
             states += saved_states
@@ -237,20 +238,20 @@ class DigestExchange:
             requests,
             heartbeats,
             states,
-            deferred + deferred_saved,
+            deferred + deferred_saved_count,
             compact_reply,
         )
-        return [SendReply(ack), *_count_deferred(deferred)]
+        return [SendReply(ack), *_count_deferred_states(deferred)]
 
     def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
-        """Return the states of saved peers that a starting node may replace, and the number that did not fit."""
+        """Return up to ``count_max`` states of saved peers that ``syn`` does not list, and the number left over."""
         listed_endpoints = set(syn.digests.endpoints)
         peers = [peer for peer in self._state.saved_peers.all() if peer.endpoint not in listed_endpoints]
         batch = peers[:count_max]
         return tuple(build_saved_state(peer, self._interval_ms()) for peer in batch), len(peers) - len(batch)
 
     def _build_rejection(self, syn: GossipDigestSyn, states: tuple[EndpointState, ...]) -> tuple[EndpointState, ...]:
-        """Build a notice if the sender's generation is quarantined. It would otherwise be ignored forever."""
+        """Build a rejection notice if the sender's generation is quarantined, so that it can start a new one."""
         endpoint, generation = syn.sender.endpoint, syn.sender.generation
         if generation != SHADOW_GENERATION:
             rejected_generation = (
@@ -272,13 +273,13 @@ class DigestExchange:
     # -- ACK2 --------------------------------------------------------------------------------------------------------
 
     def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
-        """Apply an ACK, send the states that it requests, and fall back to a plain SYN if the hashes differed."""
+        """Apply an ACK. Return an ACK2 with any requested states, and a plain SYN if the hashes differed."""
         state, context = self._state, syn.context
         state.apply(ack.states, ack.sender.endpoint)
         if len(ack.heartbeats):
             slots = self._table.find_slots(ack.heartbeats.endpoints)
-            current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
-            state.apply_heartbeats(slots[current], ack.heartbeats.heartbeats[current], ack.sender.endpoint)
+            is_current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
+            state.apply_heartbeats(slots[is_current], ack.heartbeats.heartbeats[is_current], ack.sender.endpoint)
         self._record_peer_knowledge(syn, ack)
         states_to_send = resolve_requests(state, ack.requests) if len(ack.requests) else []
         kind, differs = "plain", False
@@ -291,7 +292,7 @@ class DigestExchange:
         effects: list[Effect] = []
         if states:
             effects.append(Send(peer, GossipDigestAck2(state.sender, states)))
-        effects += _count_deferred(deferred)
+        effects += _count_deferred_states(deferred)
         effects.append(Count("gossiper_exchanges_total", kind, label_name="kind"))
         if differs:
             effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.build_plain_syn())]
@@ -318,12 +319,12 @@ class DigestExchange:
                 self._state.record_peer_knowledge(peer, int(context.roster.generations[index]), context.local_version)
 
 
-def _count_deferred(deferred: int) -> list[Effect]:
+def _count_deferred_states(deferred: int) -> list[Effect]:
     return [Count("gossiper_states_deferred_total", "", deferred)] if deferred else []
 
 
-def _count_rejected(rejected_count: int, entry_count: int) -> list[Effect]:
-    """Count generations from the future, and warn if nearly all are, because the local clock is then wrong."""
+def _report_rejected_generations(rejected_count: int, entry_count: int) -> list[Effect]:
+    """Return a metric for generations too far in the future, and a clock warning if nearly all of them are."""
     if not rejected_count:
         return []
     effects: list[Effect] = [Count("gossiper_refused_entries_total", "invalid_generation", rejected_count)]

@@ -19,46 +19,49 @@ PARTNERS_DEFAULT: Final = 32
 #: The minimum number of partners. With fewer, updates spread noticeably more slowly.
 PARTNERS_MIN: Final = 8
 #: The number of rounds after which the oldest partner is replaced.
-PARTNER_ROUNDS: Final = 60
+PARTNER_ROTATION_ROUNDS: Final = 60
 
 
 class PeerSelector:
-    """A random selector of the peers for each round. Peers are identified by their slot in the endpoint table."""
+    """Randomly selects the peers for each gossip round. Peers are identified by their slot in the endpoint table."""
 
     def __init__(self, partners: int, rng: Random) -> None:
         """Create a selector that draws from ``partners`` live peers, or from all live peers if that is 0."""
-        self._size = partners
+        self._partner_count = partners
         self._rng = rng
         self._partners: list[int] = []
         self._rounds = 0
 
-    def choose(self, live: list[int], unreachable: list[int], seeds: Sequence[int | str]) -> list[int | str]:
+    def choose(
+        self, live_slots: list[int], unreachable_slots: list[int], seeds: Sequence[int | str]
+    ) -> list[int | str]:
         """Return the distinct peers for one round.
 
-        ``seeds`` must exclude the local node, and gives seeds that have no slot as endpoint strings. If no seed was
-        drawn, one is added with probability S / (L + U), where S, L and U count the seeds, live and unreachable peers.
-        A seed is always added if no peer is live. This lets disjoint groups of nodes find each other (CASSANDRA-150).
+        ``seeds`` holds slots, or endpoint strings for seeds without a slot, and must exclude the local node. If no seed
+        was drawn, one is added with probability S / (L + U), where S, L and U are the numbers of seeds, live peers and
+        unreachable peers. A seed is always added if no peer is live. This lets disjoint groups of nodes find each other
+        (CASSANDRA-150).
         """
-        partners = self._choose_partners(live)
+        partners = self._choose_partners(live_slots)
         targets: list[int | str] = [self._rng.choice(partners)] if partners else []
-        if unreachable:
-            targets.append(self._rng.choice(unreachable))
-        if seeds and (not live or targets[0] not in seeds or len(live) < len(seeds)):
-            probability = len(seeds) / (len(live) + len(unreachable)) if live else 1.0
+        if unreachable_slots:
+            targets.append(self._rng.choice(unreachable_slots))
+        if seeds and (not live_slots or targets[0] not in seeds or len(live_slots) < len(seeds)):
+            probability = len(seeds) / (len(live_slots) + len(unreachable_slots)) if live_slots else 1.0
             if self._rng.random() <= probability:
                 targets.append(self._rng.choice(seeds))
         return list(dict.fromkeys(targets))
 
-    def _choose_partners(self, live: list[int]) -> list[int]:
-        if not self._size or len(live) <= self._size:
+    def _choose_partners(self, live_slots: list[int]) -> list[int]:
+        if not self._partner_count or len(live_slots) <= self._partner_count:
             self._partners, self._rounds = [], 0
-            return live
-        live_set = set(live)
-        retained = [slot for slot in self._partners if slot in live_set]
+            return live_slots
+        live_set = set(live_slots)
+        retained_partners = [slot for slot in self._partners if slot in live_set]
         self._rounds += 1
-        if self._rounds > PARTNER_ROUNDS:
+        if self._rounds > PARTNER_ROTATION_ROUNDS:
             self._rounds = 1
-            retained = retained[1:]
-        candidates = sorted(live_set.difference(retained))
-        self._partners = retained + self._rng.sample(candidates, self._size - len(retained))
+            retained_partners = retained_partners[1:]
+        candidates = sorted(live_set.difference(retained_partners))
+        self._partners = retained_partners + self._rng.sample(candidates, self._partner_count - len(retained_partners))
         return self._partners

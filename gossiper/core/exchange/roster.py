@@ -114,6 +114,6 @@ class Rosters:
 
 
 def compute_cut(as_of_ms: int, interval_ms: int) -> int:
-    """Return the cut for ``as_of_ms``, which is the latest multiple of 16 intervals at least 16 intervals earlier."""
+    """Return the latest multiple of 16 intervals that is at least 16 intervals before ``as_of_ms``."""
     settle_ms = ROSTER_SETTLE_INTERVALS * interval_ms
     return max(0, as_of_ms // settle_ms - 1) * settle_ms

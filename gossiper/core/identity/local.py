@@ -68,14 +68,14 @@ _RESUMABLE_STATUSES: Final = frozenset(
 
 
 class LocalEndpoint:
-    """The only writer of the local slot in ``ClusterState``."""
+    """Manages this node's generation and published values. It is the only writer of the local slot."""
 
     def __init__(self, state: ClusterState, interval_ms: int) -> None:
         self.interval_ms = interval_ms
         self.stopped = False
         """Whether this node has stopped generating heartbeats and handling requests."""
         self._state = state
-        self._pending: list[Publish] = []
+        self._pending_requests: list[Publish] = []
         self._started_at = 0.0
         """The monotonic time from which ticks are counted."""
         self._pending_generation = 0
@@ -157,7 +157,7 @@ class LocalEndpoint:
         return [Count("gossiper_generations_not_persisted_total"), Warn("generation", text)]
 
     def persist_if_due(self) -> list[Effect]:
-        """Request a write of the pending generation if one is due."""
+        """Return a ``PersistGeneration`` effect if the pending generation is due to be written."""
         if self._state.now.monotonic < self._next_persist_at:
             return []
         self._next_persist_at = math.inf
@@ -183,7 +183,7 @@ class LocalEndpoint:
             self._probed_generation = generation
 
     def handle_claims(self) -> list[Effect]:
-        """Handle the claims that peers made about this node, by starting a higher generation or by stopping."""
+        """Handle conflicting state that peers hold about this node, by starting a higher generation or stopping."""
         state = self._state
         claims, state.claims = state.claims, []
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
@@ -208,7 +208,7 @@ class LocalEndpoint:
         return effects
 
     def _handle_claim(self, claim: EndpointState) -> list[Effect]:
-        """Handle one claim about the current generation of this node, or about a higher one."""
+        """Handle a peer's state for this endpoint whose generation is at least the current one."""
         local_host_id = self._state.get_view(self._state.local_slot).host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
         if host_id not in {None, local_host_id} and self._probed_generation != self.generation:
@@ -218,17 +218,17 @@ class LocalEndpoint:
             return [Warn("double", f"the node with host id {host_id} advertises the same endpoint as this node")]
         if removed_by is not None:
             reason = (
-                f"an operator removed this node from the node with host id {removed_by}, but it is still running. To "
+                f"this node is still running, but an operator removed it via the node with host id {removed_by}. To "
                 "remove it permanently, run `nodetool decommission` on it"
             )
             return self.supersede_generation(claim.generation, reason)
         return self.supersede_generation(claim.generation)
 
     def supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
-        """Move to a generation above ``seen_generation``, which peers have recorded for this node."""
+        """Request a generation above ``seen_generation``, which peers have recorded for this node."""
         if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
             return []
-        if seen_generation > self._state.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
+        if seen_generation > self._state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
             return [Count("gossiper_refused_entries_total", "invalid_generation")]
         return self._request_new_generation(
             seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
@@ -249,14 +249,14 @@ class LocalEndpoint:
         self.advance_heartbeat()
         if self._has_stopped():
             return []
-        published = self._publish_pending()
+        published_effects = self._publish_pending()
         states = self._state.table.states[self._state.local_slot]
         expired_keys = [key for key, value in states.items() if 0 < value.expires_at_ms <= self._state.now.wall_ms]
         version = self.next_version()
         if (expired_keys or self._state.has_new_certificate()) and version is not None:
             self._state.publish(dict.fromkeys(sorted(expired_keys)), version, {})
         self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
-        return published
+        return published_effects
 
     def publish(self, event: Publish) -> list[Published]:
         """Publish values immediately, or in the next tick if the current tick has no versions left.
@@ -270,7 +270,7 @@ class LocalEndpoint:
         """
         self._check_not_final()
         check_values(event.values, self._collect_counted_values(), managed=False)
-        self._pending.append(event)
+        self._pending_requests.append(event)
         return self._publish_pending()
 
     def change_status(self, value: str, extra_values: Mapping[str, str | None]) -> list[Published]:
@@ -285,11 +285,11 @@ class LocalEndpoint:
         new_status = parse_status(value)
         if not can_transition(self.status, new_status):
             raise LifecycleError(f"cannot change status from {self.status or '(none)'} to {new_status}")
-        if self._pending and self.next_version() is None:
+        if self._pending_requests and self.next_version() is None:
             self._state.tick(0.0)
-        published = self._publish_pending()
+        published_effects = self._publish_pending()
         self.publish_managed({ApplicationState.STATUS: value, **extra_values})
-        return published
+        return published_effects
 
     def publish_managed(self, values: Mapping[str, str | None]) -> None:
         """Publish managed values immediately, starting a new tick if necessary.
@@ -315,24 +315,24 @@ class LocalEndpoint:
 
     def _publish_pending(self) -> list[Published]:
         version = self.next_version()
-        if not self._pending or version is None:
+        if not self._pending_requests or version is None:
             return []
         values: dict[str, str | None] = {}
         expiries_ms: dict[str, int] = {}
-        for event in self._pending:
+        for event in self._pending_requests:
             values.update(event.values)
             expiries_ms.update(dict.fromkeys(event.values, event.expires_at_ms))
         self._state.publish(values, version, expiries_ms)
-        pending, self._pending = self._pending, []
-        return [Published(event.ticket, version) for event in pending]
+        pending_requests, self._pending_requests = self._pending_requests, []
+        return [Published(event.ticket, version) for event in pending_requests]
 
     def _collect_counted_values(self) -> dict[str, str | None]:
         """Return all values that count toward the limits, including tombstones and pending values."""
         states = self._state.table.states[self._state.local_slot]
-        existing: dict[str, str | None] = {key: None if v.deleted else v.value for key, v in states.items()}
-        for pending in self._pending:
-            existing.update(pending.values)
-        return existing
+        existing_values: dict[str, str | None] = {key: None if v.deleted else v.value for key, v in states.items()}
+        for pending_request in self._pending_requests:
+            existing_values.update(pending_request.values)
+        return existing_values
 
     def _has_stopped(self) -> bool:
         return bool(self._state.table.is_stopped[self._state.local_slot])

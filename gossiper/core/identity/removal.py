@@ -65,9 +65,9 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
 
 
 def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
-    """Return a new generation that marks whichever node was at ``endpoint`` as having left.
+    """Return a new generation that marks the node at ``endpoint`` as having left.
 
-    ``health`` supplies the local pauses, which do not count as silence of the endpoint.
+    Local pauses recorded in ``health`` do not count toward the endpoint's silence.
 
     Raises:
         LifecycleError: If the endpoint is the local node, has already left or been removed, or may still be sending
@@ -111,13 +111,13 @@ def _check_removable(state: ClusterState, slot: int) -> None:
 
 
 def _check_startup_grace(state: ClusterState, slot: int) -> None:
-    """Check that this node has run long enough to have heard from an endpoint that it only knows from disk."""
-    waited_seconds = state.now.monotonic - float(state.table.known_since[slot])
-    wait_seconds = STALL_INTERVALS * int(state.table.interval_ms[state.local_slot]) / 1000
-    if waited_seconds < wait_seconds:
+    """Raise ``LifecycleError`` if this node started too recently to tell whether a saved peer is alive."""
+    elapsed_seconds = state.now.monotonic - float(state.table.known_since[slot])
+    grace_seconds = STALL_INTERVALS * int(state.table.interval_ms[state.local_slot]) / 1000
+    if elapsed_seconds < grace_seconds:
         raise LifecycleError(
             f"{state.table.get_endpoint(slot)} is only known from disk and may still be alive, because this node "
-            f"started just {waited_seconds:.1f} s ago; try again in {wait_seconds - waited_seconds:.1f} s"
+            f"started just {elapsed_seconds:.1f} s ago; try again in {grace_seconds - elapsed_seconds:.1f} s"
         )
 
 
@@ -126,7 +126,7 @@ def _build_next_generation(state: ClusterState, slot: int, status: str, host_id:
     endpoint = state.table.get_endpoint(slot)
     saved_peer = state.saved_peers.get(endpoint)
     generation = (int(state.table.generation[slot]) if saved_peer is None else saved_peer.generation) + REMOVAL_STEP
-    if generation > state.latest_wall + GENERATION_AHEAD_SECONDS_MAX:
+    if generation > state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
         raise LifecycleError(
             f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
         )

@@ -45,11 +45,11 @@ from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX
 #: The number of gossip intervals after which the SYN is sent again.
 RETRY_INTERVALS: Final = 5
 #: The number of intervals to wait for a node to start at an address that refuses connections.
-ABSENT_INTERVALS: Final = 10
+ABSENT_PEER_WAIT_INTERVALS: Final = 10
 #: The number of intervals without a new heartbeat after which a node is dead. Its last heartbeats spread in less time.
 STALL_INTERVALS: Final = 10
 #: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
-CLOCK_OFFSET_SECONDS_WARN: Final = 60
+CLOCK_SKEW_WARNING_SECONDS: Final = 60
 #: The maximum number of peers that a message about clock skew lists.
 _LISTED_PEERS_MAX: Final = 5
 
@@ -67,7 +67,7 @@ class ShadowConfig:
     known_peers: Mapping[str, str] = field(default_factory=dict)
     """The host ids of the peers from an earlier run, by endpoint."""
     seed_errors: tuple[str, ...] = ()
-    """The errors of seed providers that cannot be read. Those providers may list members unknown to this node."""
+    """The errors from seed providers that could not be read. Those providers may list additional members."""
     is_seed: bool = False
     """Whether this node may start a new cluster, because it is in the seed list or the list is empty."""
     replace: str | None = None
@@ -95,7 +95,7 @@ class ShadowResult:
     replaces: str | None
     """The value of REPLACES to publish."""
     is_replacement: bool
-    """Whether this node replaces another node in this start, as opposed to an earlier one."""
+    """Whether this node is replacing another node during this startup, as opposed to an earlier one."""
     is_alone: bool
     """Whether no member replied, so that this node starts a new cluster."""
     peers: Mapping[str, str]
@@ -144,8 +144,8 @@ class ShadowRound:
         self._started_at = now.monotonic
         self._sent_at: float | None = None
         self._sent_to: frozenset[str] = frozenset()
-        self._rounds = 0
-        self._complete_acks = 0
+        self._round_count = 0
+        self._complete_ack_count = 0
         self._is_incomplete = False
         """Whether the last ACK deferred states that did not fit."""
         self._starting_peers: dict[str, str] = {}
@@ -154,7 +154,7 @@ class ShadowRound:
         """Whether a node with a different endpoint replied at a seed address, which makes that seed an alias."""
         self._peers: dict[str, _ReportedNode] = {}
         self._saved_peers: dict[str, _ReportedNode] = {}
-        """The members of an earlier run that no peer has heard from since. They are dead and own no address."""
+        """The members of an earlier run that have not been seen since. They count as dead and own no address."""
         self._failures: dict[str, TransportError] = {}
         """The last error of each peer that did not reply as a member."""
         self._is_reachable = False
@@ -166,12 +166,12 @@ class ShadowRound:
     def targets(self) -> tuple[str, ...]:
         """The endpoints to contact. At first these are the seeds, and later also the peers from an earlier run."""
         seeds, known_peers = self.config.seeds, self.config.known_peers
-        seeds_may_reply = self._rounds < 2 and not all(map(self._is_absent, seeds))
+        seeds_may_reply = self._round_count < 2 and not all(map(self._is_absent, seeds))
         return seeds if seeds_may_reply else tuple(dict.fromkeys((*seeds, *known_peers)))
 
     def restart_timers(self, now: Now) -> None:
         """Restart the timers, so that seeds that were discovered late get the full time to reply."""
-        self._started_at, self._sent_at, self._rounds = now.monotonic, None, 0
+        self._started_at, self._sent_at, self._round_count = now.monotonic, None, 0
 
     # -- contacting peers --------------------------------------------------------------------------------------------
 
@@ -179,13 +179,13 @@ class ShadowRound:
         """Return the SYNs that are due, as (peer, SYN) pairs."""
         config = self.config
         wait_seconds = config.interval_seconds
-        if not self._is_watching() and not self._is_incomplete and not self._starting_peers:
+        if not self._is_tracking_heartbeats() and not self._is_incomplete and not self._starting_peers:
             wait_seconds *= RETRY_INTERVALS
         has_contacted_all = self._sent_to.issuperset(self.targets)
         if self._sent_at is not None and has_contacted_all and now.monotonic - self._sent_at < wait_seconds:
             return []
         self._sent_at = now.monotonic
-        self._rounds += 1
+        self._round_count += 1
         self._sent_to = frozenset(self.targets)
         # Send digests of what is already known, so that the ACK carries only the rest and newer heartbeats.
         digests = DigestColumns.from_tuples(
@@ -211,15 +211,15 @@ class ShadowRound:
             self._has_seed_alias |= ack.sender.endpoint != peer
             self._record_starting_peer(peer, ack.sender.endpoint)
             return
-        self._complete_acks += not ack.deferred
+        self._complete_ack_count += not ack.deferred
         self._is_incomplete = ack.deferred > 0
         for state in ack.states:
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
                 self._merge_state(state, now)
         for index, endpoint in enumerate(ack.heartbeats.endpoints):
-            existing = self._peers.get(endpoint)
-            if existing is not None and existing.state.generation == int(ack.heartbeats.generations[index]):
-                existing.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
+            known_node = self._peers.get(endpoint)
+            if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
+                known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
 
     def handle_failure(self, peer: str, error: TransportError) -> None:
         """Record that a SYN to ``peer`` failed."""
@@ -227,7 +227,7 @@ class ShadowRound:
         self._failures[peer] = error
 
     def handle_request(self, sender: Sender) -> None:
-        """Record a request from ``sender``. If a member reaches this node, the address's previous owner is gone."""
+        """Record an incoming request. One from a member proves that no other node holds this node's address."""
         if sender.cluster_name != self.config.cluster_name or sender.endpoint == self.config.endpoint:
             return
         self._is_reachable |= sender.generation != SHADOW_GENERATION
@@ -236,7 +236,7 @@ class ShadowRound:
 
     @property
     def unresponsive_targets(self) -> list[str]:
-        """The contacted endpoints that have neither replied nor refused, so that their state is unknown."""
+        """The targets that have neither replied nor refused the connection."""
         return [peer for peer in self.targets if peer not in self._starting_peers and not self._is_absent(peer)]
 
     def _record_starting_peer(self, peer: str, endpoint: str) -> None:
@@ -252,21 +252,21 @@ class ShadowRound:
     def _merge_state(self, state: EndpointState, now: Now) -> None:
         is_saved = state.heartbeat == PLACEHOLDER_HEARTBEAT
         peers = self._saved_peers if is_saved else self._peers
-        existing = peers.get(state.endpoint)
-        if len(peers) >= ENDPOINTS_MAX if existing is None else state.generation < existing.state.generation:
+        known_node = peers.get(state.endpoint)
+        if len(peers) >= ENDPOINTS_MAX if known_node is None else state.generation < known_node.state.generation:
             return
-        if existing is not None and state.generation == existing.state.generation:
-            existing.record_heartbeat(state.heartbeat, now)
-            full_state = merge_delta(dict(existing.state.values), existing.state.states_version, state)
+        if known_node is not None and state.generation == known_node.state.generation:
+            known_node.record_heartbeat(state.heartbeat, now)
+            full_state = merge_delta(dict(known_node.state.values), known_node.state.states_version, state)
             state = replace(
-                full_state, heartbeat=max(state.heartbeat, existing.state.heartbeat)
+                full_state, heartbeat=max(state.heartbeat, known_node.state.heartbeat)
             )  # ACKs may arrive late.
         if self.config.signatures is not None and not is_saved and self.config.signatures.find_error(state):
             return
-        if existing is None or (state.generation > existing.state.generation and not is_saved):
+        if known_node is None or (state.generation > known_node.state.generation and not is_saved):
             peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
         else:
-            existing.state = state
+            known_node.state = state
 
     # -- the decision ------------------------------------------------------------------------------------------------
 
@@ -284,7 +284,7 @@ class ShadowRound:
             if config.replace is not None:
                 raise JoinError(f"cannot replace {config.replace}: there is no seed to contact; configure `seeds`")
             return self._build_result(is_alone=True)
-        if not self._complete_acks:
+        if not self._complete_ack_count:
             return self._decide_without_replies(now)
         if local_record is not None and local_record.host_id is None and not local_record.is_gone:
             if now.monotonic - self._started_at < config.timeout_seconds:
@@ -293,7 +293,7 @@ class ShadowRound:
         return self._join_unless_taken(now) if config.replace is None else self._decide_replacement(config.replace, now)
 
     def _decide_without_replies(self, now: Now) -> ShadowResult | None:
-        """Decide when no member has replied. A seed, a former member or a node with a seed alias may start alone."""
+        """Decide whether to start a new cluster, keep waiting or fail when no member has replied."""
         config = self.config
         failures = [self._failures.get(peer) for peer in self.targets]
         is_rejected = (
@@ -305,7 +305,7 @@ class ShadowRound:
         if not is_rejected:
             if is_seed and self._should_start_first():
                 return self._build_result(is_alone=True)
-            is_late = waited_seconds >= ABSENT_INTERVALS * config.interval_seconds
+            is_late = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
             is_late &= bool(self._starting_peers) or not self.unresponsive_targets
             # A seed that is also starting takes precedence.
             may_start = is_seed or (was_member and self._starting_peers.keys().isdisjoint(config.seeds))
@@ -338,7 +338,7 @@ class ShadowRound:
         )
 
     def _join_unless_taken(self, now: Now, *, replaces: _ReportedNode | None = None) -> ShadowResult | None:
-        """Join unless a live node has this node's address or host id. Return None while that is undecided."""
+        """Return a result unless a live node has this node's address or host id, or None if it is too early to tell."""
         config, local_record = self.config, self._peers.get(self.config.endpoint)
         if (
             local_record is not None
@@ -406,15 +406,18 @@ class ShadowRound:
         return self._join_unless_taken(now, replaces=old_node)
 
     def _has_live_majority(self, target: str, peers: Iterable[_ReportedNode], now: Now) -> bool:
-        """Return True if most members are sending heartbeats, or False if it is too early to tell."""
+        """Return True if most members are alive, or False if it is too early to tell. Raise ``JoinError`` otherwise."""
         members = [peer for peer in peers if not peer.is_gone and peer.host_id != self.config.host_id]
-        alive = [peer for peer in members if peer.advanced_at > peer.first_seen and self._may_be_alive(peer, now)]
-        if 2 * len(alive) > len(members):
+        live_members = [
+            peer for peer in members if peer.advanced_at > peer.first_seen and self._may_be_alive(peer, now)
+        ]
+        if 2 * len(live_members) > len(members):
             return True
         if now.monotonic - self._started_at >= self._stall_seconds:
             raise JoinError(
-                f"cannot replace {target}: only {len(alive)} of {len(members)} members are alive as seen from here. "
-                "The others may be running on the other side of a partition; try again when a majority is reachable"
+                f"cannot replace {target}: only {len(live_members)} of {len(members)} members are alive as seen from "
+                "here. The others may be running on the other side of a partition; try again when a majority is "
+                "reachable"
             )
         return False
 
@@ -432,12 +435,13 @@ class ShadowRound:
         ]
 
     def _is_alive(self, peer: _ReportedNode, now: Now) -> bool:
-        """Return True if the peer's heartbeat kept advancing for longer than a dead node's last ones take to spread."""
+        """Return True if the peer's heartbeat has kept advancing for too long to be explained by delayed gossip."""
         return self._may_be_alive(peer, now) and peer.advanced_at - peer.first_seen >= self._stall_seconds
 
     def _may_be_alive(self, peer: _ReportedNode, now: Now) -> bool:
-        """Return True if it is too early to consider the peer dead. Only one process can hold the local address."""
+        """Return True if the peer cannot be considered dead yet."""
         if peer.state.endpoint == self.config.endpoint and self._is_reachable:
+            # Only one process can hold the local address, and peers reach this one there.
             return False
         return now.monotonic - peer.advanced_at < self._stall_seconds
 
@@ -445,9 +449,9 @@ class ShadowRound:
     def _stall_seconds(self) -> float:
         return STALL_INTERVALS * self.config.interval_seconds
 
-    def _is_watching(self) -> bool:
-        replaces = self.config.replace is not None and bool(self._peers or self._saved_peers)
-        return replaces or bool(self._find_identity_conflicts())
+    def _is_tracking_heartbeats(self) -> bool:
+        is_replacing = self.config.replace is not None and bool(self._peers or self._saved_peers)
+        return is_replacing or bool(self._find_identity_conflicts())
 
     def _build_result(self, *, is_alone: bool = False, replaces: _ReportedNode | None = None) -> ShadowResult:
         config = self.config
@@ -476,22 +480,22 @@ class ShadowRound:
         )
 
     def _build_replaces(self, old_node: _ReportedNode | None) -> str | None:
-        """Return the value of REPLACES, which lists the replaced node and the entries inherited from superseded nodes.
+        """Return the REPLACES value, which lists ``old_node`` and the entries inherited from superseded nodes.
 
         The superseded nodes are the replaced node and any node that previously had this address or host id.
         """
         config = self.config
-        superseded = [
+        superseded_nodes = [
             peer
             for endpoint, peer in sorted(self._peers.items())
             if peer is not old_node and (endpoint == config.endpoint or peer.host_id == config.host_id)
         ]
-        superseded.sort(key=lambda peer: peer.state.generation, reverse=True)
+        superseded_nodes.sort(key=lambda peer: peer.state.generation, reverse=True)
         replaced_nodes: list[ReplacedNode] = []
         if old_node is not None:
             replaced_nodes.append(ReplacedNode(old_node.host_id or "", old_node.state.generation))
-            superseded.insert(0, old_node)
-        for peer in superseded:
+            superseded_nodes.insert(0, old_node)
+        for peer in superseded_nodes:
             if peer.status in JOINED_STATUSES:
                 replaced_nodes += parse_replaces(peer.state.get(ApplicationState.REPLACES))
         return format_replaces(node for node in replaced_nodes if node.host_id != config.host_id)
@@ -500,21 +504,24 @@ class ShadowRound:
 
     def _is_clock_far_ahead(self) -> bool:
         """Return True if most peers that replied would reject a generation from the local clock (CASSANDRA-8113)."""
-        ahead = sum(seconds > GENERATION_AHEAD_SECONDS_MAX for seconds in self._clock_offsets.values())
-        return 2 * ahead > len(self._clock_offsets)
+        ahead_count = sum(seconds > GENERATION_AHEAD_SECONDS_MAX for seconds in self._clock_offsets.values())
+        return 2 * ahead_count > len(self._clock_offsets)
 
     def _reject_clock_skew(self, now: Now) -> None:
-        """Raise ``JoinError`` once other peers have had time to reply, as the first may be the one with a bad clock."""
+        """Raise ``JoinError`` for clock skew, unless more peers may still reply and show that this clock is right."""
         pending_peers = [
             peer for peer in self.targets if peer not in self._clock_offsets and peer not in self._failures
         ]
         if pending_peers and now.monotonic - self._started_at < RETRY_INTERVALS * self.config.interval_seconds:
             return
-        ahead = [peer for peer, seconds in self._clock_offsets.items() if seconds > GENERATION_AHEAD_SECONDS_MAX]
+        lagging_peers = [
+            peer for peer, seconds in self._clock_offsets.items() if seconds > GENERATION_AHEAD_SECONDS_MAX
+        ]
         raise JoinError(
             f"the clock of this node is {_format_duration(self._clock_ahead_seconds() or 0.0)} ahead of "
-            f"{len(ahead)} of the {len(self._clock_offsets)} nodes that replied ({_format_peers(ahead)}); they reject "
-            "generations more than a day ahead, so no peer would see this node. Correct its clock, then restart it"
+            f"{len(lagging_peers)} of the {len(self._clock_offsets)} nodes that replied "
+            f"({_format_peers(lagging_peers)}); they reject generations more than a day ahead, so no peer would see "
+            "this node. Correct its clock, then restart it"
         )
 
     def _clock_ahead_seconds(self) -> float | None:
@@ -522,7 +529,7 @@ class ShadowRound:
 
     def _format_clock_warning(self) -> str:
         ahead_seconds = self._clock_ahead_seconds()
-        if ahead_seconds is None or abs(ahead_seconds) <= CLOCK_OFFSET_SECONDS_WARN:
+        if ahead_seconds is None or abs(ahead_seconds) <= CLOCK_SKEW_WARNING_SECONDS:
             return ""
         if ahead_seconds > 0:
             offset = f"{_format_duration(ahead_seconds)} ahead of"

@@ -41,8 +41,8 @@ class LocalHealth:
         """The monotonic time at which the last pause ended."""
         self.paused_seconds = 0.0
         """The length of the last pause, or 0 if gossip was disabled instead."""
-        self._late_seconds = max(LATE_SECONDS_MIN, LATE_INTERVALS * interval_seconds)
-        self._pause_seconds = max(PAUSE_SECONDS_MIN, PAUSE_INTERVALS * interval_seconds)
+        self._late_threshold_seconds = max(LATE_SECONDS_MIN, LATE_INTERVALS * interval_seconds)
+        self._pause_threshold_seconds = max(PAUSE_SECONDS_MIN, PAUSE_INTERVALS * interval_seconds)
         self._pauses: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)
         """The recent pauses, as (end time, length in seconds) pairs."""
         self._last_due = -math.inf
@@ -53,29 +53,29 @@ class LocalHealth:
         return 1.0 + TIMEOUT_FRACTION_PER_POINT * self.score
 
     def record_delay(self, due: float, now: float) -> bool:
-        """Record that a timer scheduled for ``due`` had not fired by ``now``. Return True if that was a pause."""
+        """Record how late a timer scheduled for ``due`` is. Return True if the delay counts as a pause."""
         late_seconds = now - due
-        if late_seconds < self._late_seconds:
+        if late_seconds < self._late_threshold_seconds:
             return False
         if due != self._last_due:
             self._last_due = due
             self._raise_score(f"a timer fired {late_seconds:.2f} s late")
-        if late_seconds < self._pause_seconds:
+        if late_seconds < self._pause_threshold_seconds:
             return False
         self._pauses.append((now, late_seconds))
         self.resumed_at, self.paused_seconds = now, late_seconds
         return True
 
     def record_gossip_disabled(self, since: float, now: float) -> None:
-        """Record a period in which gossip was disabled, so that it does not count as silence of peers."""
+        """Record a period in which gossip was disabled, so that it does not count toward any peer's silence."""
         self._pauses.append((now, now - since))
         self.resumed_at, self.paused_seconds = now, 0.0
 
     def paused_seconds_since(self, times: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the total number of seconds that this process was paused after each of ``times``."""
         paused_seconds = np.zeros_like(times)
-        for ended_at, length in self._pauses:
-            paused_seconds += length * (times < ended_at)
+        for ended_at, duration_seconds in self._pauses:
+            paused_seconds += duration_seconds * (times < ended_at)
         return paused_seconds
 
     def finish_interval(self, reply_count: int, target_count: int) -> None:

@@ -51,15 +51,15 @@ RECENT_CONTACT_INTERVALS: Final = 0.5
 #: The fraction of the suspicion timeout after which indirect probes are requested.
 INDIRECT_PROBE_FRACTION: Final = 1 / 3
 #: The silence, in intervals, above which the suspicion timeout is evaluated. No timeout is shorter than this.
-MISSED_INTERVALS: Final = 1.1
+SILENCE_INTERVALS_MIN: Final = 1.1
 #: The number of intervals for which an endpoint must refuse connections before it is suspected. A firewall may refuse
 #: connections in one direction only, and a process may restart immediately.
-REFUSED_INTERVALS: Final = 0.75
+REFUSAL_GRACE_INTERVALS: Final = 0.75
 #: A newly assigned monitor counts earlier silence too, up to this multiple of the time that it has been probing. This
 #: saves 2 s when a third of all nodes fail together.
 INHERITED_SILENCE_FACTOR: Final = 3.0
 #: The number of intervals without a direct reply after which this node lists an endpoint as suspect in its peer view.
-UNANSWERED_INTERVALS: Final = 2.5
+UNRESPONSIVE_INTERVALS: Final = 2.5
 #: The maximum number of concurrent suspects. With more than this, the local node has most likely lost connectivity.
 SUSPECTS_MAX: Final = 4096
 #: The maximum number of observers stored per suspect. It exceeds the number that must agree.
@@ -68,9 +68,9 @@ OBSERVERS_MAX: Final = 64
 RELAY_TARGETS_MAX: Final = 64
 RELAY_SECONDS_MAX: Final = 10.0
 #: The number of heartbeats by which a suspicion may exceed the expected one. A suspect generates extra heartbeats.
-SUSPECTED_AHEAD_MAX: Final = 4
+SUSPICION_HEARTBEAT_LEAD_MAX: Final = 4
 #: The amount by which a timer may fire early, because clocks are not exact.
-TIMER_SECONDS_MIN: Final = 0.001
+TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,14 +106,14 @@ class MonitorTarget:
     has_replied: bool = True
     """Whether the endpoint has replied in this interval, or needs no probe in it."""
     refused_at: float = math.inf
-    """The time since which its host has refused connections. Infinite if it has not, or another monitor reaches it."""
+    """The time of the first refused connection, or infinity if there was none or another monitor got through."""
     is_suspected: bool = False
     relays: tuple[str, ...] = ()
     """The peers that were asked for an indirect probe in this interval."""
 
 
 class Monitors:
-    """The local node's duties as a monitor. ``step`` must be called next at the monotonic time ``due``."""
+    """Probes, suspects and convicts peers. The caller must call ``step`` again at the monotonic time ``due``."""
 
     def __init__(self, state: ClusterState, policy: MonitorPolicy, interval_seconds: float, rng: Random) -> None:
         self.policy = policy
@@ -132,7 +132,7 @@ class Monitors:
         self._state = state
         self._rng = rng
         self._interval_seconds = interval_seconds
-        self._next_interval = self.due
+        self._next_interval_at = self.due
         self._assigned_membership: tuple[object, ...] = ()
         """The membership snapshot from which ``targets`` was computed."""
         self._suspicions: dict[str, dict[str, Suspicion]] = {}
@@ -148,7 +148,7 @@ class Monitors:
         return slots
 
     def target_slots(self) -> Slots:
-        """Return the slots in ``targets``, except those that were forgotten or restarted since the last ``step``."""
+        """Return the monitored slots, excluding endpoints that restarted or were forgotten since the last ``step``."""
         generation = self._state.table.generation
         slots = [slot for slot, target in self.targets.items() if target.generation == generation[slot]]
         return np.array(slots, dtype=np.intp)
@@ -180,8 +180,8 @@ class Monitors:
         membership = (table.membership_version, *(column.tobytes() for column in columns))
         if membership == self._assigned_membership:
             return
-        live = (table.liveness == LivenessCode.ALIVE) | (table.liveness == LivenessCode.SUSPECT)
-        is_target = live & ~table.is_stopped & ~table.has_dead_status
+        is_live = (table.liveness == LivenessCode.ALIVE) | (table.liveness == LivenessCode.SUSPECT)
+        is_target = is_live & ~table.is_stopped & ~table.has_dead_status
         members = self._member_mask()
         members[self._state.local_slot] = is_target[self._state.local_slot] = False
         if not self.policy.majority:
@@ -202,7 +202,7 @@ class Monitors:
                 self.detector.windows.seed(np.array([slot], dtype=np.intp))
             self.targets[slot] = target
         # Keep the arrival history of endpoints that are down, so that the conviction can be explained.
-        released_slots = [slot for slot in old_targets if slot not in self.targets and live[slot]]
+        released_slots = [slot for slot in old_targets if slot not in self.targets and is_live[slot]]
         self.detector.windows.reset(np.array(released_slots, dtype=np.intp))
 
     # -- silence -----------------------------------------------------------------------------------------------------
@@ -222,11 +222,11 @@ class Monitors:
         last_alive_at = np.maximum(table.replied_at[slots], table.generated_at[slots])
         since = np.array([self.targets[slot].since for slot in slots.tolist()])
         probing_seconds = now - since - self.health.paused_seconds_since(since)
-        silence: NDArray[np.float64] = np.minimum(
+        silences_seconds: NDArray[np.float64] = np.minimum(
             now - last_alive_at - self.health.paused_seconds_since(last_alive_at),
             INHERITED_SILENCE_FACTOR * probing_seconds,
         )
-        return silence
+        return silences_seconds
 
     def timeout_seconds(self, slots: Slots) -> NDArray[np.float64]:
         """Return the seconds of silence after which each monitored slot is suspected, scaled by local health."""
@@ -235,20 +235,20 @@ class Monitors:
     # -- probes ------------------------------------------------------------------------------------------------------
 
     def step(self) -> list[Effect]:
-        """Send the probes that are due, and suspect endpoints that have been silent for too long."""
+        """Suspect endpoints that have been silent for too long, and return the probes and reports that are due."""
         state, now = self._state, self._state.now.monotonic
         self._assign_targets()
-        is_new_interval = now >= self._next_interval - TIMER_SECONDS_MIN
+        is_new_interval = now >= self._next_interval_at - TIMER_RESOLUTION_SECONDS
         if is_new_interval:
             self.health.finish_interval(sum(target.has_replied for target in self.targets.values()), len(self.targets))
             # After a pause, start a single interval instead of catching up on all missed ones.
-            next_start = self._next_interval + self._interval_seconds
-            self._next_interval = next_start if next_start > now else now + self._interval_seconds
+            next_start = self._next_interval_at + self._interval_seconds
+            self._next_interval_at = next_start if next_start > now else now + self._interval_seconds
             for target in self.targets.values():
                 # Neighbors monitor each other, so a probe in one direction is enough for both.
                 target.has_replied = now - target.contacted_at < RECENT_CONTACT_INTERVALS * self._interval_seconds
                 target.relays = ()
-        self.due = self._next_interval
+        self.due = self._next_interval_at
         silent_slots = np.array(
             [slot for slot, target in self.targets.items() if not target.has_replied], dtype=np.intp
         )
@@ -256,31 +256,35 @@ class Monitors:
             return []
         self.due = min(self.due, now + self._interval_seconds / RETRIES_PER_INTERVAL)
         for slot in silent_slots.tolist():
-            if (deadline := self._refusal_deadline(self.targets[slot])) > now + TIMER_SECONDS_MIN:
+            if (deadline := self._refusal_deadline(self.targets[slot])) > now + TIMER_RESOLUTION_SECONDS:
                 self.due = min(self.due, deadline)
         effects: list[Effect] = [effect for slot in silent_slots.tolist() for effect in self.probe(slot)]
-        silence = self.silence_seconds(silent_slots, now)
-        is_overdue = silence > MISSED_INTERVALS * self._interval_seconds
+        silences_seconds = self.silence_seconds(silent_slots, now)
+        is_overdue = silences_seconds > SILENCE_INTERVALS_MIN * self._interval_seconds
         suspects = []
-        columns = (silent_slots[is_overdue], silence[is_overdue], self.timeout_seconds(silent_slots[is_overdue]))
-        for slot, seconds, timeout in zip(*(column.tolist() for column in columns), strict=True):
+        columns = (
+            silent_slots[is_overdue],
+            silences_seconds[is_overdue],
+            self.timeout_seconds(silent_slots[is_overdue]),
+        )
+        for slot, silent_seconds, timeout_seconds in zip(*(column.tolist() for column in columns), strict=True):
             # If most targets are silent, the problem is local, and more messages would make it worse.
             if (
                 is_new_interval
-                and seconds > INDIRECT_PROBE_FRACTION * timeout
+                and silent_seconds > INDIRECT_PROBE_FRACTION * timeout_seconds
                 and 2 * len(is_overdue) <= len(self.targets) + 1
             ):
-                live = [peer for peer in state.live_slots().tolist() if peer != slot]
-                relays = self._rng.sample(live, min(self.policy.relays, len(live)))
+                live_peers = [peer for peer in state.live_slots().tolist() if peer != slot]
+                relays = self._rng.sample(live_peers, min(self.policy.relays, len(live_peers)))
                 effects += self._request_indirect_probes(slot, [state.table.get_endpoint(peer) for peer in relays])
-            if seconds < timeout:
-                self.due = min(self.due, now + max(TIMER_SECONDS_MIN, timeout - seconds))
+            if silent_seconds < timeout_seconds:
+                self.due = min(self.due, now + max(TIMER_RESOLUTION_SECONDS, timeout_seconds - silent_seconds))
             elif is_new_interval or not self.targets[slot].is_suspected:
                 suspects.append(slot)
         return self._suspect(suspects) + effects
 
     def probe(self, slot: int) -> list[Effect]:
-        """Send a probe, unless one is already in flight."""
+        """Return the effect that probes ``slot``, or an empty list if a probe is already in flight."""
         state, table = self._state, self._state.table
         if table.probe_generation[slot]:
             return []
@@ -294,7 +298,7 @@ class Monitors:
         return [Send(peer, request) for peer in target.relays]
 
     def _suspect(self, slots: list[int]) -> list[Effect]:
-        """Suspect endpoints, and notify them and their other monitors with one message per peer."""
+        """Mark ``slots`` as suspect, and return the messages that notify them and their other monitors."""
         state, outbox = self._state, dict[str, dict[Suspicion, None]]()
         for slot in slots:
             endpoint = state.table.get_endpoint(slot)
@@ -312,13 +316,13 @@ class Monitors:
         messages: list[Effect] = []
         for peer, suspicions in outbox.items():
             # If the message is full, drop other observers' suspicions first, because they send those themselves.
-            local_first = sorted(suspicions, key=lambda suspicion: suspicion.observer != state.endpoint)
-            batch = tuple(local_first[:SUSPICIONS_PER_MESSAGE_MAX])
+            sorted_suspicions = sorted(suspicions, key=lambda suspicion: suspicion.observer != state.endpoint)
+            batch = tuple(sorted_suspicions[:SUSPICIONS_PER_MESSAGE_MAX])
             messages.append(Send(peer, GossipDigestAck2(state.sender, (), suspicions=batch)))
         return messages
 
     def handle_probe_reply(self, slot: int) -> list[Effect]:
-        """Record a probe reply, and relay the heartbeat to peers that requested an indirect probe."""
+        """Record a probe reply, and return messages that relay its heartbeat to any indirect probe requesters."""
         state, now = self._state, self._state.now.monotonic
         self._record_contact(slot)
         requesters = self._relay_requests.pop(state.table.get_endpoint(slot), {})
@@ -341,11 +345,11 @@ class Monitors:
         target.has_replied, target.refused_at, target.contacted_at = True, math.inf, now
 
     def handle_connection_refused(self, slot: int) -> list[Effect]:
-        """Handle a refused connection: ask the other monitors to probe the endpoint, and eventually suspect it."""
+        """Request indirect probes after a refused connection, or suspect the endpoint if the refusals persist."""
         target, now = self.targets.get(slot), self._state.now.monotonic
         if target is None or target.is_suspected:
             return []
-        if now >= self._refusal_deadline(target) - TIMER_SECONDS_MIN:
+        if now >= self._refusal_deadline(target) - TIMER_RESOLUTION_SECONDS:
             return self._suspect([slot])
         if target.relays:  # The other monitors were already asked in this interval and may have reached it.
             return []
@@ -356,11 +360,11 @@ class Monitors:
         )
 
     def _refusal_deadline(self, target: MonitorTarget) -> float:
-        """Return the time from which one more refused connection makes the target a suspect."""
-        return target.refused_at + REFUSED_INTERVALS * self._interval_seconds
+        """Return the time after which another refused connection causes ``target`` to be suspected."""
+        return target.refused_at + REFUSAL_GRACE_INTERVALS * self._interval_seconds
 
     def handle_indirect_ack(self, message: GossipDigestAck2) -> None:
-        """Reset the connection-refused timer of targets that a relay reached, because only our link is broken."""
+        """Reset the connection-refused timer of each target that a relay was able to reach."""
         for state in message.states:
             slot = self._state.table.find_slot(state.endpoint)
             target = None if slot is None else self.targets.get(slot)
@@ -368,7 +372,7 @@ class Monitors:
                 target.refused_at = math.inf
 
     def handle_indirect_probe(self, request: IndirectEchoRequest) -> list[Effect]:
-        """Probe an endpoint on behalf of a peer that gets no reply from it."""
+        """Handle a peer's request to probe an endpoint on its behalf."""
         state, now = self._state, self._state.now.monotonic
         slot = state.table.find_slot(request.endpoint)
         if slot is None or int(state.table.generation[slot]) != request.generation:
@@ -399,7 +403,7 @@ class Monitors:
         return list(self._suspicions)
 
     def get_suspicions(self, endpoint: str) -> tuple[Suspicion, ...]:
-        """Return the current suspicions of ``endpoint``, one per observer."""
+        """Return the current suspicions about ``endpoint``, one per observer."""
         return tuple(self._suspicions.get(endpoint, {}).values())
 
     def count_votes(self, endpoint: str) -> int:
@@ -409,7 +413,7 @@ class Monitors:
         return sum(slot is not None and bool(members[slot]) for slot in slots)
 
     def apply_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
-        """Apply the suspicions in a message. Return the new ones, and the messages that refute the wrong ones."""
+        """Apply the suspicions in ``message``. Return the new ones, and replies that refute any false ones."""
         state, table = self._state, self._state.table
         new_suspicions: list[Suspicion] = []
         refuted_slots: dict[int, None] = {}
@@ -418,9 +422,9 @@ class Monitors:
             if slot is None or report.generation != int(table.generation[slot]):
                 continue
             # Cap the heartbeat, or else no real heartbeat could ever refute the suspicion.
-            heartbeat_max = self._extrapolate_heartbeat(slot, state.now.monotonic) + SUSPECTED_AHEAD_MAX
+            heartbeat_max = self._extrapolate_heartbeat(slot, state.now.monotonic) + SUSPICION_HEARTBEAT_LEAD_MAX
             suspicion = replace(report, heartbeat=min(report.heartbeat, heartbeat_max))
-            if slot == state.local_slot or self._has_lived_since(slot, suspicion.heartbeat):
+            if slot == state.local_slot or self._is_suspicion_refuted(slot, suspicion.heartbeat):
                 refuted_slots[slot] = None
             elif table.liveness[slot] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
                 if suspicion.observer == state.endpoint:
@@ -446,7 +450,9 @@ class Monitors:
             slot = state.table.find_slot(endpoint)
             if slot is None or state.table.liveness[slot] != LivenessCode.SUSPECT:
                 del self._suspicions[endpoint]
-            elif self._has_lived_since(slot, max(suspicion.heartbeat for suspicion in self.get_suspicions(endpoint))):
+            elif self._is_suspicion_refuted(
+                slot, max(suspicion.heartbeat for suspicion in self.get_suspicions(endpoint))
+            ):
                 del self._suspicions[endpoint]
                 state.clear_suspicion(slot)
                 if slot in self.targets:
@@ -464,7 +470,7 @@ class Monitors:
         return votes
 
     def _add_suspicion(self, suspicion: Suspicion) -> bool:
-        """Store a suspicion if the limits allow it, and return True if it was stored and is new."""
+        """Store ``suspicion`` unless a limit has been reached. Return True if it was stored and is new."""
         by_observer = self._suspicions.get(suspicion.endpoint, {})
         previous = by_observer.get(suspicion.observer)
         if (not by_observer and len(self._suspicions) >= SUSPECTS_MAX) or (
@@ -475,12 +481,12 @@ class Monitors:
         return previous is None or previous.generation != suspicion.generation
 
     def _extrapolate_heartbeat(self, slot: int, monotonic: float) -> int:
-        """Extrapolate the heartbeat that a running endpoint had at time ``monotonic``, never below the known one."""
+        """Estimate the endpoint's heartbeat at time ``monotonic``. The result is never below the known heartbeat."""
         table = self._state.table
-        seconds = min(max(0.0, monotonic - float(table.generated_at[slot])), GENERATION_AHEAD_SECONDS_MAX)
-        return int(table.heartbeat[slot]) + int(seconds * 1000 / max(1, int(table.interval_ms[slot])))
+        elapsed_seconds = min(max(0.0, monotonic - float(table.generated_at[slot])), GENERATION_AHEAD_SECONDS_MAX)
+        return int(table.heartbeat[slot]) + int(elapsed_seconds * 1000 / max(1, int(table.interval_ms[slot])))
 
-    def _has_lived_since(self, slot: int, heartbeat: int) -> bool:
+    def _is_suspicion_refuted(self, slot: int, heartbeat: int) -> bool:
         """Return True if the endpoint has a fresh heartbeat that refutes a suspicion raised at ``heartbeat``."""
         table, fresh_after = self._state.table, self._state.now.monotonic - self.policy.fresh_seconds
         # The last heartbeat of a dead endpoint may still be in flight to the observer.
@@ -511,8 +517,8 @@ class Monitors:
             suspecting=state.endpoint in self._suspicions.get(endpoint, {}),
         )
 
-    def find_not_alive(self) -> dict[str, Liveness]:
-        """Return the liveness of each member that this node does not consider alive, as ``PeerView`` reports it."""
+    def find_non_live_members(self) -> dict[str, Liveness]:
+        """Return a mapping from endpoint to liveness for each member that this node does not consider alive."""
         table, now = self._state.table, self._state.now.monotonic
         target_slots = np.array([*self.targets], dtype=np.intp)
         last_contact = np.maximum(
@@ -520,7 +526,7 @@ class Monitors:
         )
         is_silent = (
             now - last_contact - self.health.paused_seconds_since(last_contact)
-            > UNANSWERED_INTERVALS * self._interval_seconds
+            > UNRESPONSIVE_INTERVALS * self._interval_seconds
         )
         slots = table.used_slots()
         slots = slots[np.isin(table.liveness[slots], (LivenessCode.DOWN, LivenessCode.UNKNOWN))]

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from scipy import stats
 
 from gossiper.core.failure_detector import (
-    ORIGIN_HEARTBEATS,
+    ORIGIN_WINDOW_HEARTBEATS,
     PHI_FACTOR,
     ArrivalModel,
     ArrivalWindows,
@@ -53,8 +53,8 @@ def test_vectorized_windows_match_list_model(size: int, steps: list[tuple[int, s
     for slot, expected in samples.items():
         slots = np.array([slot], dtype=np.intp)
         assert windows.sample_counts(slots)[0] == len(expected)
-        assert windows.means_seconds(slots)[0] == pytest.approx(statistics.mean(expected), abs=2e-6)
-        assert windows.deviations_seconds(slots)[0] == pytest.approx(statistics.pstdev(expected), abs=5e-6)
+        assert windows.mean_interval_seconds(slots)[0] == pytest.approx(statistics.mean(expected), abs=2e-6)
+        assert windows.standard_deviation_seconds(slots)[0] == pytest.approx(statistics.pstdev(expected), abs=5e-6)
 
 
 def test_long_intervals_do_not_overflow_sums() -> None:
@@ -63,20 +63,20 @@ def test_long_intervals_do_not_overflow_sums() -> None:
     for arrival in np.cumsum(intervals):
         windows.report(SLOT, arrival)
     samples = [1.0, *intervals[1:]]
-    assert windows.means_seconds(SLOT)[0] == pytest.approx(np.mean(samples), rel=1e-6)
-    assert windows.deviations_seconds(SLOT)[0] == pytest.approx(np.std(samples), rel=1e-4)
+    assert windows.mean_interval_seconds(SLOT)[0] == pytest.approx(np.mean(samples), rel=1e-6)
+    assert windows.standard_deviation_seconds(SLOT)[0] == pytest.approx(np.std(samples), rel=1e-4)
 
 
 def test_seeded_window_uses_initial_interval() -> None:
     windows = ArrivalWindows(size=4, first_interval_seconds=2.0, interval_seconds_max=10.0)
-    assert np.isnan([windows.means_seconds(SLOT)[0], windows.deviations_seconds(SLOT)[0]]).all()
+    assert np.isnan([windows.mean_interval_seconds(SLOT)[0], windows.standard_deviation_seconds(SLOT)[0]]).all()
     windows.seed(SLOT)
-    assert windows.means_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
+    assert windows.mean_interval_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
     windows.report(SLOT, 7.0)
     windows.report(SLOT, 12.0)
-    assert windows.means_seconds(SLOT)[0] == pytest.approx(3.0, abs=1e-5)
+    assert windows.mean_interval_seconds(SLOT)[0] == pytest.approx(3.0, abs=1e-5)
     windows.seed(SLOT)
-    assert windows.means_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
+    assert windows.mean_interval_seconds(SLOT)[0] == pytest.approx(2.0, abs=1e-5)
 
 
 # -- phi ---------------------------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ def test_paused_clock_lags_until_corrected_or_origin_expires() -> None:
         for heartbeat in range(101, 300)
     ]
     assert ages == sorted(ages, reverse=True)
-    assert ages.count(30) < 2 * ORIGIN_HEARTBEATS
+    assert ages.count(30) < 2 * ORIGIN_WINDOW_HEARTBEATS
     assert ages[-1] == 0
 
 
@@ -244,7 +244,7 @@ def test_estimated_heartbeat_time_is_bounded_and_monotonic(steps: list[tuple[int
         now = max(now, get_generation_time(heartbeat) + delay)
         time = clocks.receive(heartbeat, now)
         delays.append((heartbeat, now - get_generation_time(heartbeat)))
-        delay_min = min(lag for tick, lag in delays if tick > heartbeat - ORIGIN_HEARTBEATS)
+        delay_min = min(lag for tick, lag in delays if tick > heartbeat - ORIGIN_WINDOW_HEARTBEATS)
         assert (
             get_generation_time(heartbeat) - 1e-6 <= time <= min(now, get_generation_time(heartbeat) + delay_min) + 1e-6
         )

@@ -16,7 +16,7 @@ from gossiper.core.failure_detector import (
     PhiAccrualFailureDetector,
     correct_clock,
     estimate_heartbeat_times,
-    is_possible,
+    is_plausible_heartbeat,
 )
 from gossiper.core.table import EndpointTable
 
@@ -49,7 +49,7 @@ def test_an_outage_updates_the_last_arrival_but_is_not_a_sample(interval: float,
 @pytest.mark.parametrize(("first", "maximum"), [(5000.0, 0.001), (0.001, 5000.0)])
 def test_the_first_interval_is_recorded_whatever_the_maximum(first: float, maximum: float) -> None:
     windows = build_windows(first=first, maximum=maximum)
-    assert windows.means_seconds(FIRST_SLOT)[0] == pytest.approx(first, abs=0.005)
+    assert windows.mean_interval_seconds(FIRST_SLOT)[0] == pytest.approx(first, abs=0.005)
 
 
 @pytest.mark.parametrize("size", [1, 3, 8, 9, 20])
@@ -60,19 +60,23 @@ def test_a_window_holds_exactly_the_last_samples(size: int) -> None:
         now += samples[-1]
         windows.report(FIRST_SLOT, now)
         assert windows.sample_counts(FIRST_SLOT)[0] == len(samples[-size:])
-        assert windows.means_seconds(FIRST_SLOT)[0] == pytest.approx(statistics.fmean(samples[-size:]), abs=1e-9)
-        assert windows.deviations_seconds(FIRST_SLOT)[0] == pytest.approx(statistics.pstdev(samples[-size:]), abs=1e-7)
+        assert windows.mean_interval_seconds(FIRST_SLOT)[0] == pytest.approx(
+            statistics.fmean(samples[-size:]), abs=1e-9
+        )
+        assert windows.standard_deviation_seconds(FIRST_SLOT)[0] == pytest.approx(
+            statistics.pstdev(samples[-size:]), abs=1e-7
+        )
 
 
 def test_a_first_interval_far_above_the_maximum_leaves_no_trace_in_the_window() -> None:
     windows = build_windows(0.5, size=1, first=5000.0, maximum=1.0)
-    assert windows.means_seconds(FIRST_SLOT)[0] == pytest.approx(0.5, abs=0.005)
+    assert windows.mean_interval_seconds(FIRST_SLOT)[0] == pytest.approx(0.5, abs=0.005)
 
 
 def test_the_longest_history_determines_when_the_buffers_grow() -> None:
     windows = build_windows(*[0.5] * 7)  # fills the initial buffer of 8 samples
     windows.report(np.array([0, 1]), 4.0)
-    assert windows.means_seconds(FIRST_SLOT)[0] == pytest.approx((1 + 8 * 0.5) / 9)
+    assert windows.mean_interval_seconds(FIRST_SLOT)[0] == pytest.approx((1 + 8 * 0.5) / 9)
 
 
 def test_memory_grows_with_the_history_and_not_with_the_window_size() -> None:
@@ -95,8 +99,8 @@ def test_seed_and_reset_affect_only_the_given_endpoints() -> None:
     windows.seed(FIRST_SLOT)
     assert windows.last_arrivals(both).tolist() == [-math.inf, 9.0]
     for now in (20.0, 21.0, 22.0):
-        assert windows.means_seconds(both).tolist() == [1.0, 1.0]
-        assert windows.deviations_seconds(both).tolist() == [0.0, 0.0]
+        assert windows.mean_interval_seconds(both).tolist() == [1.0, 1.0]
+        assert windows.standard_deviation_seconds(both).tolist() == [0.0, 0.0]
         windows.report(FIRST_SLOT, now)
     windows.reset(np.array([0, 50]))
     assert windows.sample_counts(both).tolist() == [0, 1]
@@ -106,7 +110,7 @@ def test_an_empty_selection_is_valid() -> None:
     windows = ArrivalWindows(size=3, first_interval_seconds=1.0, interval_seconds_max=2.0)
     windows.seed(FIRST_SLOT[:0])
     windows.report(FIRST_SLOT[:0], 1.0)
-    assert windows.means_seconds(FIRST_SLOT[:0]).tolist() == []
+    assert windows.mean_interval_seconds(FIRST_SLOT[:0]).tolist() == []
 
 
 @pytest.mark.parametrize("model", [ExponentialModel(), NormalModel()])
@@ -159,7 +163,7 @@ def test_a_tiny_threshold_gives_a_timeout_of_zero_and_not_less() -> None:
 def test_a_heartbeat_is_possible_up_to_two_days_ahead(interval_ms: int, age: int) -> None:
     last = (age + 2 * DAY) * 1000 // interval_ms
     heartbeats = np.array([1, last, last + 1, 2**62])
-    possible = is_possible(np.full(4, 10**9 - age), np.full(4, interval_ms), heartbeats, wall=1e9)
+    possible = is_plausible_heartbeat(np.full(4, 10**9 - age), np.full(4, interval_ms), heartbeats, wall=1e9)
     assert possible.tolist() == [True, True, False, False]
 
 

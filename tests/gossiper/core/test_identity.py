@@ -22,20 +22,20 @@ from gossiper.core.application_states import (
 )
 from gossiper.core.effects import (
     AssassinateRequested,
-    ChangeHealth,
-    ChangeStatus,
     GenerationPersisted,
+    HealthChangeRequested,
     LeaveRequested,
     Publish,
     Published,
     RemoveRequested,
     RequestReceived,
     ShutdownRequested,
+    StatusChangeRequested,
     Stop,
 )
 from gossiper.core.identity.removal import build_removal
 from gossiper.core.messages import LIVENESS_TRANSITIONS, EndpointState, GossipDigestAck2, Sender, VersionedValue
-from gossiper.core.quarantine import FOREVER, QUARANTINE_MAX, Quarantine
+from gossiper.core.quarantine import FOREVER, QUARANTINE_ENTRIES_MAX, Quarantine
 from gossiper.errors import LifecycleError, NotRunningError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
@@ -71,11 +71,11 @@ def test_transition_table_is_complete() -> None:
 def test_status_changes_follow_transition_table(new_status: str) -> None:
     cluster = make_converged_cluster(2)
     if can_transition("NORMAL", new_status) and new_status not in {Status.LEFT, Status.SHUTDOWN}:
-        cluster.dispatch(B, ChangeStatus(new_status))
+        cluster.dispatch(B, StatusChangeRequested(new_status))
         assert cluster.engines[B].local.status == new_status
     else:
         with pytest.raises(LifecycleError):
-            cluster.dispatch(B, ChangeStatus(new_status))
+            cluster.dispatch(B, StatusChangeRequested(new_status))
         assert cluster.engines[B].local.status == "NORMAL"
 
 
@@ -142,7 +142,7 @@ def test_left_status_is_last_version_of_generation() -> None:
     before = get_local_values(cluster, C)
     assert before[1]["STATUS"].version == before[0]
     assert before[1]["key"].value == "19"
-    for event in (Publish({"key": "late"}, 21), ChangeHealth(False, "leaving")):
+    for event in (Publish({"key": "late"}, 21), HealthChangeRequested(False, "leaving")):
         with pytest.raises(LifecycleError, match="final status LEFT"):
             cluster.dispatch(C, event)
     cluster.run(5)
@@ -173,7 +173,7 @@ def retire_replacement(cluster: Cluster, replacement: str, departure: str) -> No
         case "shutdown":
             cluster.dispatch(replacement, ShutdownRequested())
         case "leaving":
-            cluster.dispatch(replacement, ChangeStatus("LEAVING"))
+            cluster.dispatch(replacement, StatusChangeRequested("LEAVING"))
     if departure == "leaving":
         cluster.run(3)
         del cluster.engines[replacement]
@@ -292,7 +292,7 @@ def test_generation_persisted_after_shutdown_is_ignored() -> None:
     cluster.dispatch(B, GenerationPersisted(generation + 2))
     assert cluster.engines[B].generation == generation
     with pytest.raises(NotRunningError):
-        cluster.dispatch(B, ChangeHealth(True))
+        cluster.dispatch(B, HealthChangeRequested(True))
 
 
 def test_saved_peer_that_never_replies_is_eventually_purged() -> None:
@@ -330,7 +330,7 @@ def test_quarantine_rejects_up_to_generation_and_evicts_oldest() -> None:
     assert quarantine.is_rejected(B, 3, 99.0)
     quarantine.drop_expired(100.0)
     assert not quarantine.is_rejected(B, 3, 100.0)
-    for n in range(QUARANTINE_MAX):
+    for n in range(QUARANTINE_ENTRIES_MAX):
         quarantine.add(f"x{n}", 1, FOREVER)
-    assert len(quarantine) == QUARANTINE_MAX
+    assert len(quarantine) == QUARANTINE_ENTRIES_MAX
     assert not quarantine.is_rejected(A, 1, 0.0), "the oldest entry should be evicted"

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from engine_cluster import Cluster
 
-from gossiper.core.effects import ConnectionEnded, RequestReceived, Send, TimerDue
+from gossiper.core.effects import ConnectionLost, RequestReceived, Send, TimerDue
 from gossiper.core.events import EndpointDead
 from gossiper.core.liveness.local_health import SCORE_MAX, LocalHealth
 from gossiper.core.liveness.monitors import OBSERVERS_MAX, MonitorPolicy
@@ -94,7 +94,7 @@ def kill_and_reset(cluster: Cluster, victim: str) -> None:
     """Kill a process and close all connections to it."""
     cluster.kill(victim)
     for observer in cluster.engines:
-        cluster.dispatch(observer, ConnectionEnded(victim))
+        cluster.dispatch(observer, ConnectionLost(victim))
 
 
 @pytest.mark.parametrize("size", [2, 3, 20])
@@ -126,7 +126,7 @@ def test_passive_monitor_learns_latest_heartbeat_without_digests() -> None:
 def test_closed_connection_to_live_process_costs_one_probe() -> None:
     cluster = make_monitored_cluster(3)
     cluster.sent_counts.clear()
-    cluster.dispatch(A, ConnectionEnded(B))
+    cluster.dispatch(A, ConnectionLost(B))
     assert cluster.sent_counts == {"EchoRequest": 1}
     cluster.run(5)
     assert "EndpointSuspected" not in cluster.get_event_names(A, B)

@@ -404,7 +404,7 @@ def test_only_gaps_from_half_an_interval_to_two_are_sampled(seconds: float, samp
     node.step(silent=())
     node.advance(seconds)
     node.reply(A)
-    assert node.monitors.detector.windows.means_seconds(np.array([node.slot()]))[0] == np.mean([2, 2, *samples])
+    assert node.monitors.detector.windows.mean_interval_seconds(np.array([node.slot()]))[0] == np.mean([2, 2, *samples])
 
 
 def test_silence_leads_to_indirect_probes_and_then_to_a_suspicion() -> None:
@@ -673,7 +673,7 @@ def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints(
     seconds: float, pause: float, is_listed: bool
 ) -> None:
     node = MonitorDriver(interval=2.0)
-    assert node.monitors.find_not_alive() == {}
+    assert node.monitors.find_non_live_members() == {}
     node.advance(10)
     node.step()
     disqualify(node, B, "down")
@@ -682,4 +682,4 @@ def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints(
     node.monitors.health.record_delay(node.state.now.monotonic - pause, node.state.now.monotonic)
     node.reply(D)
     expected = {B: Liveness.DOWN, C: Liveness.UNKNOWN} | ({A: Liveness.SUSPECT} if is_listed else {})
-    assert node.monitors.find_not_alive() == expected
+    assert node.monitors.find_non_live_members() == expected

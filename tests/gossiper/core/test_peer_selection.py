@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper.config import GossipConfig
-from gossiper.core.exchange.peer_selection import PARTNER_ROUNDS, PARTNERS_DEFAULT, PeerSelector
+from gossiper.core.exchange.peer_selection import PARTNER_ROTATION_ROUNDS, PARTNERS_DEFAULT, PeerSelector
 from gossiper.errors import ConfigError
 
 slots = st.lists(st.integers(1, 12), unique=True, max_size=8)
@@ -55,17 +55,17 @@ def test_extra_seed_may_be_chosen_if_seeds_outnumber_live_peers() -> None:
 
 def test_partners_are_stable_and_rotate_one_at_a_time() -> None:
     selector, live = make_selector(4, partners=8), list(range(1, 101))
-    first_partners = [selector.choose(live, [], [])[0] for _ in range(PARTNER_ROUNDS)]
+    first_partners = [selector.choose(live, [], [])[0] for _ in range(PARTNER_ROTATION_ROUNDS)]
     assert len(set(first_partners)) == 8
-    next_partners = {selector.choose(live, [], [])[0] for _ in range(PARTNER_ROUNDS)}
+    next_partners = {selector.choose(live, [], [])[0] for _ in range(PARTNER_ROTATION_ROUNDS)}
     assert len(next_partners & set(first_partners)) == 7
-    all_partners = {selector.choose(live[:20], [], [])[0] for _ in range(100 * PARTNER_ROUNDS)}
+    all_partners = {selector.choose(live[:20], [], [])[0] for _ in range(100 * PARTNER_ROTATION_ROUNDS)}
     assert all_partners == set(live[:20]), "every peer should eventually be chosen"
 
 
 def test_dead_partner_is_replaced_immediately_and_tried_as_unreachable() -> None:
     selector, live = make_selector(7, partners=8), list(range(1, 16))
-    initial_partners = {int(selector.choose(live, [], [])[0]) for _ in range(PARTNER_ROUNDS)}
+    initial_partners = {int(selector.choose(live, [], [])[0]) for _ in range(PARTNER_ROTATION_ROUNDS)}
     live.remove(dead_partner := min(initial_partners))
     targets = [selector.choose(live, [dead_partner], []) for _ in range(50)]
     assert {target[1] for target in targets} == {dead_partner}

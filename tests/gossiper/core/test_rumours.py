@@ -6,10 +6,10 @@ import pytest
 from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.effects import (
-    ChangeHealth,
-    ChangeStatus,
+    HealthChangeRequested,
     Publish,
     RoundDue,
+    StatusChangeRequested,
 )
 from gossiper.core.events import StateChanged
 from gossiper.core.identity.local import TOMBSTONE_TICKS
@@ -28,8 +28,8 @@ def count_nodes_with_value(cluster: Cluster, key: str, value: str) -> int:
 
 def test_update_reaches_all_nodes_without_gossip_round() -> None:
     cluster = make_converged_cluster(40)
-    changes: list[Publish | ChangeStatus] = [Publish({"a": str(n)}, n) for n in range(3)]
-    for change in (*changes, ChangeStatus("LEAVING")):
+    changes: list[Publish | StatusChangeRequested] = [Publish({"a": str(n)}, n) for n in range(3)]
+    for change in (*changes, StatusChangeRequested("LEAVING")):
         cluster.sent_counts.clear()
         cluster.dispatch(C, change)
         [(key, value)] = change.values.items() if isinstance(change, Publish) else [("STATUS", change.status)]
@@ -66,7 +66,7 @@ def test_quiet_keys_and_old_states_are_not_pushed() -> None:
 def test_push_can_be_disabled() -> None:
     cluster = make_converged_cluster(10, push_fanout=0)
     cluster.sent_counts.clear()
-    cluster.dispatch(C, ChangeStatus("LEAVING"))
+    cluster.dispatch(C, StatusChangeRequested("LEAVING"))
     assert not cluster.sent_counts
 
 
@@ -74,7 +74,7 @@ def test_pushes_stay_within_budget() -> None:
     cluster = make_converged_cluster(12)
     cluster.sent_counts.clear()
     for n in range(200):
-        cluster.dispatch(C, ChangeHealth(n % 2 == 0, str(n)))
+        cluster.dispatch(C, HealthChangeRequested(n % 2 == 0, str(n)))
     assert cluster.sent_counts["GossipDigestAck2"] <= 12 * 100 + 100
 
 

@@ -336,7 +336,7 @@ def test_an_invalid_state_is_counted_and_ignored(accepted: EndpointState, reject
 
 def test_setting_the_clock_back_does_not_invalidate_a_generation(node: StateDriver) -> None:
     node.state.now = Now(START.monotonic + 1, START.wall - 5 * DAY)
-    assert node.state.latest_wall == START.wall + 1
+    assert node.state.latest_wall_seconds == START.wall + 1
     assert node.apply() == 1
 
 

@@ -17,16 +17,16 @@ from gossiper import AsyncGossiper, Liveness, NotRunningError, PublishError, Que
 from gossiper.core.dissemination.rumours import QUEUED_USER_EVENTS_MAX
 from gossiper.core.dissemination.user_events import REPLAY_WINDOW, RETRY_SECONDS
 from gossiper.core.effects import (
-    AnswerQuery,
     Broadcast,
-    ChangeHealth,
     Count,
     EnableRequested,
+    HealthChangeRequested,
     QueryFinished,
+    QueryRequested,
+    QueryResponseRequested,
     RequestReceived,
     ResponseReceived,
     Send,
-    SendQuery,
     ShutdownRequested,
 )
 from gossiper.core.messages import GossipDigestAck2, Sender
@@ -65,7 +65,7 @@ def test_duplicates_are_dropped_and_recent_events_are_accepted(arrivals: list[tu
     for arrival in arrivals:
         endpoint, generation, time = arrival
         newest = max(((g, t) for e, g, t in accepted if e == endpoint), default=(0, 0))
-        is_new = user_events._is_new(UserEvent(endpoint, "x", b"", generation, time))
+        is_new = user_events._record_if_new(UserEvent(endpoint, "x", b"", generation, time))
         assert not (is_new and arrival in accepted)
         is_recent = generation > newest[0] or (generation == newest[0] and time > newest[1] - REPLAY_WINDOW)
         assert is_new == (is_recent and arrival not in accepted)
@@ -152,7 +152,7 @@ def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
     cluster = make_converged_cluster(5)
     for n in range(QUEUED_USER_EVENTS_MAX + 100):
         broadcast(cluster, C, str(n))
-    cluster.dispatch(C, ChangeHealth(serving=False, reason="flooded"))
+    cluster.dispatch(C, HealthChangeRequested(serving=False, reason="flooded"))
     cluster.advance_time(0.03)
     assert cluster.get_view(D)[C][2]["HEALTH"] == "not_serving,flooded"
     assert len(get_received_events(cluster, D)) < QUEUED_USER_EVENTS_MAX
@@ -188,7 +188,7 @@ class RespondingCluster(Cluster):
         effects = super().dispatch(endpoint, event)
         for notification in self.events[endpoint][before:]:
             if isinstance(notification, Query):
-                self.dispatch(endpoint, AnswerQuery(notification, endpoint.encode()))
+                self.dispatch(endpoint, QueryResponseRequested(notification, endpoint.encode()))
         return effects
 
     def get_responders(self, ticket: int) -> list[str]:
@@ -209,13 +209,13 @@ class RespondingCluster(Cluster):
 
 def test_query_finishes_after_every_node_responds_once() -> None:
     cluster = make_converged_cluster(12, cluster_class=RespondingCluster)
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000), 7))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000), 7))
     cluster.advance_time(0.3)
     assert cluster.get_responders(7) == sorted(cluster.engines)
     assert cluster.get_unresponsive_peers(7) == [()]
     query = get_received_events(cluster, D)[-1]
     assert isinstance(query, Query)
-    cluster.dispatch(D, AnswerQuery(query, b"again"))
+    cluster.dispatch(D, QueryResponseRequested(query, b"again"))
     cluster.advance_time(1.0)
     assert cluster.get_responders(7) == sorted(cluster.engines)
 
@@ -233,7 +233,7 @@ def test_query_reaches_only_matching_nodes(filters: dict[str, Any], recipients: 
     cluster = RespondingCluster(6)
     cluster.add("10.0.1.1:7000", values={"role": "worker"})
     cluster.run(12)
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000, **filters), 1))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000, **filters), 1))
     cluster.advance_time(0.3)
     assert cluster.get_responders(1) == recipients
     assert cluster.get_unresponsive_peers(1) == [()]
@@ -243,14 +243,14 @@ def test_query_reaches_only_matching_nodes(filters: dict[str, Any], recipients: 
 def test_lost_response_is_retried_until_timeout() -> None:
     cluster = make_converged_cluster(6, cluster_class=RespondingCluster)
     cluster.cut_links = {(D, C)}
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=2000), 1))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=2000), 1))
     cluster.advance_time(1.0)
     assert D not in cluster.get_responders(1)
     cluster.cut_links.clear()
     cluster.advance_time(2 * RETRY_SECONDS)
     assert cluster.get_responders(1) == sorted(cluster.engines)
     cluster.cut_links = {(D, C)}
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=2000), 2))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=2000), 2))
     cluster.advance_time(3.0)
     cluster.sent_counts.clear()
     cluster.advance_time(1.0)
@@ -267,7 +267,7 @@ def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None
     cluster.advance_time(6.0)
     assert get_received_events(cluster, A) == [query]
     assert not cluster.sent_counts["GossipDigestAck2"]
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
     generation = cluster.engines[C].generation
     time = cluster.engines[C].user_events.lamport_time
     forged = QueryAnswer(unknown_peer, unknown_peer.encode(), generation, time)
@@ -278,13 +278,13 @@ def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None
 def test_queries_finish_when_gossip_stops_and_work_after_it_resumes() -> None:
     cluster = make_converged_cluster(4, cluster_class=RespondingCluster)
     del cluster.engines[B]
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=60_000), 1))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=60_000), 1))
     cluster.advance_time(0.3)
     cluster.dispatch(C, ShutdownRequested())
     assert cluster.get_unresponsive_peers(1) == [(B,)]
     cluster.dispatch(C, EnableRequested(cluster.engines[C].generation + 2))
     cluster.run(3)
-    cluster.dispatch(C, SendQuery(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=1000, endpoints=(D,)), 2))
     cluster.advance_time(0.3)
     assert cluster.get_responders(2) == [D]
 
