@@ -1,4 +1,4 @@
-"""The gRPC admin service that ``nodetool`` uses to inspect and operate a running node. It has a separate listener.
+"""The gRPC admin service, on its own listener, that ``nodetool`` uses to inspect and operate a running node.
 
 Anyone who can reach that listener can remove nodes from the cluster, so keep it on loopback.
 """
@@ -23,7 +23,7 @@ from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
-from gossiper.explain.text import WIDTH, format_explanation
+from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
@@ -31,14 +31,16 @@ from peerkit.rpc.channels import fill_message
 
 logger = get_logger(__name__)
 
-NOT_READY: Final = "node is not ready"
-GOSSIP_OFF: Final = "gossip is disabled on this node; enable it first with nodetool enablegossip"
-DRAINED: Final = "this node was drained and is no longer serving; restart it"
-HAS_LEFT: Final = "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
+NOT_READY_MESSAGE: Final = "node is not ready"
+GOSSIP_DISABLED_MESSAGE: Final = "gossip is disabled on this node; enable it first with nodetool enablegossip"
+DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
+LEFT_CLUSTER_MESSAGE: Final = (
+    "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
+)
 #: The maximum wait that a request may specify. The client or a proxy would time out before a longer wait ended.
 WAIT_SECONDS_MAX: Final = 3_600.0
 
-_LIVENESS: Final = {
+_LIVENESS_TO_PROTO: Final = {
     Liveness.ALIVE: admin_pb2.LIVENESS_ALIVE,
     Liveness.DOWN: admin_pb2.LIVENESS_DOWN,
     Liveness.UNKNOWN: admin_pb2.LIVENESS_UNKNOWN,
@@ -75,23 +77,23 @@ class Application(Protocol):
 
 
 def _rpc(method: Callable[[Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """Turn ``method``, which takes only the request, into an RPC handler that maps errors to gRPC statuses."""
+    """Wrap ``method`` as an RPC handler that maps exceptions to gRPC status codes."""
 
     @functools.wraps(method)
-    async def serve(self: GossipAdmin, request: Message, context: Any) -> Any:
+    async def handler(self: GossipAdmin, request: Message, context: Any) -> Any:
         return await self.await_response(context, method(self, request))
 
-    return serve
+    return handler
 
 
 def _operation(method: Callable[[Any, Any], Coroutine[Any, Any, Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """Turn ``method`` into an RPC handler that runs exclusively, and to completion even if the client disconnects."""
+    """Wrap ``method`` as an RPC handler that runs exclusively and completes even if the client disconnects."""
 
     @functools.wraps(method)
-    async def serve(self: GossipAdmin, request: Message, context: Any) -> Any:
+    async def handler(self: GossipAdmin, request: Message, context: Any) -> Any:
         return await self.run_operation(context, method(self, request), method.__name__.lower())
 
-    return serve
+    return handler
 
 
 class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
@@ -107,14 +109,14 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         self._node = node
         self._application = application
         self._operation_task: asyncio.Task[Any] | None = None
-        self._drained = False
+        self._is_drained = False
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
         admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, server)
 
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
-        """Return the result of ``work``, or abort the RPC with the status that corresponds to its error."""
+        """Await ``work`` and return its result. If it raises, abort the RPC with the matching status code."""
         try:
             return await work
         except LifecycleError as error:
@@ -122,7 +124,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         except NotRunningError:
             if self._has_started():
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_disabled_gossip())
-            await context.abort(grpc.StatusCode.UNAVAILABLE, NOT_READY)
+            await context.abort(grpc.StatusCode.UNAVAILABLE, NOT_READY_MESSAGE)
         except (ValueError, PublishError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except GossipError as error:
@@ -159,18 +161,18 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     @_rpc
     async def GetClusterView(self, _: admin_pb2.GetClusterViewRequest) -> admin_pb2.GetClusterViewResponse:  # noqa: N802 - generated name, as all below
         """Return this node's view of all endpoints."""
-        ages = self._node.evidence_ages()
+        evidence_ages = self._node.evidence_ages()
         members = sorted(self._node.members(), key=lambda view: view.endpoint)
         return admin_pb2.GetClusterViewResponse(
             cluster_name=self._node.cluster_name,
             local_endpoint=self._node.endpoint,
-            endpoints=(_encode_endpoint_view(view, ages.get(view.endpoint, -1.0)) for view in members),
+            endpoints=(_encode_endpoint_view(view, evidence_ages.get(view.endpoint, -1.0)) for view in members),
         )
 
     @_rpc
     async def GetFailureDetector(self, _: admin_pb2.GetFailureDetectorRequest) -> admin_pb2.GetFailureDetectorResponse:  # noqa: N802
         """Return the phi value of every other endpoint."""
-        return fill_message(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS)
+        return fill_message(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS_TO_PROTO)
 
     @_rpc
     async def GetNodeInfo(self, _: admin_pb2.GetNodeInfoRequest) -> admin_pb2.GetNodeInfoResponse:  # noqa: N802
@@ -179,14 +181,14 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         local_view = self._get_local_view()
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
-            memory_resident_bytes=resident_memory_bytes(),
+            memory_resident_bytes=get_resident_memory_bytes(),
             status=local_view.status,
             # If gossip was already disabled when the node was drained, the health change was never published.
-            serving=local_view.serving and not self._drained,
-            health_reason=local_view.health_reason or ("draining" if self._drained else ""),
+            serving=local_view.serving and not self._is_drained,
+            health_reason=local_view.health_reason or ("draining" if self._is_drained else ""),
             failure=self._node.failure or "",
         )
-        return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS)
+        return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS_TO_PROTO)
 
     @_rpc
     async def GetSeeds(self, _: admin_pb2.GetSeedsRequest) -> admin_pb2.GetSeedsResponse:  # noqa: N802
@@ -197,8 +199,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def Explain(self, request: admin_pb2.ExplainRequest) -> admin_pb2.ExplainResponse:  # noqa: N802
         """Explain why this node considers an endpoint UP or DOWN."""
         explanation = await self._node.explain(request.endpoint)
-        response = admin_pb2.ExplainResponse(text=format_explanation(explanation, request.columns_max or WIDTH))
-        fill_message(response.explanation, explanation, _LIVENESS)
+        response = admin_pb2.ExplainResponse(text=format_explanation(explanation, request.columns_max or WIDTH_MAX))
+        fill_message(response.explanation, explanation, _LIVENESS_TO_PROTO)
         return response
 
     # -- operations --------------------------------------------------------------------------------------------------
@@ -229,7 +231,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def Drain(self, _: admin_pb2.DrainRequest) -> admin_pb2.DrainResponse:  # noqa: N802
         """Stop serving, then announce the shutdown."""
         endpoint = self._node.endpoint
-        self._drained = True
+        self._is_drained = True
         if self._application is not None:
             await self._application.stop_serving("draining")
         if self._node.info().gossip_active:
@@ -252,7 +254,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def EnableGossip(self, _: admin_pb2.EnableGossipRequest) -> admin_pb2.EnableGossipResponse:  # noqa: N802
         """Resume gossiping with a new generation."""
         is_active = self._node.info().gossip_active
-        if self._drained:
+        if self._is_drained:
             raise LifecycleError(self._describe_disabled_gossip())
         if not is_active:
             await self._node.enable_gossip()
@@ -264,9 +266,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Permanently remove a dead node from the cluster."""
         if self._application is not None:
             self._application.check_remove()
-        endpoints = {view.host_id: view.endpoint for view in self._node.members()}
+        endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
         host_id = self._node.remove(request.host_id, order=request.order)
-        return admin_pb2.RemoveResponse(endpoint=endpoints.get(host_id, ""), host_id=host_id)
+        return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
 
     @_operation
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802
@@ -334,8 +336,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return local_view
 
     def _exclude_local(self, seeds: tuple[str, ...]) -> list[str]:
-        local_view = self._node.endpoint
-        return [seed for seed in seeds if seed != local_view]
+        local_endpoint = self._node.endpoint
+        return [seed for seed in seeds if seed != local_endpoint]
 
     def _require_gossip(self) -> None:
         if self._node.failure is not None or not self._node.info().gossip_active:
@@ -346,17 +348,17 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         if self._node.failure is not None:
             return self._node.failure
         if self._get_local_view().status == Status.LEFT:
-            return HAS_LEFT
-        return DRAINED if self._drained else GOSSIP_OFF
+            return LEFT_CLUSTER_MESSAGE
+        return DRAINED_MESSAGE if self._is_drained else GOSSIP_DISABLED_MESSAGE
 
 
-def resident_memory_bytes() -> int:
+def get_resident_memory_bytes() -> int:
     """Return the current resident memory of this process, or its peak on systems without /proc."""
     try:
         return int(_STATM.read_text(encoding="ascii").split()[1]) * resource.getpagesize()
     except OSError:
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024
+        peak_rss = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak_rss if sys.platform == "darwin" else peak_rss * 1024
 
 
 def _check_timeout(timeout_seconds: float) -> None:
@@ -371,7 +373,7 @@ def _encode_endpoint_view(view: EndpointView, age_seconds: float) -> admin_pb2.E
         heartbeat=view.heartbeat,
         states_version=view.states_version,
         interval_ms=view.interval_ms,
-        liveness=_LIVENESS[view.liveness if view.confirmed else Liveness.UNKNOWN],
+        liveness=_LIVENESS_TO_PROTO[view.liveness if view.confirmed else Liveness.UNKNOWN],
         states=(
             admin_pb2.StateView(key=key, version=value.version, value=value.value)
             for key, value in sorted(view.states.items(), key=lambda item: item[0])

@@ -1,4 +1,4 @@
-"""The configuration of a gossiper, as an immutable object that is validated on construction."""
+"""The immutable configuration of a gossiper, validated on construction."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ class GossipConfig:
         if errors:
             raise ConfigError(errors)
         if self.replace is not None:
-            object.__setattr__(self, "replace", _canonicalize_name(self.replace))
+            object.__setattr__(self, "replace", _canonicalize_node_name(self.replace))
 
     def _validate_addresses(self) -> list[str]:
         errors, hosts = [], {}
@@ -266,7 +266,7 @@ class GossipConfig:
 
     @property
     def release(self) -> str:
-        """The version published as RELEASE_VERSION: ``release_version``, or else the version of this library."""
+        """The version published as RELEASE_VERSION: ``release_version`` if set, otherwise the library version."""
         return self.release_version or __version__
 
     @property
@@ -326,7 +326,7 @@ def _is_uuid(text: str) -> bool:
     return True
 
 
-def _canonicalize_name(text: str) -> str:
+def _canonicalize_node_name(text: str) -> str:
     """Return the canonical form of a host id or endpoint. Any other string is returned unchanged."""
     with suppress(ValueError):
         return str(uuid.UUID(text))

@@ -1,4 +1,4 @@
-"""The exceptions that this library raises. A call that raises one leaves the state unchanged."""
+"""The exceptions raised by this library. A call that raises one of them leaves the node's state unchanged."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class SeedError(GossipError):
     """A seed file or DNS name did not yield a usable list of seeds."""
 
 
-#: The ``TransportError.reason`` for a peer whose host is reachable but has no process listening on the port.
+#: The ``TransportError.reason`` used when the peer's host is reachable but nothing is listening on the port.
 CONNECTION_REFUSED: Final = "connection_refused"
 
 

@@ -1,4 +1,4 @@
-"""The seed list: the first peers that a node contacts. Seeds come from the settings, files or DNS and are reloaded.
+"""The seed list, which is loaded from settings, files or DNS and refreshed periodically.
 
 =========================  ===========================================================================================
 ``10.0.0.1:7000``          a single endpoint
@@ -45,8 +45,8 @@ RELOAD_JITTER_FRACTION: Final = 0.1
 #: The maximum number of invalid lines reported for one file.
 _BAD_LINES_MAX: Final = 10
 
-_PREFIXES: Final = ("file:", "dns:", "srv:")
-_SRV_NAME: Final = re.compile(r"(_[a-z0-9-]{1,62}\._(?:tcp|udp))\.(.+)")
+_SOURCE_PREFIXES: Final = ("file:", "dns:", "srv:")
+_SRV_NAME_PATTERN: Final = re.compile(r"(_[a-z0-9-]{1,62}\._(?:tcp|udp))\.(.+)")
 
 #: A function that reads seeds from a file or from DNS, and raises SeedError on failure.
 _SourceReader = Callable[[], Awaitable[Iterable[str]]]
@@ -96,7 +96,7 @@ class Seeds:
                 self._sources[entry] = parsed
                 self._seeds_by_entry[entry] = ()
         self._reload_lock = asyncio.Lock()
-        self._warnings = LogLimiter(lambda: asyncio.get_running_loop().time())
+        self._log_limiter = LogLimiter(lambda: asyncio.get_running_loop().time())
 
     @property
     def seeds(self) -> tuple[str, ...]:
@@ -123,7 +123,7 @@ class Seeds:
                 errors=tuple(errors),
             )
             for message in errors:
-                self._warnings.log(
+                self._log_limiter.log(
                     logger, logging.WARNING, message, "reload failed, keeping the previous seeds: %s", message
                 )
             if current != previous:
@@ -160,7 +160,7 @@ def parse_entries(entries: Iterable[str]) -> dict[str, tuple[str, ...] | _Source
             parsed[entry] = _parse_entry(entry)
         except ValueError as error:
             errors.append(f"seeds: {error}")
-    source_count = sum(entry.startswith(_PREFIXES) for entry in parsed)
+    source_count = sum(entry.startswith(_SOURCE_PREFIXES) for entry in parsed)
     if source_count > SEED_SOURCES_MAX:
         errors.append(f"seeds: got {source_count} files and DNS names, but at most {SEED_SOURCES_MAX} are allowed")
     seed_count = sum(len(entry) for entry in parsed.values() if isinstance(entry, tuple))
@@ -184,7 +184,7 @@ def _parse_entry(entry: str) -> tuple[str, ...] | _SourceReader:
                 raise ValueError(f"invalid entry {entry!r}: expected dns:name:port")
             return partial(_look_up, *_parse_name(name, port))
         case "srv":
-            match = _SRV_NAME.fullmatch(rest.lower())
+            match = _SRV_NAME_PATTERN.fullmatch(rest.lower())
             if match is None:
                 raise ValueError(f"invalid entry {entry!r}: expected srv:_service._tcp.name")
             return partial(_look_up, f"{match[1]}.{_parse_name(match[2], '1')[0]}", None)
@@ -200,7 +200,7 @@ def _parse_seeds(text: str) -> tuple[str, ...]:
 
 
 def _parse_name(text: str, port_text: str) -> tuple[str, int]:
-    """Validate a host name and a port and return both, preserving a trailing dot in the name."""
+    """Parse and validate a DNS name and a port. A trailing dot in the name is preserved."""
     name, port = parse_endpoint(*_parse_seeds(canonical_endpoint(f"{text.removesuffix('.')}:{port_text}")))
     if ":" in name or name.replace(".", "").isdigit():
         raise ValueError(f"{name} is an IP address and needs no DNS lookup; specify it directly as address:port")
@@ -214,10 +214,10 @@ async def _read_file(path: Path) -> list[str]:
 
 def _parse_seed_file(path: Path) -> list[str]:
     try:
-        status = path.stat()
-        if not stat.S_ISREG(status.st_mode):
+        file_stat = path.stat()
+        if not stat.S_ISREG(file_stat.st_mode):
             raise SeedError("not a regular file")  # opening a pipe would block until it has a writer
-        if status.st_size > SEED_FILE_BYTES_MAX:
+        if file_stat.st_size > SEED_FILE_BYTES_MAX:
             raise SeedError(f"the file is larger than {SEED_FILE_BYTES_MAX} bytes; check that it is a seed list")
         lines = path.read_text(encoding="utf-8-sig").split("\n")
     except OSError as error:

@@ -20,16 +20,16 @@ from gossiper.errors import SeedError
 
 #: The timeout for resolving one name, including retries and all SRV targets. Most stub resolvers use the same value.
 DNS_TIMEOUT_SECONDS: Final = 5.0
-#: The number of attempts that fit in the timeout, in case datagrams are lost.
-_ATTEMPTS: Final = 5
+#: The number of query attempts within the timeout, to tolerate lost datagrams.
+_QUERY_ATTEMPTS: Final = 5
 #: The maximum number of targets for one SRV name. Each target requires two queries.
 SRV_TARGETS_MAX: Final = 512
 #: The maximum number of concurrent lookups for one SRV name. A name server may treat a larger burst as an attack.
-_IN_FLIGHT_MAX: Final = 16
+_CONCURRENT_LOOKUPS_MAX: Final = 16
 
 
 async def look_up(name: str, port: int | None) -> list[str]:
-    """Return the addresses of ``name`` as endpoints with ``port``, or its SRV endpoints if ``port`` is None.
+    """Return the endpoints for ``name`` from its A and AAAA records, or from its SRV records if ``port`` is None.
 
     Names without a trailing dot are also tried with the system's search domains.
 
@@ -41,7 +41,7 @@ async def look_up(name: str, port: int | None) -> list[str]:
         async with asyncio.timeout(DNS_TIMEOUT_SECONDS):
             resolver = Resolver()
             resolver.lifetime = 2 * DNS_TIMEOUT_SECONDS
-            resolver.timeout = DNS_TIMEOUT_SECONDS / _ATTEMPTS
+            resolver.timeout = DNS_TIMEOUT_SECONDS / _QUERY_ATTEMPTS
             if port is None:
                 return await _resolve_srv(resolver, name)
             return [format_endpoint(address, port) for address in await _resolve_addresses(resolver, name)]
@@ -73,7 +73,7 @@ async def _resolve_srv(resolver: Resolver, name: str) -> list[str]:
         raise SeedError("the SRV record marks the service as unavailable (target '.')")
     if any(record.port == 0 for record in records):
         raise SeedError("an SRV target has port 0; expected a port from 1 to 65535")
-    semaphore = asyncio.Semaphore(_IN_FLIGHT_MAX)
+    semaphore = asyncio.Semaphore(_CONCURRENT_LOOKUPS_MAX)
 
     async def resolve_target(target: dns.name.Name) -> list[str] | SeedError:
         async with semaphore:

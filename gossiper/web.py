@@ -43,17 +43,17 @@ from peerkit.http import SECURITY_HEADERS, respond
 _BATCH_DELAY_SECONDS: Final = 0.2
 #: The interval between keepalive messages. A disconnected client is detected only when a write to it fails.
 _KEEPALIVE_SECONDS: Final = 1.0
-#: The refresh interval of peer views per member. Each answer takes 1 ms of CPU time, so this uses 0.5% of a core.
-_VIEWS_SECONDS_PER_MEMBER: Final = 0.2
-_VIEWS_SECONDS_MIN: Final = 1.0
+#: The seconds added to the refresh interval of peer views per member. At 1 ms per answer, this uses 0.5% of a core.
+_VIEWS_REFRESH_SECONDS_PER_MEMBER: Final = 0.2
+_VIEWS_REFRESH_SECONDS_MIN: Final = 1.0
 #: The timeout for peer views. A peer that does not answer in time is shown as "no data".
 _VIEWS_TIMEOUT_SECONDS: Final = 2.0
 #: The factor by which the refresh interval is shortened after an event.
 _STALE_REFRESH_FACTOR: Final = 0.25
 #: The interval at which the application's repair status is refreshed.
-_REPAIRS_SECONDS: Final = 3.0
+_REPAIRS_REFRESH_SECONDS: Final = 3.0
 #: The width of explanations in columns, which fits half of the screen.
-_WHY_COLUMNS: Final = 76
+_EXPLANATION_WIDTH: Final = 76
 
 
 class WebPage:
@@ -70,8 +70,8 @@ class WebPage:
     def __init__(self, member: AsyncGossiper | Gossiper, *, repairs: Callable[[], object] = lambda: None) -> None:
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
-        self._views = _BackgroundCache(self._query_views)
-        self._repairs = _BackgroundCache(repairs)
+        self._views_cache = _BackgroundCache(self._query_views)
+        self._repairs_cache = _BackgroundCache(repairs)
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
@@ -125,10 +125,10 @@ class WebPage:
     def _serve_explanation(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         endpoint = parse_qs(environ.get("QUERY_STRING", "")).get("endpoint", [""])[0]
         try:
-            explanation = self._wait(self._member.explain(endpoint))
+            explanation = self._run_blocking(self._member.explain(endpoint))
         except (GossipError, ValueError) as error:
             return respond(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
-        text = format_explanation(explanation, _WHY_COLUMNS)
+        text = format_explanation(explanation, _EXPLANATION_WIDTH)
         return respond(start_response, "200 OK", "text/plain; charset=utf-8", text)
 
     def _serve_events(self, _: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -136,22 +136,23 @@ class WebPage:
             events = self._node.events()
         except NotRunningError:
             return respond(start_response, "503 Service Unavailable", "text/plain", "the node is starting\n")
-        events.skip()
+        events.discard_pending()
         start_response("200 OK", [("Content-Type", "text/event-stream"), *SECURITY_HEADERS])
         return self._stream_updates(events.batch)
 
     def _stream_updates(self, next_batch: Callable[[float], list[Any] | None]) -> Iterator[bytes]:
-        """Yield server-sent events with the full state first, and then with every change until the member stops."""
+        """Yield server-sent events: the full state first, then every change until the member stops."""
         last_sent: dict[str, str] = {}
         events: list[Any] | None = []
         while events is not None:
             members = [view for view in self._node.members() if view.status not in GONE_STATUSES]
             parts = {
                 "members": json.dumps(self._describe_members(members)),
-                "views": self._views.text(
-                    max(_VIEWS_SECONDS_MIN, _VIEWS_SECONDS_PER_MEMBER * len(members)), changed=bool(events)
+                "views": self._views_cache.get_json(
+                    max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * len(members)),
+                    changed=bool(events),
                 ),
-                "repairs": self._repairs.text(_REPAIRS_SECONDS),
+                "repairs": self._repairs_cache.get_json(_REPAIRS_REFRESH_SECONDS),
             }
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts
@@ -185,13 +186,13 @@ class WebPage:
         }
 
     def _query_views(self) -> object:
-        """Return the members that each observer does not consider alive, or None for one that did not answer."""
+        """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
         return {
             view.peer: None if view.not_alive is None else {"not_alive": view.not_alive, "left_out": view.omitted_count}
-            for view in self._wait(self._member.peer_views(timeout_seconds=_VIEWS_TIMEOUT_SECONDS))
+            for view in self._run_blocking(self._member.peer_views(timeout_seconds=_VIEWS_TIMEOUT_SECONDS))
         }
 
-    def _wait(self, call: Coroutine[Any, Any, Any]) -> Any:
+    def _run_blocking(self, call: Coroutine[Any, Any, Any]) -> Any:
         async def run() -> Any:
             return await call
 
@@ -199,16 +200,16 @@ class WebPage:
 
 
 class _BackgroundCache:
-    """A cache for a value that is slow to compute. It is refreshed in a background thread, and only when it is read."""
+    """A cache for one expensive value. Reading a stale value triggers a refresh in a background thread."""
 
     def __init__(self, compute: Callable[[], object]) -> None:
         self._compute = compute
-        self._text = "null"
+        self._cached_json = "null"
         self._lock = threading.Lock()
         self._is_refreshing = self._is_stale = False
         self._refreshed_at = float("-inf")
 
-    def text(self, max_age_seconds: float, *, changed: bool = False) -> str:
+    def get_json(self, max_age_seconds: float, *, changed: bool = False) -> str:
         """Return the cached value as JSON, and start a refresh if it is older than ``max_age_seconds``.
 
         If ``changed`` is True, the value is refreshed sooner.
@@ -220,13 +221,13 @@ class _BackgroundCache:
             ):
                 self._is_refreshing, self._is_stale = True, False
                 threading.Thread(target=self._refresh, name="web page", daemon=True).start()
-            return self._text
+            return self._cached_json
 
     def _refresh(self) -> None:
         try:
-            self._text = json.dumps(self._compute())
+            self._cached_json = json.dumps(self._compute())
         except Exception:  # noqa: BLE001 - the node is stopping, or its store is closed
-            self._text = "null"
+            self._cached_json = "null"
         finally:
             self._refreshed_at = time.monotonic()
             self._is_refreshing = False

@@ -53,8 +53,8 @@ def gossiper() -> None:
 
 def _parse_states(ctx: click.Context, param: click.Parameter, arguments: tuple[str, ...]) -> dict[str, str]:
     pairs = [text.partition("=") for text in arguments]
-    for key, equals, _ in pairs:
-        if not key or not equals:
+    for key, separator, _ in pairs:
+        if not key or not separator:
             raise click.BadParameter(f"expected KEY=VALUE, got {key!r}", ctx, param)
     return {key: value for key, _, value in pairs}
 
@@ -161,8 +161,10 @@ def run(
     Ctrl-C or SIGTERM announces the shutdown to the other members and then exits. A second signal exits immediately.
     """
     configure_logging(log_level, log_format)
-    names = {str(param.name): param.opts[0] for param in ctx.command.params}
-    config = load_config(file, {key: value for key, value in options.items() if value not in (None, (), {})}, names)
+    option_names = {str(param.name): param.opts[0] for param in ctx.command.params}
+    config = load_config(
+        file, {key: value for key, value in options.items() if value not in (None, (), {})}, option_names
+    )
     from gossiper.cli.run import run_member  # noqa: PLC0415 - importing gRPC would slow down --help
 
     run_member(config, admin=admin, web=web, as_json=output == "json")

@@ -130,19 +130,20 @@ async def _print_events(member: AsyncGossiper, listeners: Mapping[str, str | Non
 
 
 class EventWriter:
-    """Writes lines to standard output, as text or JSON."""
+    """Writes events to standard output, one per line, as text or JSON."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._format_line = format_json_line if as_json else format_text_line
-        self._is_failing = False
+        self._has_logged_error = False
         if isinstance(sys.stdout, io.TextIOWrapper):
             # Other members may publish characters that the output encoding cannot represent.
             sys.stdout.reconfigure(errors="backslashreplace")
 
     async def write_event(self, fields: Mapping[str, Any]) -> None:
-        """Write one line from a worker thread, so that a slow reader does not delay gossip.
+        """Write one event from a worker thread, so that a slow reader does not delay gossip.
 
-        Other write errors, such as a full disk, drop the line and are logged once.
+        On a write error other than a broken pipe, such as a full disk, the event is dropped. Only the first such error
+        is logged.
 
         Raises:
             BrokenPipeError: The reader closed the pipe.
@@ -156,9 +157,9 @@ class EventWriter:
         except BrokenPipeError:
             raise
         except OSError as error:
-            if not self._is_failing:
+            if not self._has_logged_error:
                 logger.warning("cannot write to standard output, events are lost: %s", error.strerror or error)
-            self._is_failing = True
+            self._has_logged_error = True
 
 
 def format_text_line(fields: Mapping[str, Any]) -> str:

@@ -60,9 +60,9 @@ def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> Non
         from peerkit.tls.ca import CA_KEY_FILE, create_ca  # noqa: PLC0415 - requires an optional dependency
 
         create_ca(authority, cluster_name, renew=renew)
-    key = str(authority / CA_KEY_FILE)
-    text = f"{key} grants access to cluster {cluster_name!r}. Keep it safe; nodes do not need it."
-    print_result(output, {"cluster_name": cluster_name, "authority_key": key}, text)
+    key_path = str(authority / CA_KEY_FILE)
+    text = f"{key_path} grants access to cluster {cluster_name!r}. Keep it safe; nodes do not need it."
+    print_result(output, {"cluster_name": cluster_name, "authority_key": key_path}, text)
 
 
 @tls.command(epilog=format_examples("gossiper tls node 10.0.0.1", "gossiper tls node db-1.shop.internal 10.0.0.1"))
@@ -91,7 +91,7 @@ def client(*, name: str, operator: bool, authority: Path, out: Path | None, **op
 
 @contextmanager
 def _translate_tls_errors() -> Iterator[None]:
-    """Convert TLS errors and a missing optional dependency into a LocalStateError."""
+    """Re-raise TLS errors and missing optional dependencies as ``LocalStateError``."""
     from peerkit.tls.credentials import TlsError  # noqa: PLC0415 - importing gRPC would slow down --help
 
     try:

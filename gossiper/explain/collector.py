@@ -31,20 +31,20 @@ from gossiper.explain.recorder import History, Recorder
 
 _REASON_BY_STATUS: Final = {
     Status.SHUTDOWN: Reason.SHUT_DOWN,
-    Status.HIBERNATE: Reason.HIBERNATES,
+    Status.HIBERNATE: Reason.HIBERNATING,
     Status.LEFT: Reason.LEFT,
     Status.REMOVING: Reason.REMOVED,
     Status.REMOVED: Reason.REMOVED,
 }
 _REASON_BY_LIVENESS: Final = {
-    Liveness.ALIVE: Reason.ANSWERS,
+    Liveness.ALIVE: Reason.RESPONSIVE,
     Liveness.SUSPECT: Reason.SUSPECTED,
     Liveness.UNKNOWN: Reason.UNCONFIRMED,
     Liveness.DOWN: Reason.CONVICTED,
 }
-#: The kinds of change that lead to each reason. All other reasons start with a "dead" change.
-_INITIAL_CHANGES: Final = {
-    Reason.ANSWERS: {"alive"},
+#: The history entry kinds that mark the start of each verdict. The default is "dead".
+_CHANGE_KINDS_BY_REASON: Final = {
+    Reason.RESPONSIVE: {"alive"},
     Reason.SUSPECTED: {"suspected"},
     Reason.FORGOTTEN: {"forgotten", "replaced"},
 }
@@ -83,7 +83,7 @@ def _find_by_host_id(state: ClusterState, host_id: str) -> str | None:
 
 
 def explain(engine: GossipEngine, recorder: Recorder, endpoint: str, now: Now) -> Explanation:
-    """Explain the verdict of ``engine`` on ``endpoint``, which must be in canonical form but may be unknown."""
+    """Explain the liveness of ``endpoint`` as seen by ``engine``. The endpoint must be canonical but may be unknown."""
     return _Collector(engine, recorder, endpoint, now).build()
 
 
@@ -94,7 +94,7 @@ def add_remote_results(
     reason = explanation.reason
     if reason is Reason.SHUT_DOWN and probe_result is not None and probe_result.reason == GOSSIP_DISABLED_REASON:
         # Disabling gossip sends the same announcement as a shutdown, but the probe shows that the process is running.
-        reason = Reason.GOSSIP_OFF
+        reason = Reason.GOSSIP_DISABLED
     return replace(explanation, reason=reason, asked=probe_result, opinions=opinions)
 
 
@@ -111,7 +111,7 @@ class _Collector:
         self.now = now
         self.changes = self._get_history(recorder.changes)
         self.quarantined_generation = engine.state.quarantine.last_rejected_generation(endpoint, now.monotonic)
-        """The last generation of a forgotten endpoint, which is quarantined."""
+        """The quarantined generation of the endpoint, if it was recently forgotten."""
         self.saved_peer = engine.state.saved_peers.get(endpoint)
         slot = self.table.find_slot(endpoint)
         self.slot = -1 if slot is None else slot
@@ -119,11 +119,11 @@ class _Collector:
         self.reason = self._get_reason()
 
     def build(self) -> Explanation:
-        """Build the explanation."""
+        """Build the explanation from local state, without contacting any peer."""
         view, reason, table = self.view, self.reason, self.table
         level = self._get_suspicion_level()
         is_monitored = bool(self.monitors.policy.count) and reason in {
-            Reason.ANSWERS,
+            Reason.RESPONSIVE,
             Reason.SUSPECTED,
             Reason.THIS_NODE,
         }
@@ -139,7 +139,7 @@ class _Collector:
             liveness=self._get_liveness(),
             reason=reason,
             since_seconds=self._get_verdict_age(),
-            gossip_off_seconds=self._get_age(self.recorder.round_at) if self.engine.stopped else None,
+            gossip_off_seconds=self._get_age(self.recorder.last_round_at) if self.engine.stopped else None,
             generation=(view.generation if view else self.quarantined_generation or 0)
             or (self.saved_peer.generation if self.saved_peer else 0),
             heartbeat=view.heartbeat if view else 0,
@@ -168,11 +168,11 @@ class _Collector:
     def _get_reason(self) -> Reason:
         view = self.view
         if view is None:
-            return Reason.FORGOTTEN if self.changes or self.quarantined_generation else Reason.NEVER_HEARD_OF
+            return Reason.FORGOTTEN if self.changes or self.quarantined_generation else Reason.UNKNOWN_ENDPOINT
         if self.slot == self.state.local_slot and view.status not in GONE_STATUSES:
             return Reason.THIS_NODE
         if not view.generation:
-            return Reason.ONLY_ON_DISK
+            return Reason.SAVED_PEER_ONLY
         if view.get(ApplicationState.REMOVED_BY) is not None:
             return Reason.REMOVED
         if view.status in _REASON_BY_STATUS:
@@ -187,14 +187,14 @@ class _Collector:
         return None if self.view is None else self.view.liveness
 
     def _get_verdict_age(self) -> float | None:
-        """Return the age of the current verdict in seconds, or None if it is unknown."""
+        """Return the seconds since the verdict last changed, or None if unknown."""
         if self.reason in {Reason.LEFT, Reason.REMOVED} and self.table.expire_ms[self.slot] != NO_EXPIRY:
             return max(0.0, self.now.wall - int(self.table.expire_ms[self.slot]) / 1000 + GONE_EXPIRE_SECONDS)
         if self.reason is Reason.THIS_NODE:
             return max(0.0, self.now.wall - self.engine.generation)
-        if self.reason in {Reason.UNCONFIRMED, Reason.ONLY_ON_DISK, Reason.NEVER_ANSWERED}:
+        if self.reason in {Reason.UNCONFIRMED, Reason.SAVED_PEER_ONLY, Reason.NEVER_ANSWERED}:
             return self._get_age(float(self.table.known_since[self.slot]))
-        kinds = _INITIAL_CHANGES.get(self.reason, {"dead"})
+        kinds = _CHANGE_KINDS_BY_REASON.get(self.reason, {"dead"})
         return next((change.age_seconds for change in reversed(self.changes) if change.what in kinds), None)
 
     def _get_host_id(self) -> str | None:
@@ -224,7 +224,7 @@ class _Collector:
         )
 
     def _get_suspicion_level(self) -> SuspicionLevel | None:
-        """Return the suspicion level from the detector that is responsible for the endpoint, or None if none is."""
+        """Return the endpoint's current suspicion level, or None if no failure detector is tracking it."""
         if self.reason not in {*_REASON_BY_LIVENESS.values(), Reason.NEVER_ANSWERED}:
             return None
         slots = np.array([self.slot], dtype=np.intp)
@@ -233,12 +233,12 @@ class _Collector:
         was_monitored = monitors.detector.windows.last_arrivals(slots)[0] >= self.table.known_since[self.slot]
         uses_probes = self.slot in monitors.targets or (is_convicted and bool(was_monitored))
         detector = monitors.detector if uses_probes else self.state.detector
-        base_timeout = float(detector.timeout_seconds(slots)[0])
-        if not np.isfinite(base_timeout):
+        base_timeout_seconds = float(detector.timeout_seconds(slots)[0])
+        if not np.isfinite(base_timeout_seconds):
             return None
-        silences = self.recorder.silences(self.slot)
-        if is_convicted and self.endpoint in self.recorder.convictions:
-            silences = self.recorder.convictions[self.endpoint]
+        silences = self.recorder.get_silence_curve(self.slot)
+        if is_convicted and self.endpoint in self.recorder.conviction_curves:
+            silences = self.recorder.conviction_curves[self.endpoint]
             silence = float(silences[-1])
         elif self.slot in monitors.targets:
             silence = float(monitors.silence_seconds(slots, self.now.monotonic)[0])
@@ -249,8 +249,8 @@ class _Collector:
             phi=float(detector.phi(slots, np.array([silence]))[0]),
             threshold=detector.threshold,
             silence_seconds=silence,
-            patience_seconds=base_timeout * monitors.health.multiplier if uses_probes else base_timeout,
-            patience_usual_seconds=base_timeout,
+            patience_seconds=base_timeout_seconds * monitors.health.multiplier if uses_probes else base_timeout_seconds,
+            patience_usual_seconds=base_timeout_seconds,
             silence_curve=tuple(silences.tolist()),
             round_seconds=self.engine.config.interval_ms / 1000,
         )

@@ -21,28 +21,28 @@ class Reason(StrEnum):
     """The reason for the observer's verdict on an endpoint."""
 
     THIS_NODE = "this_node"
-    ANSWERS = "answers"
+    RESPONSIVE = "answers"
     """UP: the endpoint replied to a probe in this generation and is still sending heartbeats."""
     SUSPECTED = "suspected"
     """SUSPECT: at least one monitor gets no reply from the endpoint."""
     UNCONFIRMED = "unconfirmed"
     """Other nodes know the endpoint, but it has not replied to the first probe yet."""
     CONVICTED = "convicted"
-    """DOWN: the monitors in ``convicted_by``, or this node if there are no monitors, found it silent for too long."""
+    """DOWN: the endpoint was silent for too long, according to its monitors or, without monitors, to this node."""
     NEVER_ANSWERED = "never_answered"
     """DOWN: the endpoint went silent before it ever replied to a probe."""
     SHUT_DOWN = "shut_down"
-    GOSSIP_OFF = "gossip_off"
+    GOSSIP_DISABLED = "gossip_off"
     """DOWN: the process is running, but gossip is disabled on it."""
-    HIBERNATES = "hibernates"
+    HIBERNATING = "hibernates"
     LEFT = "left"
     REMOVED = "removed"
-    """An operator removed the endpoint, using the node in ``removed_by``."""
-    ONLY_ON_DISK = "only_on_disk"
+    """An operator removed the endpoint by running a command on the node in ``removed_by``."""
+    SAVED_PEER_ONLY = "only_on_disk"
     """DOWN: the endpoint is known only from this node's saved peers, and no other node has reported it since."""
     FORGOTTEN = "forgotten"
     """The endpoint is a former member. Gossip about its last generation is ignored during a quarantine period."""
-    NEVER_HEARD_OF = "never_heard_of"
+    UNKNOWN_ENDPOINT = "never_heard_of"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SuspicionLevel:
-    """The phi value of an endpoint, its threshold and the silence from which it was computed."""
+    """An endpoint's phi value, together with the threshold and the period of silence behind it."""
 
     detector: str
     """Either "monitors" if phi is based on this node's own probes, or "heartbeats" if it is based on gossip digests."""
@@ -70,9 +70,9 @@ class SuspicionLevel:
     silence_seconds: float
     """The time since the last direct or relayed heartbeat, or since this node resumed after a pause."""
     patience_seconds: float
-    """The silence after which this node suspects the endpoint. It is extended while local health is degraded."""
+    """The effective suspicion timeout in seconds. It is extended while local health is degraded."""
     patience_usual_seconds: float
-    """The length of silence at which phi reaches the threshold."""
+    """The base suspicion timeout: the seconds of silence after which phi reaches the threshold."""
     silence_curve: tuple[float, ...]
     """The silence in seconds at the end of each recent round (at most 60), oldest first."""
     round_seconds: float
@@ -84,7 +84,7 @@ class ObserverHealth:
     """The local health of the observer, which indicates how reliable its own verdicts are."""
 
     patience_factor: float
-    """The factor by which the observer extends its timeout before it suspects an endpoint."""
+    """The multiplier that the observer currently applies to its suspicion timeout."""
     reason: str
     """The reason why the timeout is extended."""
     paused_seconds: float | None
@@ -92,12 +92,12 @@ class ObserverHealth:
     pause_age_seconds: float | None
     """The time since that pause ended."""
     grace_seconds: float
-    """The remaining time after the pause during which no endpoint is convicted for missing heartbeats."""
+    """The seconds left in the grace period after the pause, during which silence does not lead to a conviction."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of the probe that was sent while the explanation was being created."""
+    """The result of the on-demand probe sent for an explanation."""
 
     answered: bool
     reason: str = ""

@@ -43,9 +43,9 @@ from gossiper.core.table import NO_PEER
 ENDPOINTS_MAX: Final = 10_000
 #: The maximum number of records per endpoint. It must exceed the number of record kinds.
 RECORDS_MAX: Final = 32
-#: The number of rounds for which each endpoint's silence is kept, which is one minute at the default interval.
-ROUNDS_MAX: Final = 60
-#: The maximum number of convictions whose preceding silence is kept. Each takes about 400 bytes.
+#: The number of rounds of silence history kept per endpoint, which is one minute at the default interval.
+HISTORY_ROUNDS_MAX: Final = 60
+#: The maximum number of silence curves kept for convicted endpoints. Each takes about 400 bytes.
 CONVICTIONS_MAX: Final = 1_000
 
 
@@ -60,7 +60,7 @@ class HistoryRecord(NamedTuple):
 
 
 class History:
-    """The recent records of each endpoint. Eviction keeps the latest record of each kind."""
+    """A bounded history of records per endpoint. The latest record of each kind is never evicted to make room."""
 
     def __init__(self) -> None:
         self._records: OrderedDict[str, tuple[HistoryRecord, ...]] = OrderedDict()
@@ -87,14 +87,14 @@ class Recorder:
     def __init__(self, engine: GossipEngine) -> None:
         self.changes = History()
         self.echos = History()
-        self.convictions: OrderedDict[str, NDArray[np.float32]] = OrderedDict()
+        self.conviction_curves: OrderedDict[str, NDArray[np.float32]] = OrderedDict()
         """The silence curve of each endpoint at its last conviction. The final value is the silence that caused it."""
-        self.round_at = engine.state.now.monotonic
+        self.last_round_at = engine.state.now.monotonic
         """The monotonic time of the last round. It stops advancing while gossip is disabled."""
         self._engine = engine
-        self._silences = np.full((ROUNDS_MAX, 0), np.inf, dtype=np.float32)
+        self._silences = np.full((HISTORY_ROUNDS_MAX, 0), np.inf, dtype=np.float32)
         """A ring buffer with one row per round and one column per slot of the endpoint table."""
-        self._round_times = np.full(ROUNDS_MAX, -np.inf)
+        self._round_times = np.full(HISTORY_ROUNDS_MAX, -np.inf)
         self._round_count = 0
 
     def observe(self, event: EngineEvent, effects: Sequence[Effect]) -> None:
@@ -102,7 +102,7 @@ class Recorder:
         now = self._engine.state.now.monotonic
         match event:
             case RoundDue() if not self._engine.stopped:
-                self._end_round(now)
+                self._record_round(now)
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
                 self.echos.add(peer, HistoryRecord(now, "answered"))
             case SendFailed(peer, EchoRequest(), reason) if reason != "busy":  # "busy" means that nothing was sent
@@ -121,27 +121,30 @@ class Recorder:
         for endpoint, peers in relays_by_target.items():
             self.echos.add(endpoint, HistoryRecord(now, "asked", peers=peers))
 
-    def silences(self, slot: int) -> NDArray[np.float32]:
-        """Return the seconds of silence at the end of each recent round of the current generation, oldest first."""
+    def get_silence_curve(self, slot: int) -> NDArray[np.float32]:
+        """Return the silence in seconds of the endpoint in ``slot`` after each recent round, oldest first.
+
+        Rounds from before the endpoint's current generation are excluded.
+        """
         if slot >= self._silences.shape[1]:
             return self._silences[:0, 0]
-        order = np.arange(self._round_count, self._round_count + ROUNDS_MAX) % ROUNDS_MAX
+        order = np.arange(self._round_count, self._round_count + HISTORY_ROUNDS_MAX) % HISTORY_ROUNDS_MAX
         order = order[self._round_times[order] > self._engine.state.table.known_since[slot]]
         silences: NDArray[np.float32] = self._silences[order, slot]
         return silences
 
-    def _end_round(self, now: float) -> None:
-        self.round_at = now
+    def _record_round(self, now: float) -> None:
+        self.last_round_at = now
         silent_since = self._engine.monitors.silent_since()
         missing_columns = len(silent_since) - self._silences.shape[1]
         if missing_columns > 0:
             self._silences = np.pad(self._silences, ((0, 0), (0, missing_columns)), constant_values=np.inf)
-        self._silences[self._round_count % ROUNDS_MAX] = now - silent_since
-        self._round_times[self._round_count % ROUNDS_MAX] = now
+        self._silences[self._round_count % HISTORY_ROUNDS_MAX] = now - silent_since
+        self._round_times[self._round_count % HISTORY_ROUNDS_MAX] = now
         self._round_count += 1
 
     def _record_relayed_reply(self, message: GossipDigestAck2, now: float) -> None:
-        """Record that a relay reached an endpoint that does not reply to this node, if ``message`` shows that."""
+        """Record a successful indirect probe if ``message`` is a relay's reply about an unresponsive endpoint."""
         for state in message.states:
             slot = self._engine.state.table.find_slot(state.endpoint)
             monitor_state = None if slot is None else self._engine.monitors.targets.get(slot)
@@ -176,7 +179,7 @@ class Recorder:
                 self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason))
 
     def _get_heartbeat_relay(self, endpoint: str) -> tuple[str, ...]:
-        """Return a tuple with the peer that relayed the latest heartbeat, or an empty tuple if it arrived directly."""
+        """Return ``(peer,)`` if a peer relayed the latest heartbeat of ``endpoint``, or ``()`` otherwise."""
         table = self._engine.state.table
         slot = table.find_slot(endpoint)
         if slot is None or table.replied_at[slot] >= table.generated_at[slot] or table.received_from[slot] == NO_PEER:
@@ -187,8 +190,10 @@ class Recorder:
         slot = self._engine.state.table.find_slot(endpoint)
         if slot is None:
             return
-        self.convictions.pop(endpoint, None)
-        silence = np.float32(now - self._engine.monitors.silent_since()[slot])
-        self.convictions[endpoint] = np.append(self.silences(slot), silence)[-ROUNDS_MAX:]
-        if len(self.convictions) > CONVICTIONS_MAX:
-            self.convictions.popitem(last=False)
+        self.conviction_curves.pop(endpoint, None)
+        silence_seconds = np.float32(now - self._engine.monitors.silent_since()[slot])
+        self.conviction_curves[endpoint] = np.append(self.get_silence_curve(slot), silence_seconds)[
+            -HISTORY_ROUNDS_MAX:
+        ]
+        if len(self.conviction_curves) > CONVICTIONS_MAX:
+            self.conviction_curves.popitem(last=False)

@@ -15,7 +15,7 @@ from gossiper.core.messages import Liveness, Opinion
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.explain.explanation import Explanation, HistoryEntry, Reason, SuspicionLevel
 
-WIDTH: Final = 100
+WIDTH_MAX: Final = 100
 #: The minimum width, which fits a host id next to its label. Narrower terminals wrap the lines themselves.
 WIDTH_MIN: Final = 60
 _LABEL_WIDTH: Final = 15
@@ -26,13 +26,13 @@ LIST_ITEMS_MAX: Final = 8
 #: The length to which strings from peers are truncated, because a peer can send an arbitrary host id.
 _TEXT_LENGTH_MAX: Final = 64
 #: The highest phi that is displayed. Higher values add no information.
-_PHI_MAX: Final = 100.0
+_DISPLAYED_PHI_MAX: Final = 100.0
 #: The fraction of the suspicion timeout after which a silence is reported.
-_SILENCE_FRACTION: Final = 1 / 3
+_REPORTED_SILENCE_FRACTION: Final = 1 / 3
 #: The transit time above which a heartbeat is reported as late.
-_DELAY_SECONDS: Final = 2.0
-_BLOCKS: Final = "▁▂▃▄▅▆▇█"
-_UNITS: Final = ((86_400.0, "d"), (3_600.0, "h"), (60.0, "min"))
+_LATE_HEARTBEAT_SECONDS: Final = 2.0
+_SPARKLINE_BLOCKS: Final = "▁▂▃▄▅▆▇█"
+_DURATION_UNITS: Final = ((86_400.0, "d"), (3_600.0, "h"), (60.0, "min"))
 _LIVENESS_LABELS: Final = {
     Liveness.ALIVE: "UP",
     Liveness.SUSPECT: "SUSPECT",
@@ -42,7 +42,7 @@ _LIVENESS_LABELS: Final = {
 _REJOIN_ADVICE: Final = "To bring it back, start it with --rejoin or with an empty data directory."
 _SETTINGS_ADVICE: Final = "If it is already running, check its address, seeds and cluster name."
 _ENABLE_GOSSIP_ADVICE: Final = "Run nodetool enablegossip on this node, or restart it."
-#: The verdict and advice for each reason that needs no details. `_get_verdict` handles the other reasons.
+#: The fixed verdict and advice for each simple reason. `_get_verdict` builds the text for the others.
 _VERDICTS: Final = {
     Reason.UNCONFIRMED: ("is not confirmed: other nodes know it, but it has not replied to this node yet", ""),
     Reason.NEVER_ANSWERED: (
@@ -50,17 +50,17 @@ _VERDICTS: Final = {
         "Check that it is running and reachable at the address that it advertises.",
     ),
     Reason.SHUT_DOWN: ("is DOWN: it was shut down", "Start it again."),
-    Reason.GOSSIP_OFF: (
+    Reason.GOSSIP_DISABLED: (
         "is DOWN: it is running, but its gossip is disabled",
         "Run nodetool enablegossip on it, or restart it if it was drained.",
     ),
-    Reason.HIBERNATES: ("is DOWN: it is hibernating", ""),
+    Reason.HIBERNATING: ("is DOWN: it is hibernating", ""),
     Reason.LEFT: ("has LEFT the cluster permanently", _REJOIN_ADVICE),
-    Reason.ONLY_ON_DISK: (
+    Reason.SAVED_PEER_ONLY: (
         "is DOWN: no node has reported it since this node started",
         f"Start it again. {_SETTINGS_ADVICE}",
     ),
-    Reason.NEVER_HEARD_OF: ("is UNKNOWN: no node has ever reported it", f"Start it. {_SETTINGS_ADVICE}"),
+    Reason.UNKNOWN_ENDPOINT: ("is UNKNOWN: no node has ever reported it", f"Start it. {_SETTINGS_ADVICE}"),
 }
 _NO_RESPONSE_CAUSE: Final = (
     "it is not responding",
@@ -79,11 +79,11 @@ _CAUSES: Final = {
     ": ": ("cannot connect: {}", "Check its host and the network."),
     "": _NO_RESPONSE_CAUSE,
 }
-_REMOVABLE_REASONS: Final = {Reason.CONVICTED, Reason.NEVER_ANSWERED, Reason.SHUT_DOWN, Reason.ONLY_ON_DISK}
+_REMOVABLE_REASONS: Final = {Reason.CONVICTED, Reason.NEVER_ANSWERED, Reason.SHUT_DOWN, Reason.SAVED_PEER_ONLY}
 _CHANGE_LABELS: Final = {"alive": "up", "dead": "down", "trusted": "no longer suspected"}
 
 
-def format_explanation(explanation: Explanation, width: int = WIDTH) -> str:
+def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
     """Format an explanation as a human-readable report, as shown by ``nodetool why``.
 
     Args:
@@ -93,7 +93,7 @@ def format_explanation(explanation: Explanation, width: int = WIDTH) -> str:
     Returns:
         The report, whose first paragraph gives the verdict and the recommended action.
     """
-    width = min(max(width, WIDTH_MIN), WIDTH)
+    width = min(max(width, WIDTH_MIN), WIDTH_MAX)
     verdict, advice = _get_verdict(explanation)
     sentences = [f"{explanation.endpoint} {verdict}. {advice}".rstrip()]
     if (
@@ -137,7 +137,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
             _ENABLE_GOSSIP_ADVICE,
         )
     match explanation.reason:
-        case Reason.ANSWERS:
+        case Reason.RESPONSIVE:
             return _get_up_verdict(explanation)
         case Reason.SUSPECTED:
             cause, advice = _diagnose(explanation)
@@ -178,7 +178,7 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.asked is not None and explanation.asked.reason.startswith(CONNECTION_REFUSED):
         cause, advice = _diagnose(explanation)
         return f"was UP a moment ago, but {cause}", advice
-    if level is not None and level.silence_seconds > _SILENCE_FRACTION * level.patience_seconds:
+    if level is not None and level.silence_seconds > _REPORTED_SILENCE_FRACTION * level.patience_seconds:
         return f"is UP, but silent for {format_duration(level.silence_seconds)}", ""
     if explanation.direct_age_seconds is None or level is None or level.detector != "monitors":
         source = "" if explanation.heard_from in {None, explanation.endpoint} else f", through {explanation.heard_from}"
@@ -191,14 +191,14 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
     return _get_broken_link_verdict("UP, but", explanation)
 
 
-def _has_relayed_heartbeat(explanation: Explanation, seconds: float | None) -> bool:
-    """Return True if another node relayed a heartbeat that was generated less than ``seconds`` ago."""
+def _has_relayed_heartbeat(explanation: Explanation, max_age_seconds: float | None) -> bool:
+    """Return True if another node relayed a heartbeat that was generated less than ``max_age_seconds`` ago."""
     heartbeat_age = explanation.heard_made_age_seconds
     return (
         explanation.heard_from != explanation.endpoint
         and heartbeat_age is not None
-        and seconds is not None
-        and heartbeat_age < seconds
+        and max_age_seconds is not None
+        and heartbeat_age < max_age_seconds
     )
 
 
@@ -208,7 +208,7 @@ def _get_broken_link_verdict(verdict: str, explanation: Explanation) -> tuple[st
 
 
 def _is_isolated(explanation: Explanation) -> bool:
-    """Return True if neither the endpoint nor any peer replied while the explanation was being created."""
+    """Return True if the observer appears isolated, because neither the endpoint nor any peer replied to it."""
     if (
         explanation.asked is None
         or explanation.asked.answered
@@ -219,7 +219,7 @@ def _is_isolated(explanation: Explanation) -> bool:
 
 
 def _diagnose(explanation: Explanation) -> tuple[str, str]:
-    """Return the likely cause of the missing replies, based on the network error, and the recommended action."""
+    """Return the likely cause and the recommended action for the latest probe error."""
     last_error = next((echo.reason for echo in reversed(explanation.echos) if echo.what == "unanswered"), "")
     network_error = last_error if explanation.asked is None else explanation.asked.reason
     cause, advice = next(diagnosis for substring, diagnosis in _CAUSES.items() if substring in network_error)
@@ -243,7 +243,7 @@ def _describe_departure(explanation: Explanation) -> str:
 
 
 def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
-    """Yield the (label, value) rows that need no knowledge of the protocol."""
+    """Yield the (label, value) rows of the non-technical summary."""
     if explanation.since_seconds is not None:
         since = datetime.fromtimestamp(explanation.time_seconds - explanation.since_seconds, tz=UTC)
         yield "Since", f"{since:%Y-%m-%d %H:%M:%S UTC}, {_format_age(explanation.since_seconds)}"
@@ -288,8 +288,8 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         failures = f"{_format_times(failure_counts.total())} since then ({', '.join(failure_counts)})"
         yield "No reply", failures + _describe_indirect_probes(explanation)
     if explanation.heard_age_seconds is not None:
-        delay = (explanation.heard_made_age_seconds or 0.0) - explanation.heard_age_seconds
-        delay_text = f", {format_duration(delay)} late" if delay > _DELAY_SECONDS else ""
+        delay_seconds = (explanation.heard_made_age_seconds or 0.0) - explanation.heard_age_seconds
+        delay_text = f", {format_duration(delay_seconds)} late" if delay_seconds > _LATE_HEARTBEAT_SECONDS else ""
         source = "itself" if explanation.heard_from == explanation.endpoint else explanation.heard_from
         yield "Last heartbeat", f"{_format_age(explanation.heard_age_seconds)} from {source}{delay_text}"
     if explanation.level is not None and explanation.gossip_off_seconds is None:
@@ -312,7 +312,7 @@ def _get_probes_since_reply(echos: tuple[HistoryEntry, ...]) -> tuple[HistoryEnt
 
 
 def _describe_indirect_probes(explanation: Explanation) -> str:
-    """Describe the results of indirect probes, which show whether only this node's link to the endpoint is broken."""
+    """Return a clause that describes whether the endpoint replied to indirect probes, or "" if none were sent."""
     echos = _get_probes_since_reply(explanation.echos)
     successful_relays = dict.fromkeys(peer for echo in echos if echo.what == "relayed" for peer in echo.peers)
     relays = dict.fromkeys(peer for echo in echos if echo.what == "asked" for peer in echo.peers)
@@ -323,7 +323,7 @@ def _describe_indirect_probes(explanation: Explanation) -> str:
 
 def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
     is_convicted = explanation.reason is Reason.CONVICTED
-    phi = f"over {_PHI_MAX:g}" if level.phi > _PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
+    phi = f"over {_DISPLAYED_PHI_MAX:g}" if level.phi > _DISPLAYED_PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
     threshold_text = (
         f"the threshold is {level.threshold:g}, reached after {format_duration(level.patience_usual_seconds)}"
     )
@@ -333,20 +333,20 @@ def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int)
         threshold_text = "a refused connection is enough to convict it"
     elif level.patience_seconds > level.patience_usual_seconds:
         threshold_text += f"; this node currently waits for {format_duration(level.patience_seconds)}"
-    silence = format_duration(level.silence_seconds)
-    yield "Phi", f"{phi} after {silence} of silence{', when it went DOWN' * is_convicted}; {threshold_text}"
+    silence_text = format_duration(level.silence_seconds)
+    yield "Phi", f"{phi} after {silence_text} of silence{', when it went DOWN' * is_convicted}; {threshold_text}"
     if level.silence_curve:
         legend = f"  silence (full block: {format_duration(level.patience_seconds)})"
         # Show as many of the most recent rounds as fit on the line.
         silences = level.silence_curve[-(width - _INDENT - len(legend)) :]
-        seconds = format_duration(len(silences) * level.round_seconds)
-        label = f"  {seconds} before" if is_convicted else f"  last {seconds}"
+        duration_text = format_duration(len(silences) * level.round_seconds)
+        label = f"  {duration_text} before" if is_convicted else f"  last {duration_text}"
         yield label, f"{format_sparkline(silences, level.patience_seconds)}{legend}"
 
 
-def format_sparkline(values: Iterable[float], top: float) -> str:
-    """Render each value as a block character. Values of ``top`` or more are rendered as a full block."""
-    return "".join(_BLOCKS[max(0, min(7, int(7 * value / top)))] for value in values)
+def format_sparkline(values: Iterable[float], full_scale: float) -> str:
+    """Render each value as a block character. Values of ``full_scale`` or more are rendered as a full block."""
+    return "".join(_SPARKLINE_BLOCKS[max(0, min(7, int(7 * value / full_scale)))] for value in values)
 
 
 def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
@@ -369,21 +369,23 @@ def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
 
 
 def _build_opinion_rows(opinions: tuple[Opinion, ...]) -> Iterator[tuple[str, str]]:
-    """Yield one row per verdict with the peers that hold it, most frequent verdict first."""
-    by_verdict: dict[str, list[str]] = {}
+    """Yield a (verdict, peers) row for each distinct opinion, most common first."""
+    peers_by_verdict: dict[str, list[str]] = {}
     for opinion in opinions:
         verdict = "no reply" if opinion.liveness is None else _LIVENESS_LABELS[opinion.liveness]
         if opinion.liveness is Liveness.UNKNOWN and not opinion.heartbeat:
             verdict = "forgotten" if opinion.generation else "never seen"
-        by_verdict.setdefault(verdict, []).append(_format_opinion(opinion))
-    for verdict, peers in sorted(by_verdict.items(), key=lambda item: (item[0] == "no reply", -len(item[1]))):
+        peers_by_verdict.setdefault(verdict, []).append(_format_opinion(opinion))
+    for verdict, peers in sorted(peers_by_verdict.items(), key=lambda item: (item[0] == "no reply", -len(item[1]))):
         yield verdict, _format_list(peers)
 
 
 def _format_opinion(opinion: Opinion) -> str:
     reply_age, heartbeat_age = opinion.direct_silence_seconds, opinion.silence_seconds
     # A peer that is not a monitor does not probe the endpoint, so its last reply may be arbitrarily old.
-    is_probing = opinion.monitoring or heartbeat_age is None or (reply_age or 0.0) < heartbeat_age + _DELAY_SECONDS
+    is_probing = (
+        opinion.monitoring or heartbeat_age is None or (reply_age or 0.0) < heartbeat_age + _LATE_HEARTBEAT_SECONDS
+    )
     if reply_age is not None and is_probing:
         return f"{opinion.peer} (last reply {_format_age(reply_age)})"
     return opinion.peer if heartbeat_age is None else f"{opinion.peer} (last heartbeat {_format_age(heartbeat_age)})"
@@ -394,7 +396,7 @@ def _format_opinion(opinion: Opinion) -> str:
 
 def format_duration(seconds: float) -> str:
     """Format a duration in a suitable unit, such as ``0.4 s``, ``43 s``, ``12 min``, ``5 h`` or ``3 d``."""
-    for unit_seconds, unit in _UNITS:
+    for unit_seconds, unit in _DURATION_UNITS:
         if seconds >= 1.995 * unit_seconds:
             return f"{seconds / unit_seconds:.0f} {unit}"
     return f"{seconds:.1f} s" if seconds < 9.95 else f"{seconds:.0f} s"

@@ -1,4 +1,4 @@
-"""Persistent state of a member: its identity and the peers that it knows.
+"""The persistent state of a member: its identity and its known peers.
 
 ``gossip.identity`` is a text file that holds the host id and the latest generation. A generation is written to disk
 before it is sent to any peer, so no generation is ever reused, even if the clock goes backward. A corrupt file prevents
@@ -57,8 +57,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-IDENTITY_NAME: Final = "gossip.identity"
-PEERS_NAME: Final = "gossip.peers"
+IDENTITY_FILE_NAME: Final = "gossip.identity"
+PEERS_FILE_NAME: Final = "gossip.peers"
 LOCK_NAME: Final = "gossip.lock"
 _HEADER: Final = "gossiper-identity 1"
 #: The application states needed to reject a member that has permanently left the cluster.
@@ -90,7 +90,7 @@ class MemberFiles:
     def __init__(self, directory: Path | None) -> None:
         self.directory = directory
         self._mutex = threading.RLock()
-        self._lock: FileLock | None = None
+        self._directory_lock: FileLock | None = None
         self._closed = False
         self._identity: Identity | None = None
 
@@ -115,35 +115,35 @@ class MemberFiles:
                 stored_identity = None
                 if self.directory is not None:
                     self._ensure_locked(self.directory)
-                    stored_identity = _read_identity(self.directory / IDENTITY_NAME)
+                    stored_identity = _read_identity(self.directory / IDENTITY_FILE_NAME)
                 self._identity = stored_identity or Identity(None, str(uuid.uuid4()))
             return self._identity
 
     def store_generation(self, generation: int, host_id: str | None = None) -> None:
-        """Store a new generation and, on the first start, ``host_id``. Nothing changes if an error is raised.
+        """Atomically persist a new generation and, on the first start, ``host_id``.
 
         Raises:
             LocalStateError: ``generation`` is out of range or not greater than the stored one, ``host_id`` differs from
                 the stored one, or the file cannot be written.
         """
         with self._mutex:
-            current = self.load()
-            identity = Identity(generation, current.host_id if host_id is None else str(uuid.UUID(host_id)))
-            if current.generation is not None and identity.host_id != current.host_id:
+            previous = self.load()
+            identity = Identity(generation, previous.host_id if host_id is None else str(uuid.UUID(host_id)))
+            if previous.generation is not None and identity.host_id != previous.host_id:
                 raise LocalStateError(
-                    f"{self.directory or 'this node'} belongs to host id {current.host_id}, but host_id is set to "
+                    f"{self.directory or 'this node'} belongs to host id {previous.host_id}, but host_id is set to "
                     f"{identity.host_id}; remove that setting, or use a separate data directory for the new node"
                 )
-            if generation <= (current.generation or 0):
+            if generation <= (previous.generation or 0):
                 raise LocalStateError(
-                    f"generation {generation} is not greater than the stored generation {current.generation}"
+                    f"generation {generation} is not greater than the stored generation {previous.generation}"
                 )
             if generation >= INTEGER_MAX:
                 raise LocalStateError(f"generation {generation} is out of range; check the system clock")
             if self.directory is not None:
                 self._ensure_locked(self.directory)
                 text = f"{_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
-                _write(self.directory / IDENTITY_NAME, text.encode())
+                _write_with_checksum(self.directory / IDENTITY_FILE_NAME, text.encode())
             self._identity = identity
 
     def load_peers(self) -> tuple[EndpointState, ...]:
@@ -154,7 +154,7 @@ class MemberFiles:
         """
         if self.directory is None:
             return ()
-        path = self.directory / PEERS_NAME
+        path = self.directory / PEERS_FILE_NAME
         with self._mutex:
             self._ensure_locked(self.directory)
             try:
@@ -166,7 +166,7 @@ class MemberFiles:
                 return ()
 
     def store_peers(self, sender: Sender, states: tuple[EndpointState, ...]) -> None:
-        """Save the states of other members, dropping those that do not fit in one message (about 30,000 fit).
+        """Save the peer states to disk, truncating the list if it exceeds one message (about 30,000 peers).
 
         Raises:
             LocalStateError: The file cannot be written.
@@ -178,7 +178,7 @@ class MemberFiles:
             states = states[: len(states) // 2]
         with self._mutex:
             self._ensure_locked(self.directory)
-            _write(self.directory / PEERS_NAME, message)
+            _write_with_checksum(self.directory / PEERS_FILE_NAME, message)
 
     def close(self) -> None:
         """Wait for any operation in progress, then unlock the directory.
@@ -187,15 +187,15 @@ class MemberFiles:
         """
         with self._mutex:
             self._closed = True
-            if self._lock is not None:
-                self._lock.release()
-                self._lock = None
+            if self._directory_lock is not None:
+                self._directory_lock.release()
+                self._directory_lock = None
 
     def _ensure_locked(self, directory: Path) -> None:
         if self._closed:
             raise LocalStateError(f"{directory} was released when this node stopped; start a new node")
-        if self._lock is None:
-            self._lock = _lock_directory(directory)
+        if self._directory_lock is None:
+            self._directory_lock = _lock_directory(directory)
 
 
 def reset_identity(directory: Path) -> Path | None:
@@ -210,7 +210,7 @@ def reset_identity(directory: Path) -> Path | None:
     Raises:
         LocalStateError: The node is running, or the directory is missing or unusable.
     """
-    path = directory / IDENTITY_NAME
+    path = directory / IDENTITY_FILE_NAME
     if not directory.is_dir():
         raise LocalStateError(f"{directory} is not a directory; specify the node's data directory")
     lock = _lock_directory(directory)
@@ -218,7 +218,7 @@ def reset_identity(directory: Path) -> Path | None:
         with _translate_os_errors("cannot rename", path):
             if not path.exists():
                 return None
-            new_path = path.rename(path.with_name(f"{IDENTITY_NAME}.corrupt"))
+            new_path = path.rename(path.with_name(f"{IDENTITY_FILE_NAME}.corrupt"))
             sync_directory(directory)
             return new_path
     finally:
@@ -268,7 +268,7 @@ def _parse_identity(text: str) -> Identity:
     return Identity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
 
 
-def _write(path: Path, body: bytes) -> None:
+def _write_with_checksum(path: Path, body: bytes) -> None:
     with _translate_os_errors("cannot write", path):
         replace_file(path, body, _format_checksum(body))
 
@@ -334,8 +334,8 @@ def collect_peer_states(engine: GossipEngine, wall_seconds: float) -> tuple[Endp
     )
 
 
-def has_peer_changes(event: Event) -> bool:
-    """Return True if ``event`` affects the result of :func:`collect_peer_states`."""
+def affects_saved_peers(event: Event) -> bool:
+    """Return True if ``event`` requires the peers file to be rewritten."""
     if isinstance(event, StateChanged):
         return not _PERSISTED_KEYS.isdisjoint(event.keys)
     return isinstance(
@@ -351,12 +351,12 @@ def has_peer_changes(event: Event) -> bool:
 
 
 def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]:
-    """Return the peers in ``states`` that were still members during the previous run."""
+    """Decode ``states`` into saved peers, skipping members that have departed."""
     return tuple(_decode_peer(state) for state in states if not _has_departed(state))
 
 
 def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
-    """Load the departed members in ``states`` into ``engine``, which rejects them until their entries expire."""
+    """Load the departed members from ``states`` into ``engine``, so that it keeps rejecting them until they expire."""
     local_endpoint = engine.config.endpoint
     engine.state.apply(
         [state for state in states if _has_departed(state) and state.endpoint != local_endpoint], local_endpoint

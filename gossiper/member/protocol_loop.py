@@ -32,7 +32,7 @@ _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 
 
 def wait_for_result(future: Future[T]) -> T:
-    """Return the result of ``future``, or raise its exception, blocking the current thread until it is done.
+    """Return the result of ``future`` or raise its exception, blocking until it is done.
 
     Pressing Ctrl-C during ``Future.result`` can raise a RuntimeError about its lock. This function raises
     KeyboardInterrupt instead.
@@ -57,7 +57,7 @@ class ProtocolLoop:
 
     def is_protocol_thread(self) -> bool:
         """Return True if the caller is on the protocol thread, or if there is no dedicated thread."""
-        return not self._own_thread or current_event_loop() is _get_protocol_loop()
+        return not self._own_thread or get_running_loop_or_none() is _get_protocol_loop()
 
     async def run(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
         """Await ``function(...)`` on the protocol loop and return its result."""
@@ -90,8 +90,8 @@ class ProtocolLoop:
         return self.wait(call)
 
 
-def _log_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log a loop error, unless it comes from a gRPC event that was meant for a closed application loop.
+def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an event loop error, ignoring errors from gRPC events for a closed application loop.
 
     gRPC delivers its events to all event loops, so these errors are harmless.
     """
@@ -115,7 +115,7 @@ class _WorkerPool(ThreadPoolExecutor):
             return future
 
 
-def current_event_loop() -> asyncio.AbstractEventLoop | None:
+def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that is running in the current thread, or None."""
     try:
         return asyncio.get_running_loop()
@@ -124,7 +124,7 @@ def current_event_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def check_not_forked() -> None:
-    """Check that this process was not forked from one that had already started a gossiper.
+    """Raise an error if this process was forked after a gossiper had been started.
 
     Raises:
         LifecycleError: The process was forked after a gossiper had been started.
@@ -146,7 +146,7 @@ def _get_protocol_loop() -> asyncio.AbstractEventLoop:
                     "threads or asyncio instead, for example `gunicorn --worker-class gthread`"
                 )
             loop = asyncio.SelectorEventLoop()
-            loop.set_exception_handler(_log_error)
+            loop.set_exception_handler(_handle_loop_exception)
             loop.set_default_executor(_WorkerPool(_WORKER_THREADS, thread_name_prefix="gossiper"))
             threading.Thread(target=loop.run_forever, name="gossiper", daemon=True).start()
             _loops[os.getpid()] = loop

@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: The maximum number of attempts to contact a seed that routes back to this node. Each attempt immediately uses a new
-#: connection, because the seed may be a service name or a load balancer with other nodes behind it.
+#: The maximum number of attempts to contact a seed that routes back to this node. Each retry is immediate and uses a
+#: new connection, because the seed may be a service name or a load balancer with other nodes behind it.
 SELF_CONTACT_ATTEMPTS_MAX: Final = 8
-#: A generation that is more than this many seconds ahead of the wall clock indicates that the clock went backward.
-CLOCK_BEHIND_SECONDS_WARN: Final = 5
+#: Log a warning if the generation is more than this many seconds ahead of the wall clock, which then went backward.
+CLOCK_BEHIND_WARNING_SECONDS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +76,10 @@ class Startup:
         self._clock = clock
         self._rng = rng
         self._shadow: ShadowRound | None = None
-        self._progress = asyncio.Event()
+        self._progress_event = asyncio.Event()
         """Set when a peer replies or sends a request, or when the seeds have been reloaded."""
         self._looped_syn_times: set[int] = set()
-        """The timestamps of received SYNs that this node itself sent, to an address that routes back to it."""
+        """The timestamps of this node's own SYNs that were routed back to it."""
 
     async def run(self, handler: Handler) -> StartupResult:
         """Start listening with ``handler`` and join the cluster.
@@ -130,23 +130,23 @@ class Startup:
         previous_generation = _find_previous_generation(identity, verdict, generation)
         return StartupResult(engine, identity.host_id, previous_generation, verdict.previous_values)
 
-    def answer(self, request: Request) -> Reply:
+    def handle_request(self, request: Request) -> Reply:
         """Return the reply to a request that arrives during startup.
 
         Raises:
             PeerProtocolError: The request is not a shadow-round SYN from another starting node.
         """
-        answer = None
+        reply = None
         if self._shadow is not None:
             self._shadow.handle_request(request.sender)
-            self._progress.set()
+            self._progress_event.set()
             if isinstance(request, GossipDigestSyn):
                 if request.sender.endpoint == self._shadow.config.endpoint:
                     self._looped_syn_times.add(request.as_of_ms)
-                answer = build_shadow_ack(self._shadow.config, request, self._clock())
-        if answer is None:
+                reply = build_shadow_ack(self._shadow.config, request, self._clock())
+        if reply is None:
             raise PeerProtocolError("not_running", "this node is starting")
-        return answer
+        return reply
 
     def _get_advertised_endpoint(self, bound_endpoint: str) -> str:
         if self._config.advertise is None:
@@ -187,10 +187,10 @@ class Startup:
                         # Give each SYN a unique timestamp, so that this node can recognize one that loops back to it.
                         unique_syn = replace(syn, as_of_ms=syn.as_of_ms + index)
                         pending_tasks.append(tasks.create_task(self._query_peer(shadow, peer, unique_syn)))
-                    self._progress.clear()
+                    self._progress_event.clear()
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(self._config.interval_seconds):
-                            await self._progress.wait()
+                            await self._progress_event.wait()
                 # This node is about to become a member, so reject further shadow requests. Peers will retry.
                 self._shadow = None
                 # Do not let an unresponsive peer delay startup.
@@ -213,7 +213,7 @@ class Startup:
             _update_seeds(shadow, await self._seeds.reload())
             if shadow.config.seeds and not shadow.config.seed_errors:
                 shadow.restart_timers(self._clock())
-            self._progress.set()
+            self._progress_event.set()
 
     async def _query_peer(self, shadow: ShadowRound, peer: str, syn: GossipDigestSyn) -> None:
         local_endpoint = shadow.config.endpoint
@@ -242,7 +242,7 @@ class Startup:
                 message = f"another starting node also advertises {local_endpoint}"
                 shadow.handle_failure(peer, TransportError(message, reason="own_endpoint", retriable=False))
         finally:
-            self._progress.set()
+            self._progress_event.set()
 
 
 def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:
@@ -256,12 +256,12 @@ def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:
 
 
 def _mark_local_seed(shadow: ShadowRound, alias: str) -> None:
-    """Mark this node as a seed if ``alias``, which routes back to it, is one. A seed may start a new cluster."""
+    """Mark this node as a seed if ``alias``, an address that routes back to it, is in the seed list."""
     shadow.config = replace(shadow.config, is_seed=shadow.config.is_seed or alias in shadow.config.seeds)
 
 
 def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
-    """Exclude ``alias``, which routes only to this node, from the rest of the shadow round."""
+    """Remove ``alias``, an address of this node, from the targets of the shadow round."""
     config = shadow.config
     shadow.config = replace(
         config,
@@ -292,7 +292,7 @@ def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Id
 
 
 def _load_signatures(tls: Tls) -> Signatures:
-    """Return the object that signs and verifies endpoint states with the node's certificate.
+    """Return a signer and verifier for endpoint states that uses the node's certificate.
 
     Raises:
         LocalStateError: Peers would reject this node's signatures, or a required package is not installed.
@@ -329,7 +329,7 @@ def _choose_generation(identity: Identity, verdict: ShadowResult, now: Now, file
     behind_seconds = generation - int(now.wall)
     if behind_seconds > 0:
         # A restart within the same second does not indicate a wrong clock.
-        level = logging.WARNING if behind_seconds > CLOCK_BEHIND_SECONDS_WARN else logging.INFO
+        level = logging.WARNING if behind_seconds > CLOCK_BEHIND_WARNING_SECONDS else logging.INFO
         logger.log(
             level, "clock_behind generation=%d seconds=%d: the generation is in the future", generation, behind_seconds
         )
@@ -378,7 +378,7 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
 def _build_initial_values(
     config: GossipConfig, host_id: str, endpoint: str, verdict: ShadowResult
 ) -> dict[str, str | None]:
-    """Return the application states that the node publishes before it contacts any peer as a member."""
+    """Return the application states that the node publishes at startup."""
     status = config.initial_status
     values: dict[str, str | None] = {
         **dict(config.states),

@@ -1,4 +1,4 @@
-"""Iterators through which an application receives events, watched values and query answers.
+"""Iterators over cluster events, watched values and query answers.
 
 Each iterator supports ``async for`` on any event loop and ``for`` in any thread. A slow consumer never blocks gossip.
 Instead, the oldest events are dropped and the consumer is notified of how many it missed.
@@ -20,7 +20,7 @@ from gossiper.core.events import EndpointForgotten, EndpointReplaced, EndpointVi
 from gossiper.core.messages import Query, QueryAnswer, UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
-from gossiper.member.protocol_loop import current_event_loop, wait_for_result
+from gossiper.member.protocol_loop import get_running_loop_or_none, wait_for_result
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ class _Queue(Generic[T]):
         self._items: deque[T] = deque()
         self._closed = False
         self._wakeup: Future[None] | None = None
-        """The future that wakes up the waiting consumer."""
+        """The future on which the consumer is waiting, if any."""
 
     def __iter__(self) -> Self:
         """Return this iterator."""
@@ -41,7 +41,7 @@ class _Queue(Generic[T]):
 
     def __next__(self) -> T:
         """Return the next item, blocking the current thread until one is available."""
-        if current_event_loop() is not None:
+        if get_running_loop_or_none() is not None:
             raise LifecycleError("'for' would block this thread's event loop; use 'async for' instead")
         while (wakeup := self._prepare_wait()) is not None:
             wait_for_result(wakeup)
@@ -142,7 +142,7 @@ class Subscription(_Queue[Event]):
         """Unsubscribe."""
         self.close()
 
-    def skip(self) -> None:
+    def discard_pending(self) -> None:
         """Discard all queued events."""
         with self._lock:
             self._items.clear()
@@ -166,7 +166,7 @@ class WatchedValue:
 
 
 class Watch:
-    """An iterator over the values that have a given key prefix. It yields the current values, then every change.
+    """An iterator that yields the current values of all keys with a given prefix, and then every change.
 
     A slow consumer may miss intermediate values, but always receives the latest one.
     """
@@ -180,7 +180,7 @@ class Watch:
         self._catch_up = catch_up
         self._pending_updates: deque[WatchedValue] = deque()
         self._last_values: dict[str, dict[str, str]] = {}
-        self._compare_all()
+        self._resync()
 
     def close(self) -> None:
         """Unsubscribe."""
@@ -212,21 +212,21 @@ class Watch:
 
     def _apply_event(self, event: Event) -> None:
         if isinstance(event, EventsMissed):
-            self._compare_all()
+            self._resync()
         elif isinstance(event, EndpointReplaced) and event.old.endpoint != event.endpoint:
-            self._compare(event.old.endpoint, None)
-            self._compare(event.endpoint, event.new)
+            self._queue_changes(event.old.endpoint, None)
+            self._queue_changes(event.endpoint, event.new)
         elif isinstance(event, EndpointForgotten):
-            self._compare(event.endpoint, None)
+            self._queue_changes(event.endpoint, None)
         elif not isinstance(event, LocalStopped | UserEvent | Query):
-            self._compare(event.endpoint, event.new)
+            self._queue_changes(event.endpoint, event.new)
 
-    def _compare_all(self) -> None:
+    def _resync(self) -> None:
         views = {view.endpoint: view for view in self._catch_up()}
         for endpoint in sorted(views.keys() | self._last_values.keys()):
-            self._compare(endpoint, views.get(endpoint))
+            self._queue_changes(endpoint, views.get(endpoint))
 
-    def _compare(self, endpoint: str, view: EndpointView | None) -> None:
+    def _queue_changes(self, endpoint: str, view: EndpointView | None) -> None:
         """Queue the values of ``endpoint`` that have changed since the previous comparison."""
         states = {} if view is None or view.status in GONE_STATUSES else view.states
         current = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}

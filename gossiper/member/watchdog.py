@@ -22,31 +22,31 @@ class ApplicationWatchdog:
         self.poll_interval_seconds = poll_interval_seconds
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timeout_seconds = math.inf
-        self._heartbeats = 0
-        self._heartbeats_seen = 0
+        self._heartbeat_count = 0
+        self._last_seen_count = 0
         self._missed_polls = 0
 
     def monitor_loop(self, loop: asyncio.AbstractEventLoop, within_seconds: float) -> None:
-        """Start monitoring ``loop``, which must be the caller's event loop."""
+        """Start monitoring ``loop``, the caller's event loop, for stalls longer than ``within_seconds``."""
         self._loop = loop
-        self.alive(within_seconds)
+        self.record_heartbeat(within_seconds)
 
-    def alive(self, within_seconds: float) -> None:
+    def record_heartbeat(self, within_seconds: float) -> None:
         """Record a heartbeat and expect the next one within ``within_seconds``. This may be called from any thread."""
         self._timeout_seconds = within_seconds
-        self._heartbeats += 1
+        self._heartbeat_count += 1
 
     def poll(self) -> str:
         """Return a description of the current stall, or an empty string if the application is responsive.
 
         The reported duration changes only when it has doubled, which limits how often the health is republished.
         """
-        if self._heartbeats != self._heartbeats_seen:
-            self._heartbeats_seen = self._heartbeats
+        if self._heartbeat_count != self._last_seen_count:
+            self._last_seen_count = self._heartbeat_count
             self._missed_polls = 0
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop is closed, which counts as a stall
-                self._loop.call_soon_threadsafe(self.alive, self._timeout_seconds)
+                self._loop.call_soon_threadsafe(self.record_heartbeat, self._timeout_seconds)
         stall_seconds = self._missed_polls * self.poll_interval_seconds
         self._missed_polls += 1
         if stall_seconds < self._timeout_seconds:

@@ -28,7 +28,7 @@ from gossiper.transport.memory import MemoryTransport
 from peerkit.rpc.fake_network import MemoryNetwork
 
 #: The default timeout in gossip intervals. It is long enough for a conviction (18 intervals) and its consequences.
-TIMEOUT_INTERVALS: Final = 60.0
+DEFAULT_TIMEOUT_INTERVALS: Final = 60.0
 #: How often a condition is polled per gossip interval. Polling costs more CPU time than the gossip itself.
 _POLLS_PER_INTERVAL: Final = 5
 #: The maximum number of differences listed in an error message, to keep it readable.
@@ -68,7 +68,7 @@ class MemoryCluster:
     ) -> None:
         self.network = MemoryNetwork()
         self.clocks: dict[str, VirtualClock] = {}
-        """The virtual clock of each endpoint that has no custom clock. An endpoint keeps it across restarts."""
+        """The virtual clocks by endpoint, which persist across restarts. Nodes with a custom clock are not included."""
         self._config: dict[str, Any] = {
             "cluster_name": cluster_name,
             "interval_seconds": interval_seconds,
@@ -220,7 +220,7 @@ class MemoryCluster:
             raise LifecycleError("the cluster has been closed and its files deleted; create a new MemoryCluster")
 
     def _untrack(self, gossiper: AsyncGossiper) -> None:
-        """Stop tracking ``gossiper``, but keep any newer node at the same endpoint, which still has to be stopped."""
+        """Stop tracking ``gossiper``, unless a newer node has already taken over its endpoint."""
         if self._nodes.get(gossiper.endpoint) is gossiper:
             del self._nodes[gossiper.endpoint]
 
@@ -273,7 +273,9 @@ class MemoryCluster:
         await self._wait(lambda: [] if condition() else [f"{description} is not true"], timeout_seconds)
 
     async def converged(self, *gossipers: AsyncGossiper, timeout_seconds: float | None = None) -> None:
-        """Wait until the nodes consider exactly each other alive and have each other's latest values.
+        """Wait until the nodes have converged.
+
+        Nodes have converged when each considers exactly the given nodes alive and has their latest values.
 
         Args:
             *gossipers: The nodes to check. The default is all running nodes.
@@ -310,7 +312,7 @@ class MemoryCluster:
         return lines
 
     async def _wait(self, list_problems: Callable[[], list[str]], timeout_seconds: float | None) -> None:
-        seconds = TIMEOUT_INTERVALS * self._interval_seconds if timeout_seconds is None else timeout_seconds
+        seconds = DEFAULT_TIMEOUT_INTERVALS * self._interval_seconds if timeout_seconds is None else timeout_seconds
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while lines := list_problems():
@@ -332,8 +334,8 @@ class MemoryCluster:
         """Return one line per running node that describes its view of the cluster."""
         lines: list[str] = []
         for observer in self.nodes[:_DIFFERENCES_MAX]:
-            actual = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
-            lines.append(f"{observer.endpoint} sees {actual}")
+            summary = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
+            lines.append(f"{observer.endpoint} sees {summary}")
         return lines
 
 

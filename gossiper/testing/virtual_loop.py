@@ -40,14 +40,14 @@ START_MONOTONIC_SECONDS: Final = 1_000.0
 #: The default initial wall-clock time, an arbitrary fixed instant (January 15, 2027, 08:00 UTC).
 START_WALL_SECONDS: Final = 1_800_000_000.0
 #: The default limit on virtual time. A scenario that runs for more than an hour is most likely stuck.
-LIMIT_SECONDS: Final = 3_600.0
+DEFAULT_LIMIT_SECONDS: Final = 3_600.0
 #: The maximum number of callbacks at one virtual instant. A thousand nodes that all message each other need fewer.
 CALLBACKS_PER_INSTANT_MAX: Final = 2_000_000
 #: The additional virtual time that canceled tasks get to finish after the time limit is reached.
-CLEANUP_SECONDS: Final = 3_600.0
+CLEANUP_GRACE_SECONDS: Final = 3_600.0
 #: The maximum number of tasks listed in an error message, to keep it readable.
 TASKS_LISTED_MAX: Final = 20
-#: Timers closer together than this fire at the same time. It is well above the rounding error at 1e9 s (1.2e-7 s).
+#: The clock resolution. It is well above the floating-point rounding error at 1e9 s (1.2e-7 s).
 _RESOLUTION_SECONDS: Final = 1e-6
 
 _ASYNCIO_DIRECTORY: Final = os.path.dirname(asyncio.__file__)  # noqa: PTH120 - compared with names of code objects
@@ -121,7 +121,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         self,
         *,
         start_wall: float = START_WALL_SECONDS,
-        limit_seconds: float = LIMIT_SECONDS,
+        limit_seconds: float = DEFAULT_LIMIT_SECONDS,
         thread_seconds: float = 0.0,
     ) -> None:
         super().__init__()
@@ -129,7 +129,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         self.thread_seconds = thread_seconds
         self._owner_thread_id = threading.get_ident()
         self._now = START_MONOTONIC_SECONDS
-        self._limit = self._now + limit_seconds
+        self._deadline = self._now + limit_seconds
         self._callbacks_at_instant = 0
         self._task_count = 0
         self._jobs: dict[asyncio.Future[Any], Callable[[], None]] = {}
@@ -139,7 +139,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
     # -- time --------------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Read the loop's clock.
+        """Return the current virtual time.
 
         Returns:
             The virtual monotonic time in seconds, which starts at ``START_MONOTONIC_SECONDS``.
@@ -173,7 +173,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
         Args:
             limit_seconds: The virtual seconds from now after which the loop raises :class:`VirtualLimitError`.
         """
-        self._limit = self._now + limit_seconds
+        self._deadline = self._now + limit_seconds
 
     def advance_time(self, timeout: float | None) -> None:
         """Advance virtual time. The loop calls this once per iteration instead of waiting for sockets.
@@ -192,9 +192,9 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
                 f"no callback is ready and no timer is set{self._describe_waiting_tasks()}"
             )
         if timeout > 0:
-            if self._now + timeout > self._limit:
-                limit_seconds = self._limit - START_MONOTONIC_SECONDS
-                self.set_limit(CLEANUP_SECONDS)
+            if self._now + timeout > self._deadline:
+                limit_seconds = self._deadline - START_MONOTONIC_SECONDS
+                self.set_limit(CLEANUP_GRACE_SECONDS)
                 raise VirtualLimitError(
                     f"not finished within {limit_seconds:g} virtual seconds; "
                     f"raise limit_seconds or check the waiting tasks"
@@ -313,14 +313,14 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
 
 
 def _make_unsupported_method(name: str) -> Callable[..., NoReturn]:
-    def unsupported(*_: Any, **__: Any) -> NoReturn:
+    def raise_unsupported(*_: Any, **__: Any) -> NoReturn:
         raise VirtualTimeError(
             f"{name} requires real I/O, which a virtual-time loop does not support; "
             "use an in-memory replacement (for gossip, gossiper.transport.memory) or run this test on a real loop"
         )
 
-    unsupported.__name__ = name
-    return unsupported
+    raise_unsupported.__name__ = name
+    return raise_unsupported
 
 
 for _name in _UNSUPPORTED_METHODS:
@@ -328,7 +328,7 @@ for _name in _UNSUPPORTED_METHODS:
 
 
 def _get_task_location(task: asyncio.Task[Any]) -> str:
-    """Return the location at which ``task`` is waiting, which is its innermost frame outside of asyncio."""
+    """Return the source location of the innermost non-asyncio frame of ``task``."""
     awaitable: Any = task.get_coro()
     location = getattr(awaitable, "__qualname__", repr(awaitable))
     while awaitable is not None:
@@ -351,7 +351,7 @@ class VirtualClock:
     Args:
         loop: The virtual-time loop. The default is the running loop.
         offset_seconds: How far the wall clock is ahead of the true time, in seconds.
-        drift: The seconds that the wall clock gains per second, or loses if negative. A poor quartz has 0.0001.
+        drift: The seconds that the wall clock gains per second, or loses if negative. 0.0001 models a cheap oscillator.
 
     Raises:
         VirtualTimeError: ``loop`` is None and no virtual-time loop is running.
@@ -372,13 +372,13 @@ class VirtualClock:
     def __init__(
         self, loop: VirtualEventLoop | None = None, *, offset_seconds: float = 0.0, drift: float = 0.0
     ) -> None:
-        self._loop = running_virtual_loop() if loop is None else loop
+        self._loop = get_running_virtual_loop() if loop is None else loop
         self.offset_seconds = offset_seconds
         """The offset of the wall clock. Change it at any time to make the wall clock jump."""
         self.drift = drift
 
     def now(self) -> Now:
-        """Read the clock.
+        """Return the current time on this clock.
 
         Returns:
             The monotonic time and the wall-clock time, both in seconds.
@@ -412,7 +412,7 @@ class VirtualClock:
         self._loop.stall(seconds)
 
 
-def running_virtual_loop() -> VirtualEventLoop:
+def get_running_virtual_loop() -> VirtualEventLoop:
     """Return the running virtual-time loop.
 
     Raises:
@@ -473,7 +473,7 @@ class VirtualRunner:
         """
         if not asyncio.iscoroutine(coroutine):
             raise TypeError(f"expected a coroutine, got {coroutine!r}; call the async function, as in run(scenario())")
-        if asyncio.events._get_running_loop() is not None:  # noqa: SLF001 - as in running_virtual_loop
+        if asyncio.events._get_running_loop() is not None:  # noqa: SLF001 - as in get_running_virtual_loop
             coroutine.close()
             raise VirtualTimeError("an event loop is already running in this thread; call run() from synchronous code")
         if limit_seconds is not None:
@@ -490,7 +490,7 @@ def run(
     coroutine: Coroutine[Any, Any, T],
     *,
     start_wall: float = START_WALL_SECONDS,
-    limit_seconds: float = LIMIT_SECONDS,
+    limit_seconds: float = DEFAULT_LIMIT_SECONDS,
     thread_seconds: float = 0.0,
 ) -> T:
     """Run a coroutine on a new virtual-time loop, as :func:`asyncio.run` does on a real one.

@@ -13,7 +13,15 @@ import grpc
 import pytest
 
 from gossiper import AsyncGossiper, GossipConfig, Query, UserEvent
-from gossiper.admin import _LIVENESS, DRAINED, GOSSIP_OFF, HAS_LEFT, NOT_READY, GossipAdmin, resident_memory_bytes
+from gossiper.admin import (
+    _LIVENESS_TO_PROTO,
+    DRAINED_MESSAGE,
+    GOSSIP_DISABLED_MESSAGE,
+    LEFT_CLUSTER_MESSAGE,
+    NOT_READY_MESSAGE,
+    GossipAdmin,
+    get_resident_memory_bytes,
+)
 from gossiper.core.messages import Liveness, Opinion
 from gossiper.errors import LifecycleError
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
@@ -186,14 +194,14 @@ def test_dataclass_fields_match_the_protobuf_fields(dataclass_type: Any, message
     assert [field.name for field in dataclasses.fields(dataclass_type)] == [
         field.name for field in message.DESCRIPTOR.fields
     ]
-    assert set(_LIVENESS) == set(Liveness)
+    assert set(_LIVENESS_TO_PROTO) == set(Liveness)
 
 
 def test_resident_memory_with_and_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
-    resident_bytes = resident_memory_bytes()
+    resident_bytes = get_resident_memory_bytes()
     assert resident_bytes % os.sysconf("SC_PAGE_SIZE") == 0
     monkeypatch.setattr("gossiper.admin._STATM", Path("/no/such/file"))
-    assert resident_memory_bytes() >= resident_bytes // 2
+    assert get_resident_memory_bytes() >= resident_bytes // 2
 
 
 def test_a_node_that_has_not_started_is_not_ready() -> None:
@@ -206,7 +214,7 @@ def test_a_node_that_has_not_started_is_not_ready() -> None:
             "Drain": {},
             "ReloadSeeds": {},
         }.items():
-            assert await call_and_get_error(admin, method, **fields) == (grpc.StatusCode.UNAVAILABLE, NOT_READY)
+            assert await call_and_get_error(admin, method, **fields) == (grpc.StatusCode.UNAVAILABLE, NOT_READY_MESSAGE)
 
     asyncio.run(main())
 
@@ -231,7 +239,7 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
         assert (view.status, view.get("HEALTH")) == ("LEFT", "not_serving,leaving")
         code, details = await call_and_get_error(admin, "Leave", timeout_seconds=3)
         assert (code, "already left" in details) == (FAILED, True)
-        assert await call_and_get_error(admin, "WaitSettled", timeout_seconds=3) == (FAILED, HAS_LEFT)
+        assert await call_and_get_error(admin, "WaitSettled", timeout_seconds=3) == (FAILED, LEFT_CLUSTER_MESSAGE)
 
     run_scenario(scenario)
 
@@ -252,7 +260,7 @@ def test_disabling_and_enabling_gossip_is_idempotent() -> None:
     async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         assert [(await call(admin, "DisableGossip")).changed for _ in range(2)] == [True, False]
         for method in ("Leave", "WaitSettled", "AskAll"):
-            assert await call_and_get_error(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_OFF)
+            assert await call_and_get_error(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_DISABLED_MESSAGE)
         responses = [await call(admin, "EnableGossip") for _ in range(2)]
         assert [answer.changed for answer in responses] == [True, False]
         assert responses[0].generation == nodes[0].generation
@@ -268,9 +276,9 @@ def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
         assert app.stop_reasons == ["draining"] * 2
         info = await call(admin, "GetNodeInfo")
         assert (info.serving, info.health_reason, info.gossip_active) == (False, "draining", False)
-        assert await call_and_get_error(admin, "EnableGossip") == (FAILED, DRAINED)
-        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED)
-        assert await call_and_get_error(admin, "Broadcast", name="x") == (FAILED, DRAINED)
+        assert await call_and_get_error(admin, "EnableGossip") == (FAILED, DRAINED_MESSAGE)
+        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED_MESSAGE)
+        assert await call_and_get_error(admin, "Broadcast", name="x") == (FAILED, DRAINED_MESSAGE)
         response = await call(admin, "Explain", endpoint=nodes[1].endpoint)
         assert "nodetool enablegossip" in " ".join(response.text.split())
 

@@ -33,7 +33,7 @@ from gossiper import (
 from gossiper.cli.main import load_config, main
 from gossiper.cli.run import EventWriter, format_text_line
 from gossiper.core.messages import VersionedValue
-from gossiper.member.persistence import IDENTITY_NAME, MemberFiles
+from gossiper.member.persistence import IDENTITY_FILE_NAME, MemberFiles
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.rpc.channels import is_loopback
@@ -159,7 +159,7 @@ def test_generation_show_prints_the_identity(run: CommandRunner, data_dir: Path)
         result = run(*command)
     assert result.status == 1
     assert f"{data_dir} is in use" in result.err
-    (data_dir / IDENTITY_NAME).unlink()
+    (data_dir / IDENTITY_FILE_NAME).unlink()
     result = run(*command)
     assert (result.status, result.out) == (1, "")
     assert_error_lines(result.err, f"no node .*{re.escape(str(data_dir))}")
@@ -167,7 +167,7 @@ def test_generation_show_prints_the_identity(run: CommandRunner, data_dir: Path)
 
 @pytest.mark.parametrize("damage", ["other bytes", "a pipe"])
 def test_corrupt_identity_is_reported_and_can_be_reset(run: CommandRunner, data_dir: Path, damage: str) -> None:
-    file = data_dir / IDENTITY_NAME
+    file = data_dir / IDENTITY_FILE_NAME
     if damage == "a pipe":  # Reading from a FIFO would block forever.
         file.unlink()
         os.mkfifo(file)

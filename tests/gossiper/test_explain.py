@@ -24,7 +24,7 @@ from gossiper.core.quarantine import SavedPeer
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import Explanation, ProbeResult, Reason
 from gossiper.explain.recorder import ENDPOINTS_MAX, RECORDS_MAX, History, HistoryRecord
-from gossiper.explain.text import WIDTH, WIDTH_MIN, format_duration, format_explanation, format_sparkline
+from gossiper.explain.text import WIDTH_MAX, WIDTH_MIN, format_duration, format_explanation, format_sparkline
 from gossiper.member.reports import build_failure_detector_report
 from gossiper.testing import MemoryCluster, RunVirtual
 
@@ -45,11 +45,11 @@ def explain_endpoint(cluster: Cluster, endpoint: str = C, observer: str = A) -> 
 
 def get_verdict(explanation: Explanation) -> str:
     """Return the verdict paragraph, after checking that the text fits and has the same words at every width."""
-    texts = {width: format_explanation(explanation, width) for width in (WIDTH_MIN, 80, WIDTH)}
+    texts = {width: format_explanation(explanation, width) for width in (WIDTH_MIN, 80, WIDTH_MAX)}
     assert all(len(line) <= width for width, text in texts.items() for line in text.splitlines())
     words = {" ".join(re.sub(r"(?m)^.*full block: .*$", "", text).split()) for text in texts.values()}
     assert len(words) == 1
-    return texts[WIDTH].partition("\n\n")[0].partition("\nTo remove")[0].replace("\n", " ")
+    return texts[WIDTH_MAX].partition("\n\n")[0].partition("\nTo remove")[0].replace("\n", " ")
 
 
 def parse_rows(explanation: Explanation) -> dict[str, str]:
@@ -113,10 +113,10 @@ def cut_link_to_observer(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("inject", "reason", "pattern", "is_removable"),
     [
-        (lambda _: None, Reason.ANSWERS, r"is UP: .*replied.* 0\.\d s ago.*", False),
+        (lambda _: None, Reason.RESPONSIVE, r"is UP: .*replied.* 0\.\d s ago.*", False),
         (
             cut_link_to_observer,
-            Reason.ANSWERS,
+            Reason.RESPONSIVE,
             r"is UP, .*not reply.*heartbeats.*network.*",
             False,
         ),
@@ -297,7 +297,7 @@ def test_endpoints_that_never_replied_are_explained() -> None:
     assert explain_endpoint(cluster, B).reason is Reason.NEVER_ANSWERED
     cluster.add(C, values={"STATUS": "hibernate,true"})
     cluster.run(3)
-    assert explain_endpoint(cluster).reason is Reason.HIBERNATES
+    assert explain_endpoint(cluster).reason is Reason.HIBERNATING
 
 
 def test_saved_and_unknown_endpoints_are_explained() -> None:
@@ -306,7 +306,7 @@ def test_saved_and_unknown_endpoints_are_explained() -> None:
     cluster.add(A, saved_peers=(peer,), monitor_policy=MonitorPolicy())
     cluster.run(3)
     explanation = explain_endpoint(cluster)
-    assert explanation.reason is Reason.ONLY_ON_DISK
+    assert explanation.reason is Reason.SAVED_PEER_ONLY
     assert (explanation.host_id, explanation.generation) == ("host-c", 1_600_000_000)
     assert resolve_endpoint(cluster.engines[A], "host-c") == C
     unknown = explain_endpoint(cluster, "10.0.0.22:7000")
@@ -375,7 +375,7 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
                 "all views must be from the same time"
             )
             await asyncio.sleep(0.3)
-        assert (await first.explain("10.9.9.9")).reason is Reason.NEVER_HEARD_OF
+        assert (await first.explain("10.9.9.9")).reason is Reason.UNKNOWN_ENDPOINT
         with pytest.raises(ValueError, match="host id"):
             await first.explain("a b")
         await first.disable_gossip()
@@ -395,7 +395,7 @@ def test_disabled_gossip_is_distinguished_from_a_shutdown(
         await second.disable_gossip()
         await asyncio.sleep(16)
         explanation = await first.explain(second.endpoint)
-        assert explanation.reason is Reason.GOSSIP_OFF
+        assert explanation.reason is Reason.GOSSIP_DISABLED
         assert "nodetool enablegossip" in get_verdict(explanation)
         await second.enable_gossip()
         await asyncio.sleep(2)

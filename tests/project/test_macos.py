@@ -77,7 +77,7 @@ def test_lmdb_lock_file_is_allocated_without_fallocate(monkeypatch: pytest.Monke
 
 def test_memory_usage_is_reported_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(admin, "_STATM", tmp_path / "none")
-    assert admin.resident_memory_bytes() > 1_000_000
+    assert admin.get_resident_memory_bytes() > 1_000_000
 
 
 def test_socket_paths_fit_the_length_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from gossiper.testing.virtual_loop import running_virtual_loop
+from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.clients import Clients
 from tests.simulation.convergence import choose_core, wait_for_convergence
 from tests.simulation.faults import heal, inject_faults
@@ -87,7 +87,7 @@ async def _run_phases(world: World) -> None:
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
     if not world.options.store:
         # Compact digests only cover generations that are at least a minute old.
-        running_virtual_loop().stall(_SUSPENDED_SECONDS)
+        get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
         await asyncio.sleep(_RECONNECT_SECONDS)
     clients = Clients(world, world.rows)
     async with asyncio.TaskGroup() as group:

@@ -13,16 +13,16 @@ from antientropy import MemoryRowStore, RepairConfig, RepairOptions, RepairState
 from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.metrics import RepairMetrics
 from antientropy.rpc.throttle import BURST_SECONDS, Throttle
-from gossiper.testing.virtual_loop import run, running_virtual_loop
+from gossiper.testing.virtual_loop import get_running_virtual_loop, run
 from peerkit.rpc.fake_network import Fault, FaultKind
 
 
 async def time_acquisitions(throttle: Throttle, *sizes: int) -> float:
     """Acquire each of `sizes` in turn and return the elapsed virtual time in seconds."""
-    started_at = running_virtual_loop().elapsed_seconds
+    started_at = get_running_virtual_loop().elapsed_seconds
     for size in sizes:
         await throttle.acquire(size)
-    return running_virtual_loop().elapsed_seconds - started_at
+    return get_running_virtual_loop().elapsed_seconds - started_at
 
 
 def test_unlimited_throttle_never_waits() -> None:
@@ -32,11 +32,11 @@ def test_unlimited_throttle_never_waits() -> None:
 def test_throughput_exceeds_limit_by_at_most_one_burst_and_one_message() -> None:
     async def scenario(seed: int) -> None:
         rng, throttle, passed_bytes = random.Random(seed), Throttle(1000.0), 0
-        started_at = running_virtual_loop().elapsed_seconds
+        started_at = get_running_virtual_loop().elapsed_seconds
         for _ in range(200):
             size = rng.choice([0, 1, 10, 100, 5000])
             await throttle.acquire(size)
-            seconds = running_virtual_loop().elapsed_seconds - started_at
+            seconds = get_running_virtual_loop().elapsed_seconds - started_at
             assert passed_bytes <= 1000 * (seconds + BURST_SECONDS) + 5000 + 1e-3
             passed_bytes += size
             await asyncio.sleep(rng.choice([0, 0, 0.01, 1]))
@@ -53,9 +53,9 @@ def test_concurrent_callers_share_limit_in_fifo_order() -> None:
             await throttle.acquire(1000)
             order.append(number)
 
-        started_at = running_virtual_loop().elapsed_seconds
+        started_at = get_running_virtual_loop().elapsed_seconds
         await asyncio.gather(*(acquire(number) for number in range(20)))
-        return order, running_virtual_loop().elapsed_seconds - started_at
+        return order, get_running_virtual_loop().elapsed_seconds - started_at
 
     order, seconds = run(scenario())
     assert order == list(range(20))
@@ -98,7 +98,7 @@ def test_cancelled_waiter_consumes_no_budget() -> None:
         with pytest.raises(asyncio.CancelledError):
             await waiter
         await throttle.acquire(0)
-        return running_virtual_loop().elapsed_seconds
+        return get_running_virtual_loop().elapsed_seconds
 
     assert run(scenario()) == pytest.approx(100 - BURST_SECONDS)
 
@@ -125,7 +125,7 @@ def test_throttled_transfer_does_not_time_out(coordinator: int) -> None:
         assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (1_200, 1_200)
         assert "failed" not in join_messages(updates)
         assert "another route" not in join_messages(updates)
-        assert running_virtual_loop().elapsed_seconds > 1_000
+        assert get_running_virtual_loop().elapsed_seconds > 1_000
 
     run(scenario(), limit_seconds=10_000)
 
@@ -140,9 +140,9 @@ def test_throttled_transfer_to_down_replica_fails_promptly() -> None:
             assert not repair.done()
             cluster.ring.dead.add(cluster[1].endpoint)
             cluster.network.faults = lambda _crossing: Fault(FaultKind.DROP)
-            started_at = running_virtual_loop().elapsed_seconds
+            started_at = get_running_virtual_loop().elapsed_seconds
             assert (await repair)[-1].state is RepairState.FAILED
-            assert running_virtual_loop().elapsed_seconds - started_at < 60
+            assert get_running_virtual_loop().elapsed_seconds - started_at < 60
 
     run(scenario(), limit_seconds=10_000)
 

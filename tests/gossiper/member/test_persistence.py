@@ -23,9 +23,9 @@ from gossiper.core.quarantine import SavedPeer, round_seen_time
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
 from gossiper.member.persistence import (
-    IDENTITY_NAME,
+    IDENTITY_FILE_NAME,
     LOCK_NAME,
-    PEERS_NAME,
+    PEERS_FILE_NAME,
     Identity,
     MemberFiles,
     collect_peer_states,
@@ -45,7 +45,7 @@ def write_member_files(directory: Path, generation: int = 5) -> Path:
     with MemberFiles(directory) as files:
         files.store_generation(generation, HOST_ID)
         files.store_peers(SENDER, PEERS)
-    return directory / IDENTITY_NAME
+    return directory / IDENTITY_FILE_NAME
 
 
 def load_identity(directory: Path) -> Identity:
@@ -117,7 +117,7 @@ def test_arbitrary_identity_file_is_rejected_with_a_reset_hint(
     tmp_path_factory: pytest.TempPathFactory, data: bytes
 ) -> None:
     directory = tmp_path_factory.mktemp("files")
-    (directory / IDENTITY_NAME).write_bytes(data)
+    (directory / IDENTITY_FILE_NAME).write_bytes(data)
     with pytest.raises(LocalStateError, match=f"gossiper generation reset --data {directory}") as caught:
         load_identity(directory)
     assert "\n" not in str(caught.value)
@@ -206,7 +206,7 @@ def test_full_disk_leaves_the_files_unchanged(tmp_path: Path, monkeypatch: pytes
                 files.store_generation(6)
         assert path.read_bytes() == before
         assert files.load().generation == 5
-        assert sorted(p.name for p in tmp_path.iterdir()) == [IDENTITY_NAME, LOCK_NAME, PEERS_NAME]
+        assert sorted(p.name for p in tmp_path.iterdir()) == [IDENTITY_FILE_NAME, LOCK_NAME, PEERS_FILE_NAME]
         files.store_generation(6)
     assert load_identity(tmp_path).generation == 6
 
@@ -222,7 +222,11 @@ def test_file_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.setattr(Path, "replace", recording_replace)
     write_member_files(tmp_path)
-    assert steps[:3] == [f"fsync {IDENTITY_NAME}.tmp", f"rename {IDENTITY_NAME}.tmp", f"fsync {tmp_path.name}"]
+    assert steps[:3] == [
+        f"fsync {IDENTITY_FILE_NAME}.tmp",
+        f"rename {IDENTITY_FILE_NAME}.tmp",
+        f"fsync {tmp_path.name}",
+    ]
 
 
 @pytest.mark.parametrize("subdirectory", ["", "below"])
@@ -237,7 +241,7 @@ def test_unusable_directory_is_reported(tmp_path: Path, subdirectory: str) -> No
 
 def test_saved_peers_are_loaded_and_a_corrupt_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write_member_files(tmp_path)
-    path = tmp_path / PEERS_NAME
+    path = tmp_path / PEERS_FILE_NAME
     with MemberFiles(tmp_path) as files:
         assert files.load_peers() == PEERS
         data = path.read_bytes()

@@ -10,7 +10,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, NotRunningError
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
-from gossiper.member.persistence import PEERS_NAME
+from gossiper.member.persistence import PEERS_FILE_NAME
 
 NEW_ENDPOINT = "10.0.0.9:7000"
 NEW_HOST_ID = "00000000-0000-4000-8000-000000000009"
@@ -306,7 +306,7 @@ async def test_removal_survives_restart_of_all_other_members(
     await asyncio.sleep(5)
     for node in nodes:
         await cluster.stop(node)
-        file = Path(str(node.config.data_dir)) / PEERS_NAME
+        file = Path(str(node.config.data_dir)) / PEERS_FILE_NAME
         if is_damaged:
             file.write_bytes(file.read_bytes()[:-1])
     await asyncio.gather(*(cluster.restart(node) for node in nodes))

@@ -30,8 +30,8 @@ from gossiper.testing.virtual_loop import (
     VirtualLimitError,
     VirtualRunner,
     VirtualTimeError,
+    get_running_virtual_loop,
     run,
-    running_virtual_loop,
 )
 
 DAY_SECONDS = 86_400.0
@@ -44,7 +44,7 @@ def test_week_of_virtual_time_passes_without_waiting() -> None:
     async def scenario() -> float:
         for _ in range(7):
             await asyncio.sleep(DAY_SECONDS)
-        return running_virtual_loop().elapsed_seconds
+        return get_running_virtual_loop().elapsed_seconds
 
     started_at = time.process_time()
     assert run(scenario(), limit_seconds=8 * DAY_SECONDS) == 7 * DAY_SECONDS
@@ -53,7 +53,7 @@ def test_week_of_virtual_time_passes_without_waiting() -> None:
 
 def test_timers_and_timeouts_fire_in_chronological_order() -> None:
     async def scenario() -> list[tuple[float, str]]:
-        loop, timeline = running_virtual_loop(), []
+        loop, timeline = get_running_virtual_loop(), []
 
         async def record_after(seconds: float, name: str) -> None:
             await asyncio.sleep(seconds)
@@ -76,7 +76,7 @@ def test_short_sleeps_advance_time_at_large_clock_values() -> None:
         await asyncio.sleep(3e8)
         for _ in range(1000):
             await asyncio.sleep(0.001)
-        return running_virtual_loop().elapsed_seconds
+        return get_running_virtual_loop().elapsed_seconds
 
     assert run(scenario(), limit_seconds=1e9) == pytest.approx(3e8 + 1.0, abs=1e-3)
 
@@ -103,7 +103,7 @@ async def read_wall_clock() -> float:
 
 def test_stall_delays_timers_but_preserves_order() -> None:
     async def scenario() -> list[tuple[float, str]]:
-        loop = running_virtual_loop()
+        loop = get_running_virtual_loop()
         timeline: list[tuple[float, str]] = []
 
         def record(name: str) -> None:
@@ -132,7 +132,7 @@ def test_runner_keeps_state_between_runs_and_cancels_tasks_on_close() -> None:
 
     async def scenario(seconds: float) -> float:
         await asyncio.sleep(seconds)
-        return running_virtual_loop().elapsed_seconds
+        return get_running_virtual_loop().elapsed_seconds
 
     async def start_task() -> asyncio.Task[None]:
         return asyncio.create_task(run_in_background())
@@ -212,7 +212,7 @@ def test_thread_work_takes_virtual_time_and_cannot_be_canceled() -> None:
     finish_times: list[float] = []
 
     async def scenario() -> None:
-        loop = running_virtual_loop()
+        loop = get_running_virtual_loop()
         task = asyncio.create_task(asyncio.to_thread(lambda: finish_times.append(loop.elapsed_seconds)))
         await asyncio.sleep(0.25)
         task.cancel()
@@ -483,12 +483,12 @@ for name in ("gossiper", "gossiper.core", "gossiper.testing"):
     package = types.ModuleType(name)
     package.__path__ = [root + "/" + name.replace(".", "/")]
     sys.modules[name] = package
-from gossiper.testing.virtual_loop import VirtualDeadlockError, VirtualLimitError, run, running_virtual_loop
+from gossiper.testing.virtual_loop import VirtualDeadlockError, VirtualLimitError, run, get_running_virtual_loop
 async def sleep_in_tasks():
     async with asyncio.TaskGroup() as tasks:
         for seconds in (1000, 3000, 2000):
             tasks.create_task(asyncio.sleep(seconds), name=str(seconds))
-    return running_virtual_loop().elapsed_seconds
+    return get_running_virtual_loop().elapsed_seconds
 async def run_in_thread():
     return await asyncio.to_thread(lambda: 5)
 async def deadlock():
