@@ -20,7 +20,7 @@ class ConfigError(AntiEntropyError):
 
 
 class StoreError(AntiEntropyError):
-    """A store operation was rejected or failed. No row of the call was applied, and the store remains usable."""
+    """A store operation was rejected or failed. No rows were applied, and the store remains usable."""
 
 
 class StoreFullError(StoreError):
@@ -44,7 +44,7 @@ class StoreClosedError(StoreError):
 
 
 class RowRejectedError(StoreError):
-    """A row is invalid for any store, for example because its key, value or version exceeds a limit."""
+    """A row is invalid, for example because its key, value or version exceeds a limit."""
 
 
 class RepairError(AntiEntropyError):
@@ -91,7 +91,7 @@ class PeerError(RepairError):
 
     Args:
         endpoint: The endpoint of the peer.
-        detail: A human-readable description that continues the sentence "Endpoint <endpoint> ...".
+        detail: A human-readable description, which is appended to "Endpoint <endpoint>" to form the message.
     """
 
     def __init__(self, endpoint: str, detail: str) -> None:
@@ -101,7 +101,7 @@ class PeerError(RepairError):
 
 
 class SessionLostError(PeerError):
-    """The peer lost the session through expiry, takeover or a restart. The range must be compared again."""
+    """The session expired, was taken over, or was lost when the peer restarted. The range must be compared again."""
 
 
 class PeerMessageError(AntiEntropyError):

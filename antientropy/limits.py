@@ -26,7 +26,7 @@ DIGESTS_PER_CHUNK_MAX: Final = 16_384
 NODES_PER_REQUEST_MAX: Final = 4_096
 #: The maximum number of tokens in one request for rows (128 KiB), so that a failed request is cheap to repeat.
 TOKENS_PER_REQUEST_MAX: Final = 16_384
-#: The maximum number of rows that a preview measures per request. Even a slow disk reads them well within the deadline.
+#: The maximum number of rows that a preview measures per request. Even a slow disk reads them within the deadline.
 ROWS_PER_MEASURE_MAX: Final = 2_048
 #: The maximum number of rows in one push, so that a failed push is cheap to repeat.
 ROWS_PER_PUSH_MAX: Final = 16_384
@@ -72,18 +72,18 @@ PURGE_ROWS_PER_SLICE_MAX: Final = 2_000
 PREVIEW_KEYS_MAX: Final = 10
 #: The tolerated clock skew. A version further ahead of the local clock comes from a wrong clock, not a recent write.
 CLOCK_AHEAD_SECONDS_MAX: Final = 60.0
-#: The number of closed sessions whose last reply is remembered, at a few hundred bytes each. This distinguishes their
-#: late or duplicate messages from those of a lost session.
+#: The number of closed sessions whose last reply is cached, at a few hundred bytes each. The cache lets a node tell
+#: a late or duplicate message for a closed session from a message for a lost one.
 FINISHED_SESSIONS_MAX: Final = 1_024
 #: The maximum number of open sessions, with or without a snapshot, across all keyspaces. Each leases a disjoint range.
-SERVED_SESSIONS_MAX: Final = 256
+OPEN_SESSIONS_MAX: Final = 256
 #: The maximum age of a lease. Repairing a terabyte takes a few hours, so an older lease only blocks other repairs.
 LEASE_AGE_SECONDS_MAX: Final = 24 * 3600.0
 #: The period within which the scrub rereads all rows. Riak also uses one week.
 SCRUB_PERIOD_SECONDS: Final = 7 * 24 * 3600.0
-#: The maximum lead of a peer's hash epoch. Each rebuild by the scrub adds one, so a larger lead means a faulty peer.
-EPOCH_STEP_MAX: Final = 1_000
-#: The maximum number of repaired ranges that a node reports. It coordinates repairs for at most 256 tokens of its own.
+#: The furthest that a peer's hash epoch may be ahead. A rebuild adds only one, so a larger gap means a faulty peer.
+EPOCH_LEAD_MAX: Final = 1_000
+#: The maximum number of repaired ranges that a node reports. This is ample, as a node owns at most 256 tokens.
 REPAIRED_RANGES_MAX: Final = 1_024
 #: The maximum number of symbols in one request. The reply takes 900 kB, under a quarter of gRPC's default limit.
 SYMBOLS_PER_REQUEST_MAX: Final = 40_960

@@ -1,1 +1,1 @@
-"""The repair algorithms, which have no I/O, clock or source of randomness, and do not use asyncio or protobuf."""
+"""The repair algorithms, written without I/O, clocks, randomness, asyncio or protobuf."""

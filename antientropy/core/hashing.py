@@ -21,8 +21,8 @@ HASH_VERSION: Final = 2
 DIGEST_BYTES: Final = 16
 EMPTY_DIGEST: Final = bytes(DIGEST_BYTES)
 
-_TAIL: Final = struct.Struct("<QB")
-_LENGTH: Final = struct.Struct("<I")
+_VERSION_AND_FLAG: Final = struct.Struct("<QB")
+_KEY_LENGTH: Final = struct.Struct("<I")
 # Odd constants of the splitmix64 and murmur3 finalizers.
 _MIX_1: Final = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2: Final = np.uint64(0x94D049BB133111EB)
@@ -64,14 +64,14 @@ def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int 
     Returns:
         A 16-byte digest based on XXH3-128.
     """
-    head = _LENGTH.pack(len(key)) + key + _TAIL.pack(version, deleted)
+    head = _KEY_LENGTH.pack(len(key)) + key + _VERSION_AND_FLAG.pack(version, deleted)
     digest = xxhash.xxh3_128_digest(head + xxhash.xxh3_128_digest(value), seed)
-    first = (digest[0] & 0x7F) | (0x80 if deleted else 0)
-    return first.to_bytes(1, "big") + digest[1:]
+    first_byte = (digest[0] & 0x7F) | (0x80 if deleted else 0)
+    return first_byte.to_bytes(1, "big") + digest[1:]
 
 
 def digest_columns(digests: bytes) -> NDArray[np.uint64]:
-    """Convert concatenated 16-byte big-endian digests to an array of high and low halves. Shape (n, 2)."""
+    """Convert concatenated 16-byte big-endian digests to an (n, 2) array of their high and low halves."""
     columns: NDArray[np.uint64] = np.frombuffer(digests, dtype=">u8").astype(np.uint64).reshape(-1, 2)
     return columns
 

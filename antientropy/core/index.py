@@ -60,15 +60,18 @@ class Index:
         return Index(self.tree.copy(), self.bank.copy())
 
     def edges(self, token_range: TokenRange) -> list[TokenRange]:
-        """Return the parts of a range whose rows :meth:`trim` needs. There are at most two."""
+        """Return the partially covered leaves or buckets at the two ends of a range, clipped to that range."""
         return find_edges(token_range, min(self.depth, BUCKET_LEVEL))
 
     def copy_range(self, token_range: TokenRange) -> Index:
-        """Return a copy of the part that overlaps a range, without reading any rows. Call :meth:`trim` on it next."""
+        """Return a copy of the nodes that overlap a range. The caller must then call :meth:`trim` on the copy."""
         return Index(self.tree.copy_range(token_range), self.bank.copy())
 
     def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
-        """Restrict the result of :meth:`copy_range` to its range, given all rows in the :meth:`edges` of the range."""
+        """Remove the rows outside `token_range` from the result of :meth:`copy_range`, in place.
+
+        `edge_rows` must contain all rows in the :meth:`edges` of the range.
+        """
         if not token_range.is_full:
             self.tree.trim(token_range, _filter_rows(edge_rows, self.tree.edges(token_range)))
             self.bank = self.bank.restrict_to(token_range, _filter_rows(edge_rows, self.bank.edges(token_range)))
@@ -92,16 +95,16 @@ def _filter_rows(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:
 
 
 class SearchSnapshot(Protocol):
-    """The tree, sketches and rows of a range at one point in time, as needed to search for differences."""
+    """A point-in-time view of the hash tree, sketches and rows of a range, used to search for differences."""
 
     @property
     def tree(self) -> HashTree:
-        """The hash tree of exactly the rows in the range."""
+        """The hash tree, restricted to the rows in the range."""
         ...
 
     @property
     def sketch(self) -> SketchBank:
-        """The sketches of exactly the rows in the range."""
+        """The sketches, restricted to the rows in the range."""
         ...
 
     @property
@@ -129,8 +132,8 @@ def list_rows(snapshot: SearchSnapshot, bits: int, nodes: Indices, token: int) -
     only the first of them, which :func:`is_overflowing` detects.
     """
     rows_max = ROWS_LISTED_PER_REPLY_MAX
-    within = TokenRange(token, TOKEN_MAX).intersection(snapshot.token_range)
-    ranges = ranges_for_nodes(bits, nodes, within) if within is not None else []
+    remaining_range = TokenRange(token, TOKEN_MAX).intersection(snapshot.token_range)
+    ranges = ranges_for_nodes(bits, nodes, remaining_range) if remaining_range is not None else []
     parts: list[RowDigests] = []
     count = 0
     for part in snapshot.digests(ranges):
@@ -150,12 +153,12 @@ def list_rows(snapshot: SearchSnapshot, bits: int, nodes: Indices, token: int) -
 
 
 def is_overflowing(rows: RowDigests) -> bool:
-    """Return True if `rows` are the first rows of a token that has more rows than fit on a page."""
+    """Return True if `rows` exceeds the page size, which signals that one token has too many rows to list."""
     return len(rows) > ROWS_LISTED_PER_REPLY_MAX
 
 
 def node_symbols(snapshot: SearchSnapshot, bits: int, nodes: Indices, firsts: Indices, lasts: Indices) -> Symbols:
-    """Return symbols of the sketches of `nodes`, computing them from rows where they are not precomputed."""
+    """Return the requested sketch symbols of each node, reading rows only for symbols that are not precomputed."""
     spans, _ = expand_spans(firsts, lasts)
     symbols = Symbols.zero(len(spans))
     needs_rows = lasts > PRECOMPUTED_SYMBOLS
@@ -169,7 +172,7 @@ def node_symbols(snapshot: SearchSnapshot, bits: int, nodes: Indices, firsts: In
         cells = np.flatnonzero(needs_rows[spans])
         for part in snapshot.digests(ranges_for_nodes(bits, nodes[scanned_nodes], snapshot.token_range)):
             groups = np.searchsorted(nodes[scanned_nodes], nodes_for_tokens(part.tokens, bits))
-            computed = compute_symbols(
+            computed_symbols = compute_symbols(
                 part.tokens,
                 part.versions,
                 groups=groups,
@@ -177,5 +180,5 @@ def node_symbols(snapshot: SearchSnapshot, bits: int, nodes: Indices, firsts: In
                 lasts=lasts[scanned_nodes],
                 epoch=snapshot.sketch.epoch,
             )
-            symbols.put(cells, symbols.take(cells).plus(computed))
+            symbols.put(cells, symbols.take(cells).plus(computed_symbols))
     return symbols

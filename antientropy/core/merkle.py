@@ -187,7 +187,7 @@ class HashTree:
 
     @property
     def root(self) -> Root:
-        """The digest and the count of all rows in the tree."""
+        """The combined digest and row count of the whole tree."""
         top = self.levels[0]
         return make_root(int(top.high[0]), int(top.low[0]), int(top.counts[0]))
 
@@ -267,7 +267,7 @@ class HashTree:
         np.bitwise_xor.at(leaves.high, nodes, mixed[:, 0])
         np.bitwise_xor.at(leaves.low, nodes, mixed[:, 1])
         np.add.at(leaves.counts, nodes, 1)
-        _recompute_above(self.levels, node_span(token_range, self.depth))
+        _recompute_ancestors(self.levels, node_span(token_range, self.depth))
 
     def equals(self, other: HashTree) -> bool:
         """Compare all nodes of two trees, down to the leaves of the shallower one.
@@ -303,16 +303,16 @@ class HashTree:
         )
 
 
-def _recompute_above(levels: list[Level], leaves: tuple[int, int]) -> None:
+def _recompute_ancestors(levels: list[Level], leaves: tuple[int, int]) -> None:
     """Recompute the ancestors of two leaves from their children. All other nodes must already be correct."""
     depth = len(levels) - 1
     for level in range(depth - 1, -1, -1):
-        below, tree_level = levels[level + 1], levels[level]
+        child_level, tree_level = levels[level + 1], levels[level]
         for node in {leaf >> (4 * (depth - level)) for leaf in leaves}:
             span = slice(node * FAN_OUT, (node + 1) * FAN_OUT)
-            tree_level.high[node] = np.bitwise_xor.reduce(below.high[span])
-            tree_level.low[node] = np.bitwise_xor.reduce(below.low[span])
-            tree_level.counts[node] = below.counts[span].sum()
+            tree_level.high[node] = np.bitwise_xor.reduce(child_level.high[span])
+            tree_level.low[node] = np.bitwise_xor.reduce(child_level.low[span])
+            tree_level.counts[node] = child_level.counts[span].sum()
 
 
 def is_too_shallow(depth: int, row_count: int) -> bool:

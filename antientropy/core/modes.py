@@ -19,7 +19,7 @@ class Strategy(Enum):
 
 
 class RepairMode(Enum):
-    """The action that a repair takes on differing rows."""
+    """The way in which a repair handles differing rows."""
 
     REPAIR = "repair"
     """Stream each winning row to every replica that lacks it."""

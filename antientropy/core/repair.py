@@ -1,4 +1,4 @@
-"""The state machine of a repair session, which chooses each step until all replicas of a range are equal.
+"""The state machine that drives a repair session until all replicas of a range are equal.
 
 It has no I/O and no clock. This node is replica 0, and its peers are replicas 1, 2 and so on.
 :class:`~antientropy.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes the step,
@@ -52,7 +52,7 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class Locate:
-    """A step that finds the differing rows with the given peers, using the same local snapshot for all of them."""
+    """A step that diffs one local snapshot against each of the given peers."""
 
     peers: tuple[str, ...]
     with_digests: bool
@@ -101,7 +101,7 @@ Step = Compare | Locate | Stream | Wait | Rebuild | Finish
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PassLimits:
-    """The limits of a session. :class:`~antientropy.config.RepairConfig` documents the settings of the same names."""
+    """The limits of a repair session. Each field matches a setting in :class:`~antientropy.config.RepairConfig`."""
 
     passes_max: int = 4
     in_flight_seconds: float = 0.5
@@ -111,7 +111,7 @@ class PassLimits:
 
 @dataclass(frozen=True, slots=True)
 class DiffResult:
-    """The result of searching for differing rows with one peer."""
+    """The result of diffing the local replica against one peer."""
 
     difference: Difference
     complete_to: int = TOKEN_MAX
@@ -137,7 +137,7 @@ class _PeerState:
 
 @dataclass(slots=True)
 class SessionStateMachine:
-    """Chooses the steps that make all replicas of one range equal.
+    """A state machine that chooses the steps needed to make all replicas of one range equal.
 
     Args:
         token_range: The range to repair.
@@ -196,7 +196,7 @@ class SessionStateMachine:
         peer.equal, peer.diff = equal, None
 
     def record_diff(self, endpoint: str, diff: DiffResult) -> None:
-        """Record the differing rows that were found with a peer."""
+        """Record the diff between the local replica and `endpoint`."""
         self._states[endpoint].diff = diff
 
     def record_streamed(self, *, all_delivered: bool) -> None:
@@ -210,7 +210,10 @@ class SessionStateMachine:
         self._states[endpoint].failure = reason
 
     def retry_peer(self, endpoint: str, reason: str) -> None:
-        """Restart the comparison because a peer lost the session, purged tombstones or rebuilt its index."""
+        """Restart the comparison after a peer lost the session, purged tombstones or rebuilt its index.
+
+        A peer that has used up its retries is marked as failed with `reason`.
+        """
         self._peers_to_retry.add(endpoint)
         if self._states[endpoint].retries >= PEER_RETRIES_MAX:
             self.mark_failed(endpoint, reason)
@@ -222,7 +225,7 @@ class SessionStateMachine:
         return not peer.failure and peer.equal is not None
 
     def restart(self) -> None:
-        """Discard all comparisons, because an index was rebuilt or the set of compared rows has changed."""
+        """Discard all comparison results, for example after an index rebuild or a change of the purge watermarks."""
         self._clear_comparisons()
         self._clear_streamed()
 
@@ -247,29 +250,29 @@ class SessionStateMachine:
         if uncompared_peers:
             self._compared_at = now
             return Compare(uncompared_peers)
-        differing: dict[str, DiffResult] = {}
+        diffs_by_peer: dict[str, DiffResult] = {}
         undiffed_peers: list[str] = []
         for endpoint in active_peers:
             peer = self._states[endpoint]
             if peer.diff is not None:
-                differing[endpoint] = peer.diff
+                diffs_by_peer[endpoint] = peer.diff
             elif not peer.equal:
                 undiffed_peers.append(endpoint)
         if undiffed_peers:
             return Locate(tuple(undiffed_peers), with_digests=self.mode is RepairMode.PREVIEW)
-        return self._decide(active_peers, differing) if differing else Finish()
+        return self._choose_step_after_diff(active_peers, diffs_by_peer) if diffs_by_peer else Finish()
 
-    def _decide(self, active_peers: list[str], differing: dict[str, DiffResult]) -> Step:
+    def _choose_step_after_diff(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult]) -> Step:
         """Choose the next step once the differences with all peers are known."""
         if contradictions := {
-            endpoint: reason for endpoint in differing if (reason := self._find_contradiction(endpoint))
+            endpoint: reason for endpoint in diffs_by_peer if (reason := self._find_contradiction(endpoint))
         }:
             return self._handle_contradictions(contradictions)
-        complete_to = min(diff.complete_to for diff in differing.values())
-        plan = self._make_plan(active_peers, differing, complete_to)
+        complete_to = min(diff.complete_to for diff in diffs_by_peer.values())
+        plan = self._make_plan(active_peers, diffs_by_peer, complete_to)
         written_before, in_flight = self._classify_by_age(plan)
         due_plan = plan.select(~in_flight)
-        for endpoint, diff in differing.items():
+        for endpoint, diff in diffs_by_peer.items():
             difference = diff.difference
             differs = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due_plan.tokens).any())
             self._states[endpoint].has_differed |= differs
@@ -281,7 +284,9 @@ class SessionStateMachine:
         if not (is_preview or due_plan.is_idle or self._passes >= self.limits.passes_max):
             return self._start_streaming(active_peers, due_plan, complete_to)
         # The remaining differences may mask rows with equal versions and different content.
-        if peers_without_digests := tuple(endpoint for endpoint, diff in differing.items() if not diff.with_digests):
+        if peers_without_digests := tuple(
+            endpoint for endpoint, diff in diffs_by_peer.items() if not diff.with_digests
+        ):
             return Locate(peers_without_digests, with_digests=True)
         is_complete = complete_to >= self.token_range.last
         if is_preview:
@@ -289,21 +294,23 @@ class SessionStateMachine:
             return Finish(due_plan, complete=is_complete)
         return Finish(plan, complete=is_complete and not (written_before & ~in_flight & plan.transfer_mask).any())
 
-    def _make_plan(self, active_peers: list[str], differing: dict[str, DiffResult], complete_to: int) -> RepairPlan:
-        numbers = {endpoint: number for number, endpoint in enumerate(active_peers, start=1)}
+    def _make_plan(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult], complete_to: int) -> RepairPlan:
+        replica_numbers = {endpoint: number for number, endpoint in enumerate(active_peers, start=1)}
         return plan_repair(
             [
-                differing[endpoint].difference.up_to(complete_to) if endpoint in differing else _NO_DIFFERENCE
+                diffs_by_peer[endpoint].difference.up_to(complete_to) if endpoint in diffs_by_peer else _NO_DIFFERENCE
                 for endpoint in active_peers
             ],
-            without_digests=[numbers[endpoint] - 1 for endpoint, diff in differing.items() if not diff.with_digests],
+            without_digests=[
+                replica_numbers[endpoint] - 1 for endpoint, diff in diffs_by_peer.items() if not diff.with_digests
+            ],
             pull=self.mode is RepairMode.PULL,
             # An equal peer cannot be a source, because it has no open snapshot. This node has the same rows.
             broken_links=[
-                (numbers[source], numbers[target])
+                (replica_numbers[source], replica_numbers[target])
                 for source in active_peers
                 for target in active_peers
-                if source not in differing or (source, target) in self.broken_links
+                if source not in diffs_by_peer or (source, target) in self.broken_links
             ],
         )
 
@@ -338,7 +345,7 @@ class SessionStateMachine:
         self._counted_tokens = tokens
 
     def _find_contradiction(self, endpoint: str) -> str:
-        """Return the reason why the hashes or disks of a pair cannot be trusted, or an empty string if they can."""
+        """Describe how the diff with `endpoint` contradicts the hashes or the last pass, or return an empty string."""
         peer = self._states[endpoint]
         if peer.diff is None:
             return ""

@@ -62,7 +62,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class RowSums:
-    """Totals for a set of rows, which a preview reports instead of streaming them."""
+    """The row, byte and tombstone counts that a preview reports for a set of rows."""
 
     rows: int = 0
     row_bytes: int = 0
@@ -85,7 +85,7 @@ class RowSums:
         return cls(count, row_bytes, tombstones, tuple(keys))
 
     def plus(self, other: RowSums) -> RowSums:
-        """Return the totals of these rows followed by those of `other`."""
+        """Return the combined totals of this instance and `other`."""
         return RowSums(
             self.rows + other.rows,
             self.row_bytes + other.row_bytes,

@@ -19,14 +19,14 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import ConfigError
 
 #: The earliest and latest points at which a range becomes due, as fractions of its period.
-DUE_EARLIEST: Final = 0.7
-DUE_LATEST: Final = 0.9
+DUE_FRACTION_MIN: Final = 0.7
+DUE_FRACTION_MAX: Final = 0.9
 #: The tolerated clock skew between replicas. A repair time further in the future comes from a wrong clock.
 _CLOCK_SKEW_SECONDS_MAX: Final = 60.0
 #: The maximum length of a stored failure message.
 _ERROR_CHARACTERS_MAX: Final = 500
 DAY_SECONDS: Final = 86_400
-_WINDOW: Final = re.compile(r"(\d{1,2}):(\d{2})-(\d{1,2}):(\d{2})")
+_WINDOW_PATTERN: Final = re.compile(r"(\d{1,2}):(\d{2})-(\d{1,2}):(\d{2})")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -43,7 +43,7 @@ class Window:
         Raises:
             ValueError: The text is malformed, a time is out of range, or the window is empty.
         """
-        match = _WINDOW.fullmatch(text.strip())
+        match = _WINDOW_PATTERN.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"invalid window {text!r}: expected the form HH:MM-HH:MM, such as 22:00-06:00")
         start_hours, start_minutes, end_hours, end_minutes = map(int, match.groups())
@@ -171,7 +171,7 @@ class RepairSchedule:
     Args:
         settings: The scheduler settings.
         started_at: The time at which the initial delay starts.
-        phase: A random number from 0 to 1 that selects a point between ``DUE_EARLIEST`` and ``DUE_LATEST``.
+        phase: A random number from 0 to 1 that selects a point between ``DUE_FRACTION_MIN`` and ``DUE_FRACTION_MAX``.
     """
 
     settings: SchedulerSettings
@@ -184,32 +184,34 @@ class RepairSchedule:
         self.windows = tuple(map(Window.parse, self.settings.windows))
 
     def observe(self, planned: Sequence[PlannedRange], now: float) -> None:
-        """Replace the ranges with the current ones, keeping each range's failures until it has been repaired."""
+        """Replace the scheduled ranges with `planned`, carrying over the failure state of those still unrepaired."""
         self.started_at = min(self.started_at, now)
         previous_ranges = {
             (previous.keyspace, previous.token_range, previous.replicas): previous for previous in self.ranges
         }
-        for new in planned:
-            if new.repaired_at is not None and new.repaired_at > now + _CLOCK_SKEW_SECONDS_MAX:
-                new.repaired_at = None
-            previous = previous_ranges.get((new.keyspace, new.token_range, new.replicas))
-            new.seen_at = now if previous is None else min(previous.seen_at, now)
-            if previous is not None and previous.repaired_at == new.repaired_at:
-                new.failures, new.last_error = previous.failures, previous.last_error
-                new.retry_at = min(previous.retry_at, now + self.settings.retry_seconds_max)
+        for planned_range in planned:
+            if planned_range.repaired_at is not None and planned_range.repaired_at > now + _CLOCK_SKEW_SECONDS_MAX:
+                planned_range.repaired_at = None
+            previous = previous_ranges.get((planned_range.keyspace, planned_range.token_range, planned_range.replicas))
+            planned_range.seen_at = now if previous is None else min(previous.seen_at, now)
+            if previous is not None and previous.repaired_at == planned_range.repaired_at:
+                planned_range.failures, planned_range.last_error = previous.failures, previous.last_error
+                planned_range.retry_at = min(previous.retry_at, now + self.settings.retry_seconds_max)
         self.ranges = list(planned)
 
     def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[PlannedRange]:
-        """Return the ranges to repair now, all from the keyspace whose due range has waited longest."""
+        """Return the due ranges of one keyspace: the one whose due range has gone unrepaired the longest."""
         if not self.is_in_window(now, utc_offset):
             return []
-        ready = [
-            planned for planned in self.ranges if not planned.dead_replicas and self.due_at(planned, utc_offset) <= now
+        due_ranges = [
+            planned_range
+            for planned_range in self.ranges
+            if not planned_range.dead_replicas and self.due_at(planned_range, utc_offset) <= now
         ]
-        if not ready:
+        if not due_ranges:
             return []
-        first = min(ready, key=lambda planned: planned.period_start)
-        return [planned for planned in ready if planned.keyspace == first.keyspace]
+        oldest_range = min(due_ranges, key=lambda planned_range: planned_range.period_start)
+        return [planned_range for planned_range in due_ranges if planned_range.keyspace == oldest_range.keyspace]
 
     def record_failure(self, planned: PlannedRange, now: float, reason: str) -> None:
         """Record a failed repair, and schedule a retry with exponential backoff."""
@@ -219,17 +221,19 @@ class RepairSchedule:
         planned.retry_at = now + min(self.settings.retry_seconds_max, backoff_seconds)
 
     def due_at(self, planned: PlannedRange, utc_offset: float = 0.0) -> float:
-        """Return the time at which to repair a range: late in its period, but no later than its last window."""
-        delay = self.settings.initial_delay_seconds * (1 + self.phase / 2)
-        start = max(self.started_at + delay, planned.retry_at)
+        """Return the time at which a range becomes due, adjusted for windows, retries and the initial delay."""
+        delay_seconds = self.settings.initial_delay_seconds * (1 + self.phase / 2)
+        earliest_start = max(self.started_at + delay_seconds, planned.retry_at)
         if planned.repaired_at is None:
-            return self._next_open_time(start, utc_offset)
-        period = self.settings.period_seconds
-        due = planned.repaired_at + period * (DUE_EARLIEST + (DUE_LATEST - DUE_EARLIEST) * self.phase)
-        start_at = self._next_open_time(due, utc_offset)
-        if start_at > planned.repaired_at + period:
+            return self._next_open_time(earliest_start, utc_offset)
+        period_seconds = self.settings.period_seconds
+        nominal_due_at = planned.repaired_at + period_seconds * (
+            DUE_FRACTION_MIN + (DUE_FRACTION_MAX - DUE_FRACTION_MIN) * self.phase
+        )
+        start_at = self._next_open_time(nominal_due_at, utc_offset)
+        if start_at > planned.repaired_at + period_seconds:
             start_at -= DAY_SECONDS
-        return start_at if start_at >= start else self._next_open_time(start, utc_offset)
+        return start_at if start_at >= earliest_start else self._next_open_time(earliest_start, utc_offset)
 
     def _next_open_time(self, at: float, utc_offset: float) -> float:
         return at + seconds_until_open(self.windows, (at + utc_offset) % DAY_SECONDS)

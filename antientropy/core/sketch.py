@@ -54,11 +54,11 @@ _BLOCK_ROWS: Final = 16_384
 # Vigna, "Computationally easy, spectrally good multipliers", 2021).
 _MIX_1: Final = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2: Final = np.uint64(0x94D049BB133111EB)
-_GOLDEN: Final = np.uint64(0x9E3779B97F4A7C15)
-_STEP: Final = np.uint64(0xDA942042E4DD58B5)
+_GOLDEN_GAMMA: Final = np.uint64(0x9E3779B97F4A7C15)
+_MCG_MULTIPLIER: Final = np.uint64(0xDA942042E4DD58B5)
 _ONE: Final = np.uint64(1)
 #: Up to this many items, a plain Python loop is faster than vectorized rounds.
-_FEW_ITEMS: Final = 48
+_PLAIN_LOOP_ITEMS_MAX: Final = 48
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,7 +68,7 @@ class Symbols:
     tokens: U64
     versions: U64
     checksums: U64
-    """The sum of the item checksums. Each has a hash in its upper 48 bits and 1 in its lower 16, which count items."""
+    """The sum of the item checksums. The upper 48 bits sum the item hashes, and the lower 16 bits count the items."""
 
     def __len__(self) -> int:
         """Return the number of symbols."""
@@ -127,12 +127,12 @@ class Symbols:
         """
         if len(data) != count * symbol_bytes(bits):
             raise ValueError(f"expected {count} symbols of {symbol_bytes(bits)} bytes each, got {len(data)} bytes")
-        first = count * _token_bytes(bits)
-        second = first + count * _VERSION_BYTES
+        versions_offset = count * _token_bytes(bits)
+        checksums_offset = versions_offset + count * _VERSION_BYTES
         return cls(
-            decode_column(data[:first], _token_bytes(bits)),
-            decode_column(data[first:second], _VERSION_BYTES),
-            decode_column(data[second:], _CHECKSUM_BYTES),
+            decode_column(data[:versions_offset], _token_bytes(bits)),
+            decode_column(data[versions_offset:checksums_offset], _VERSION_BYTES),
+            decode_column(data[checksums_offset:], _CHECKSUM_BYTES),
         )
 
 
@@ -146,7 +146,7 @@ def _token_bytes(bits: int) -> int:
 
 
 def token_mask(bits: int) -> int:
-    """Return the mask of the token sum bits that are sent for nodes with a prefix of `bits` bits."""
+    """Return a mask of the bits of a token sum that are sent, given a node prefix of `bits` bits."""
     return int(2 ** (8 * _token_bytes(bits)) - 1)
 
 
@@ -157,9 +157,9 @@ def encode_column(column: U64, width: int) -> bytes:
 
 def decode_column(data: bytes, width: int) -> U64:
     """Decode a column of little-endian values that are `width` bytes wide."""
-    wide = np.zeros((len(data) // width, 8), np.uint8)
-    wide[:, :width] = np.frombuffer(data, np.uint8).reshape(-1, width)
-    column: U64 = wide.view("<u8").ravel().astype(np.uint64)
+    padded_bytes = np.zeros((len(data) // width, 8), np.uint8)
+    padded_bytes[:, :width] = np.frombuffer(data, np.uint8).reshape(-1, width)
+    column: U64 = padded_bytes.view("<u8").ravel().astype(np.uint64)
     return column
 
 
@@ -185,19 +185,19 @@ def mix(column: U64) -> U64:
 
 @lru_cache(maxsize=16)
 def _salt(epoch: int) -> np.uint64:
-    salt: np.uint64 = mix(np.array([epoch % 2**64], np.uint64) + _GOLDEN)[0]
+    salt: np.uint64 = mix(np.array([epoch % 2**64], np.uint64) + _GOLDEN_GAMMA)[0]
     return salt
 
 
 def hashes(tokens: U64, versions: U64, epoch: int) -> tuple[U64, U64]:
     """Return two hashes per item: the odd seed that selects its symbols, and its checksum."""
-    mixed = mix(mix(tokens + _salt(epoch)) + versions * _GOLDEN)
+    mixed = mix(mix(tokens + _salt(epoch)) + versions * _GOLDEN_GAMMA)
     checksums = (mix(mixed + _MIX_2) << np.uint64(_COUNT_BITS)) | _ONE
     return mixed | _ONE, checksums
 
 
 def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
-    """Generate the symbols below index `last` that contain each item.
+    """Generate the indices, below `last`, of the symbols that each item is mapped to.
 
     The index that follows i is the smallest j with (j + 1) (j + 2) >= (i + 1) (i + 2) / u, where u is uniform in
     (0, 1). This is equivalent to choosing each symbol t independently with probability 2 / (t + 2). IEEE 754 specifies
@@ -210,7 +210,7 @@ def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
     states, indices = seeds, np.zeros(len(seeds))
     yield positions, positions * 0
     while True:
-        states = states * _STEP
+        states = states * _MCG_MULTIPLIER
         uniform = ((states >> np.uint64(32)).view(np.int64) + 0.5) * 2.0**-32
         indices = np.ceil(np.sqrt((indices + 1.0) * (indices + 2.0) / uniform + 0.25) - 1.5)
         keep = np.flatnonzero(indices < last)
@@ -222,16 +222,16 @@ def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
 
 def walk_all(seeds: U64, last: int) -> tuple[Indices, Indices]:
     """Return all pairs that :func:`walk` yields, in no particular order. A plain loop is used for a few items."""
-    if len(seeds) > _FEW_ITEMS:
+    if len(seeds) > _PLAIN_LOOP_ITEMS_MAX:
         rounds = [*walk(seeds, last)]
         return np.concatenate([part for part, _ in rounds]), np.concatenate([part for _, part in rounds])
-    positions, indices, step = [], [], int(_STEP)
+    positions, indices, multiplier = [], [], int(_MCG_MULTIPLIER)
     for position, state in enumerate(seeds.tolist()):
         index = 0
         while index < last:
             positions.append(position)
             indices.append(index)
-            state = state * step % 2**64  # noqa: PLW2901 - advances the generator, as walk() does
+            state = state * multiplier % 2**64  # noqa: PLW2901 - advances the generator, as walk() does
             uniform = ((state >> 32) + 0.5) * 2.0**-32
             index = math.ceil(math.sqrt((index + 1.0) * (index + 2.0) / uniform + 0.25) - 1.5)
     return np.array(positions, np.int64), np.array(indices, np.int64)
@@ -283,16 +283,16 @@ def compute_symbols(
             _apply_signs(checksums, sign),
         )
         base = bases[group]
-        for positions, indices in [walk_all(seeds, last)] if len(seeds) <= _FEW_ITEMS else walk(seeds, last):
-            chosen, index = positions, indices
+        for positions, indices in [walk_all(seeds, last)] if len(seeds) <= _PLAIN_LOOP_ITEMS_MAX else walk(seeds, last):
+            selected_items, index = positions, indices
             if not has_uniform_spans:
                 item_groups = group[positions]
-                inside = np.flatnonzero((index >= firsts[item_groups]) & (index < lasts[item_groups]))
-                chosen, index = positions[inside], index[inside]
-            cells = base[chosen] + index
-            np.add.at(symbols.tokens, cells, columns[0][chosen])
-            np.add.at(symbols.versions, cells, columns[1][chosen])
-            np.add.at(symbols.checksums, cells, columns[2][chosen])
+                in_span_indices = np.flatnonzero((index >= firsts[item_groups]) & (index < lasts[item_groups]))
+                selected_items, index = positions[in_span_indices], index[in_span_indices]
+            cells = base[selected_items] + index
+            np.add.at(symbols.tokens, cells, columns[0][selected_items])
+            np.add.at(symbols.versions, cells, columns[1][selected_items])
+            np.add.at(symbols.checksums, cells, columns[2][selected_items])
     return symbols
 
 
@@ -358,7 +358,9 @@ class SketchBank:
             ValueError: A requested symbol is not precomputed, or a node is not a valid prefix of `bits` bits.
         """
         if not 0 <= bits <= BUCKET_BITS or int(nodes.max(initial=0)) >> bits or int(nodes.min(initial=0)) < 0:
-            raise ValueError(f"invalid nodes for a prefix of {bits} bits: expected 0 to {BUCKET_BITS} bits per node")
+            raise ValueError(
+                f"invalid nodes for a {bits}-bit prefix: expected 0 <= bits <= {BUCKET_BITS} and 0 <= node < 2**bits"
+            )
         if (
             int(lasts.max(initial=0)) > PRECOMPUTED_SYMBOLS
             or bool((firsts > lasts).any())
@@ -368,12 +370,12 @@ class SketchBank:
         spans, indices = expand_spans(firsts, lasts)
         cells = nodes[spans] * PRECOMPUTED_SYMBOLS + indices
 
-        def column(values: U64) -> U64:
-            chosen: U64 = values.reshape(1 << bits, -1, PRECOMPUTED_SYMBOLS).sum(axis=1).ravel()[cells]
-            return chosen
+        def sum_buckets(values: U64) -> U64:
+            sums: U64 = values.reshape(1 << bits, -1, PRECOMPUTED_SYMBOLS).sum(axis=1).ravel()[cells]
+            return sums
 
         symbols = self._symbols
-        return Symbols(column(symbols.tokens), column(symbols.versions), column(symbols.checksums))
+        return Symbols(sum_buckets(symbols.tokens), sum_buckets(symbols.versions), sum_buckets(symbols.checksums))
 
     @staticmethod
     def edges(token_range: TokenRange) -> list[TokenRange]:

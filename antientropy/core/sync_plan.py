@@ -26,7 +26,7 @@ from antientropy.core.rows import RowDigests
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowStates:
-    """The row that one replica has at each of m tokens. The version and digest are zero where it has none."""
+    """One replica's rows at m tokens, as columns. The version and digest are zero where a row is missing."""
 
     present: NDArray[np.bool_]
     versions: NDArray[np.uint64]
@@ -46,17 +46,17 @@ class RowStates:
 
     def matches(self, other: RowStates) -> NDArray[np.bool_]:
         """Return a mask of the tokens where both replicas have the same row, or neither has one."""
-        equal: NDArray[np.bool_] = (self.digests == other.digests).all(axis=1)
-        equal &= (self.present == other.present) & (self.versions == other.versions)
-        return equal
+        is_equal: NDArray[np.bool_] = (self.digests == other.digests).all(axis=1)
+        is_equal &= (self.present == other.present) & (self.versions == other.versions)
+        return is_equal
 
     def wins_over(self, other: RowStates) -> NDArray[np.bool_]:
         """Return a mask of the tokens where this replica has a row, and the other has none or a losing one."""
         high, low = self.digests[:, 0], self.digests[:, 1]
         other_high, other_low = other.digests[:, 0], other.digests[:, 1]
         digest_greater = (high > other_high) | ((high == other_high) & (low > other_low))
-        greater = (self.versions > other.versions) | ((self.versions == other.versions) & digest_greater)
-        wins: NDArray[np.bool_] = self.present & (~other.present | greater)
+        is_greater = (self.versions > other.versions) | ((self.versions == other.versions) & digest_greater)
+        wins: NDArray[np.bool_] = self.present & (~other.present | is_greater)
         return wins
 
     def below(self, version: int) -> RowStates:
@@ -112,13 +112,13 @@ class Difference:
         return Difference(self.tokens[keep], self.local.take(keep), self.remote.take(keep), self.colliding)
 
     def unchanged_in(self, later: Difference) -> NDArray[np.uint64]:
-        """Return the tokens at which `later` has exactly the same two rows, so streaming had no effect."""
-        common, earlier_indices, later_indices = np.intersect1d(
+        """Return the tokens whose local and remote rows are both unchanged in the `later` difference."""
+        common_tokens, earlier_indices, later_indices = np.intersect1d(
             self.tokens, later.tokens, assume_unique=True, return_indices=True
         )
-        same = self.local.take(earlier_indices).matches(later.local.take(later_indices))
-        same &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
-        return common[same]
+        is_unchanged = self.local.take(earlier_indices).matches(later.local.take(later_indices))
+        is_unchanged &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
+        return common_tokens[is_unchanged]
 
     @classmethod
     def concatenate(cls, parts: Sequence[Difference]) -> Difference:
@@ -127,21 +127,21 @@ class Difference:
             return difference(RowDigests.empty(), RowDigests.empty())
         return cls(
             np.concatenate([part.tokens for part in parts]),
-            _join([part.local for part in parts]),
-            _join([part.remote for part in parts]),
+            _concatenate_states([part.local for part in parts]),
+            _concatenate_states([part.remote for part in parts]),
             np.concatenate([part.colliding for part in parts]),
         )
 
 
 def difference(local: RowDigests, remote: RowDigests) -> Difference:
-    """Compare the rows that two replicas have in the same leaves. Both must be in token order."""
+    """Return the difference between the `local` and `remote` rows, which must both be in token order."""
     tokens = _union([local.tokens, remote.tokens])
-    shared = np.union1d(_find_duplicates(local.tokens), _find_duplicates(remote.tokens))
-    if len(shared):
-        tokens = np.setdiff1d(tokens, shared, assume_unique=True)
+    shared_tokens = np.union1d(_find_duplicates(local.tokens), _find_duplicates(remote.tokens))
+    if len(shared_tokens):
+        tokens = np.setdiff1d(tokens, shared_tokens, assume_unique=True)
     local_states, remote_states = RowStates.at(local, tokens), RowStates.at(remote, tokens)
     differs = ~local_states.matches(remote_states)
-    colliding = [token for token in shared.tolist() if _rows_at(local, token) != _rows_at(remote, token)]
+    colliding = [token for token in shared_tokens.tolist() if _rows_at(local, token) != _rows_at(remote, token)]
     return Difference(
         tokens[differs], local_states.take(differs), remote_states.take(differs), np.array(colliding, np.uint64)
     )
@@ -162,7 +162,7 @@ def _zero_digests(count: int) -> NDArray[np.uint64]:
     return np.zeros((count, 2), np.uint64)
 
 
-def _join(parts: Sequence[RowStates]) -> RowStates:
+def _concatenate_states(parts: Sequence[RowStates]) -> RowStates:
     return RowStates(
         np.concatenate([part.present for part in parts]),
         np.concatenate([part.versions for part in parts]),
@@ -172,7 +172,7 @@ def _join(parts: Sequence[RowStates]) -> RowStates:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Transfer:
-    """The strictly ascending tokens of the rows that one replica streams to another."""
+    """A transfer of rows from one replica to another. The tokens are in strictly ascending order."""
 
     source: int
     target: int
@@ -186,15 +186,15 @@ class RepairPlan:
     tokens: NDArray[np.uint64]
     """The differing tokens in ascending order, excluding colliding ones. Shape (m,)."""
     replica_rows: tuple[RowStates, ...]
-    """The known rows of each replica at these tokens. Those of the coordinator are from its snapshot."""
+    """The known rows of each replica at these tokens. The coordinator's rows come from its snapshot."""
     winners: RowStates
     """The winning row at each token, which every replica should end up with."""
     lacks: NDArray[np.bool_]
     """Whether each replica lacks the winning row. Shape (replicas, m)."""
     sources: NDArray[np.int64]
-    """The replica that sends each replica the winning row, or -1 if nothing is sent. Shape (replicas, m)."""
+    """The source of the winning row for each replica and token, or -1 if none is sent. Shape (replicas, m)."""
     colliding: tuple[NDArray[np.uint64], ...]
-    """The colliding tokens at which each replica differs from the coordinator, whose own entry is empty.
+    """For each replica, the colliding tokens at which it differs from the coordinator. Entry 0 is empty.
 
     All rows at these tokens are fetched from those replicas and then sent to all others, because only the receiver can
     determine which of them are new.
@@ -219,8 +219,8 @@ class RepairPlan:
     @property
     def transfer_mask(self) -> NDArray[np.bool_]:
         """A mask of the tokens at which a row is to be streamed. Shape (m,)."""
-        moving: NDArray[np.bool_] = np.logical_or.reduce(self.sources >= 0)
-        return moving
+        is_transferred: NDArray[np.bool_] = np.logical_or.reduce(self.sources >= 0)
+        return is_transferred
 
     @property
     def transfer_tokens(self) -> NDArray[np.uint64]:
@@ -239,7 +239,7 @@ class RepairPlan:
 
     @property
     def transfers(self) -> list[Transfer]:
-        """One transfer for each source and target that have rows to stream, starting with those to the coordinator."""
+        """The non-empty transfers, one per (source, target) pair. Transfers to the coordinator come first."""
         count = len(self.lacks)
         transfers = [
             Transfer(source, target, self.tokens[self.sources[target] == source])
@@ -257,12 +257,12 @@ class RepairPlan:
         if len(self.colliding_tokens):
             return False
         older_states = [states.below(as_of) for states in self.replica_rows]
-        required = _empty_states(len(self.tokens))
+        required_rows = _empty_states(len(self.tokens))
         for states in older_states:
-            wins = _wins(states, required)
-            required = required.put(wins, states.take(wins))
+            wins = _wins(states, required_rows)
+            required_rows = required_rows.put(wins, states.take(wins))
         return all(
-            bool((~required.present | (states.present & ~older.present) | _matches(older, required)).all())
+            bool((~required_rows.present | (states.present & ~older.present) | _matches(older, required_rows)).all())
             for states, older in zip(self.replica_rows, older_states, strict=True)
         )
 
@@ -299,15 +299,17 @@ def plan_repair(
     Returns:
         The plan for one pass.
     """
-    colliding = _union([pair.colliding for pair in differences])
-    non_colliding = [pair.without(colliding) for pair in differences]
-    tokens = _union([pair.tokens for pair in non_colliding])
-    positions = [np.searchsorted(tokens, pair.tokens) for pair in non_colliding]
+    colliding = _union([diff.colliding for diff in differences])
+    non_colliding_diffs = [diff.without(colliding) for diff in differences]
+    tokens = _union([diff.tokens for diff in non_colliding_diffs])
+    positions = [np.searchsorted(tokens, diff.tokens) for diff in non_colliding_diffs]
     local = _empty_states(len(tokens))
-    for pair, where in zip(non_colliding, positions, strict=True):
-        local = local.put(where, _merge_known(local.take(where), pair.local))
+    for diff, where in zip(non_colliding_diffs, positions, strict=True):
+        local = local.put(where, _merge_states(local.take(where), diff.local))
     # A peer whose difference does not list a token has the same row there as the coordinator.
-    replicas = [local] + [local.put(where, pair.remote) for pair, where in zip(non_colliding, positions, strict=True)]
+    replicas = [local] + [
+        local.put(where, diff.remote) for diff, where in zip(non_colliding_diffs, positions, strict=True)
+    ]
     winners = local
     for states in replicas:
         wins = _wins(states, winners)
@@ -317,26 +319,28 @@ def plan_repair(
     for states, lacks_winner in zip(replicas, lacks, strict=True):
         conflicts |= lacks_winner & states.present & (states.versions == winners.versions)
     # If a peer was searched without digests, its row at another peer's conflict is unknown until the next pass.
-    uncertain = np.zeros(lacks.shape, np.bool_)
+    is_uncertain = np.zeros(lacks.shape, np.bool_)
     for number, where in enumerate(positions, start=1):
         states = replicas[number]
-        uncertain[number] = conflicts & states.present & ~_has_digest(states)
+        is_uncertain[number] = conflicts & states.present & ~_has_digest(states)
         if number - 1 in without_digests:
-            listed = np.zeros(len(tokens), np.bool_)
-            listed[where] = True
-            uncertain[number] |= conflicts & ~listed
-    sources = _choose_sources(lacks, uncertain, broken_links)
+            is_listed = np.zeros(len(tokens), np.bool_)
+            is_listed[where] = True
+            is_uncertain[number] |= conflicts & ~is_listed
+    sources = _choose_sources(lacks, is_uncertain, broken_links)
     if pull:
         sources[1:] = -1
     # A token that collides for one peer is treated as colliding for every peer that differs there.
-    shared = [np.union1d(pair.colliding, pair.tokens[np.isin(pair.tokens, colliding)]) for pair in differences]
+    colliding_by_peer = [
+        np.union1d(diff.colliding, diff.tokens[np.isin(diff.tokens, colliding)]) for diff in differences
+    ]
     return RepairPlan(
         tokens,
         tuple(replicas),
         winners,
         lacks,
         sources,
-        (np.empty(0, np.uint64), *(pair.astype(np.uint64) for pair in shared)),
+        (np.empty(0, np.uint64), *(diff.astype(np.uint64) for diff in colliding_by_peer)),
         conflicts,
     )
 
@@ -352,28 +356,30 @@ def _choose_sources(
     rotation = np.arange(count)
     sources = np.full(lacks.shape, -1, np.int64)
     for target in range(replicas):
-        usable = np.array([(source, target) not in broken_links for source in range(replicas)])
-        holds = ~lacks & ~uncertain & usable[:, None]
-        rank = np.cumsum(holds, axis=0)
-        holders = rank[-1]
-        chosen = np.argmax(holds & (rank == rotation % np.maximum(holders, 1) + 1), axis=0)
-        sources[target] = np.where(lacks[target] & ~uncertain[target] & (holders > 0), chosen, -1)
+        is_reachable = np.array([(source, target) not in broken_links for source in range(replicas)])
+        is_candidate = ~lacks & ~uncertain & is_reachable[:, None]
+        rank = np.cumsum(is_candidate, axis=0)
+        candidate_counts = rank[-1]
+        chosen_sources = np.argmax(is_candidate & (rank == rotation % np.maximum(candidate_counts, 1) + 1), axis=0)
+        sources[target] = np.where(lacks[target] & ~uncertain[target] & (candidate_counts > 0), chosen_sources, -1)
         # Rotate, so that the next target of the same token uses a different source.
         rotation = rotation + lacks[target]
     return sources
 
 
 def _has_digest(states: RowStates) -> NDArray[np.bool_]:
-    known: NDArray[np.bool_] = (states.digests[:, 0] | states.digests[:, 1]) != 0
-    return known
+    has_digest: NDArray[np.bool_] = (states.digests[:, 0] | states.digests[:, 1]) != 0
+    return has_digest
 
 
 def _matches(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
     """Compare like :meth:`RowStates.matches`, except that an unknown digest matches any digest."""
-    unknown = ~(_has_digest(left) & _has_digest(right))
+    is_digest_unknown = ~(_has_digest(left) & _has_digest(right))
     same_row = (left.present == right.present) & (left.versions == right.versions)
-    equal: NDArray[np.bool_] = np.where(unknown, same_row, same_row & (left.digests == right.digests).all(axis=1))
-    return equal
+    is_equal: NDArray[np.bool_] = np.where(
+        is_digest_unknown, same_row, same_row & (left.digests == right.digests).all(axis=1)
+    )
+    return is_equal
 
 
 def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
@@ -382,13 +388,14 @@ def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
     return np.where(tie, False, left.wins_over(right))
 
 
-def _merge_known(left: RowStates, right: RowStates) -> RowStates:
-    """Merge two reports of the same rows, preferring the one that knows the digest."""
+def _merge_states(left: RowStates, right: RowStates) -> RowStates:
+    """Merge two views of the same rows, taking an entry from `right` wherever `left` has no digest."""
     return left.put(~_has_digest(left), right.take(~_has_digest(left)))
 
 
 def _union(columns: Sequence[NDArray[np.uint64]]) -> NDArray[np.uint64]:
-    """Return the sorted, distinct tokens. ``np.unique`` is four times slower in numpy 2.3, because it hashes."""
+    """Return the sorted union of the token arrays."""
+    # np.unique is four times slower in numpy 2.3, because it hashes.
     tokens = np.sort(np.concatenate([*columns, np.empty(0, np.uint64)]))
     return np.delete(tokens, np.flatnonzero(tokens[1:] == tokens[:-1]))
 

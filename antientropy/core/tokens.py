@@ -21,7 +21,7 @@ LEVEL_BITS: Final = 4
 BUCKET_LEVEL: Final = 2
 BUCKET_BITS: Final = LEVEL_BITS * BUCKET_LEVEL
 BUCKETS: Final = 1 << BUCKET_BITS
-BUCKET_FIRSTS: Final = np.arange(BUCKETS, dtype=np.uint64) << np.uint64(TOKEN_BITS - BUCKET_BITS)
+BUCKET_FIRST_TOKENS: Final = np.arange(BUCKETS, dtype=np.uint64) << np.uint64(TOKEN_BITS - BUCKET_BITS)
 """The first token of each bucket."""
 
 
@@ -78,7 +78,7 @@ class TokenRange:
         return self.first <= token <= self.last
 
     def contains_each(self, tokens: NDArray[np.uint64]) -> NDArray[np.bool_]:
-        """Check for each of several tokens whether the range contains it.
+        """Check which of the given tokens are in the range.
 
         Args:
             tokens: The tokens to check. Shape (n,), dtype uint64.
@@ -86,8 +86,8 @@ class TokenRange:
         Returns:
             A mask of the tokens in the range. Shape (n,), dtype bool.
         """
-        inside: NDArray[np.bool_] = (tokens >= np.uint64(self.first)) & (tokens <= np.uint64(self.last))
-        return inside
+        is_inside: NDArray[np.bool_] = (tokens >= np.uint64(self.first)) & (tokens <= np.uint64(self.last))
+        return is_inside
 
     def intersection(self, other: TokenRange) -> TokenRange | None:
         """Intersect this range with another.
@@ -130,7 +130,7 @@ def find_edges(token_range: TokenRange, level: int) -> list[TokenRange]:
 
 
 def nodes_for_tokens(tokens: NDArray[np.uint64], bits: int) -> NDArray[np.int64]:
-    """Return the node that contains each token, as a prefix of `bits` bits."""
+    """Return the index of the node that contains each token, which is the token's top `bits` bits."""
     if not bits:
         return np.zeros(len(tokens), np.int64)
     return (tokens >> np.uint64(TOKEN_BITS - bits)).astype(np.int64)
@@ -141,7 +141,7 @@ def last_token(bits: int, node: int) -> int:
     return ((node + 1) << (TOKEN_BITS - bits)) - 1
 
 
-def node_cover(bits: int, token_range: TokenRange) -> NDArray[np.int64]:
+def overlapping_nodes(bits: int, token_range: TokenRange) -> NDArray[np.int64]:
     """Return all nodes with a prefix of `bits` bits that overlap the range."""
     shift = TOKEN_BITS - bits
     return np.arange(token_range.first >> shift, (token_range.last >> shift) + 1)
@@ -177,5 +177,5 @@ def subtract(token_range: TokenRange, parts: Sequence[TokenRange]) -> list[Token
 
 
 def bucket_of(tokens: NDArray[np.uint64]) -> NDArray[np.int64]:
-    """Return the bucket of each token, from 0 to 255. Shape (n,)."""
+    """Return an array with the bucket number (0 to 255) of each token."""
     return nodes_for_tokens(tokens, BUCKET_BITS)

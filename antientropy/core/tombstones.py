@@ -122,7 +122,7 @@ from numpy.typing import NDArray
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import (
     BUCKET_BITS,
-    BUCKET_FIRSTS,
+    BUCKET_FIRST_TOKENS,
     BUCKET_LEVEL,
     BUCKETS,
     TOKEN_BITS,
@@ -189,8 +189,8 @@ def versions_in_buckets(version: int, buckets: Buckets) -> Versions:
 
 def merge_versions(*columns: Versions) -> Versions:
     """Return the highest version of each bucket across all `columns`."""
-    highest: Versions = np.maximum.reduce([zero_versions(), *columns])
-    return highest
+    highest_versions: Versions = np.maximum.reduce([zero_versions(), *columns])
+    return highest_versions
 
 
 def encode_versions(versions: Versions) -> bytes:
@@ -228,8 +228,8 @@ def find_rows_below(
     With the write fence, these are the rows that a store accepts only from a repair. With purge watermarks, the
     tombstones among them are those that a session treats as expired, or that a purge removes.
     """
-    older: NDArray[np.bool_] = versions < watermarks[bucket_of(tokens)]
-    return older
+    is_older: NDArray[np.bool_] = versions < watermarks[bucket_of(tokens)]
+    return is_older
 
 
 def get_watermark(token: int, watermarks: Sequence[int]) -> int:
@@ -279,19 +279,21 @@ class Watermarks:
         return cls(merge_versions(*columns), columns[1], columns[2])
 
     def with_fence(self, as_of: int, buckets: Buckets) -> Watermarks:
-        """Return a copy with the write fence raised to `as_of` in `buckets`, which must precede a snapshot."""
+        """Return a copy with the write fence raised to `as_of` in `buckets`. Store it before opening a snapshot."""
         return replace(self, fence=merge_versions(self.fence, versions_in_buckets(as_of, buckets)))
 
     def with_confirmed_repair(self, versions: Versions, purge_watermarks: Versions) -> Watermarks:
-        """Return a copy that records complete sessions as of `versions`, but no higher than the write fence (step 5).
+        """Return a copy with the repaired watermarks raised to `versions`, capped at the write fence (step 5).
 
         `purge_watermarks` are the highest of all participants, and are adopted where they do not exceed the new
         repaired watermark. A purge must be remembered as long as the rows exist, even after every replica that
         performed it has been replaced.
         """
         repaired = merge_versions(self.repaired, np.minimum(versions, self.fence))
-        adopted = np.where(purge_watermarks <= repaired, purge_watermarks, np.uint64(0))
-        return replace(self, repaired=repaired, purge_watermarks=merge_versions(self.purge_watermarks, adopted))
+        adopted_watermarks = np.where(purge_watermarks <= repaired, purge_watermarks, np.uint64(0))
+        return replace(
+            self, repaired=repaired, purge_watermarks=merge_versions(self.purge_watermarks, adopted_watermarks)
+        )
 
     def with_purge(self, permitted: Versions, mode: PurgeMode) -> Watermarks:
         """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
@@ -306,7 +308,7 @@ class Watermarks:
         return replace(self, purge_watermarks=purge_watermarks, fence=merge_versions(self.fence, purge_watermarks))
 
     def without_future_fence(self, version_max: int) -> Watermarks:
-        """Return a copy without write fences above `version_max`, which corresponds roughly to the current time.
+        """Return a copy in which write fences above `version_max` (roughly the current time) are lowered.
 
         Such a fence comes from a clock that ran ahead, and would block all writes until that time. It is lowered to the
         repaired or purge watermark, whichever is higher. This is safe regardless of the current clock, because nothing
@@ -371,7 +373,7 @@ def session_version(
     propagation_delay_seconds: float,
     step_seconds: float = 60.0,
 ) -> int:
-    """Return the version as of which a session runs: its start time minus the propagation delay of a write.
+    """Return the cutoff version of a session, which is its start time minus the write propagation delay.
 
     The time is rounded down to a multiple of `step_seconds`, so that back-to-back repairs do not rewrite watermarks.
     """
@@ -403,61 +405,63 @@ def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: S
     ends = [token for part in ranges for token in (part.first, part.last + 1)]
     # All tokens between two consecutive boundaries belong to the same bucket and the same ranges.
     boundaries = np.unique(
-        np.append(BUCKET_FIRSTS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64))
+        np.append(BUCKET_FIRST_TOKENS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64))
     )
 
-    def segments_of(part: TokenRange) -> slice:
+    def find_segments(part: TokenRange) -> slice:
         first, last = np.searchsorted(boundaries, np.array([part.first, part.last], np.uint64), "right").tolist()
         return slice(first - 1, last)
 
     versions = np.zeros(len(boundaries), np.uint64)
     for token_range, version in completed:
-        covered = segments_of(token_range)
-        versions[covered] = np.maximum(versions[covered], np.uint64(version))
+        covered_segments = find_segments(token_range)
+        versions[covered_segments] = np.maximum(versions[covered_segments], np.uint64(version))
     is_local = np.zeros(len(boundaries), np.bool_)
     for token_range in local_ranges:
-        is_local[segments_of(token_range)] = True
-    firsts = np.searchsorted(boundaries, BUCKET_FIRSTS)
-    lowest: Versions = np.minimum.reduceat(np.where(is_local, versions, np.uint64(VERSION_MAX)), firsts)
-    return np.where(np.logical_or.reduceat(is_local, firsts), lowest, np.uint64(0))
+        is_local[find_segments(token_range)] = True
+    firsts = np.searchsorted(boundaries, BUCKET_FIRST_TOKENS)
+    lowest_versions: Versions = np.minimum.reduceat(np.where(is_local, versions, np.uint64(VERSION_MAX)), firsts)
+    return np.where(np.logical_or.reduceat(is_local, firsts), lowest_versions, np.uint64(0))
 
 
 class SessionLedger:
-    """The sessions that a replica has participated in since it started, which a coordinator may still confirm.
+    """An in-memory record of the sessions that this replica has joined and that a coordinator may still confirm.
 
     The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a session from before the
     restore can never be confirmed.
     """
 
     def __init__(self) -> None:
-        self._pending: dict[int, tuple[TokenRange, int]] = {}
-        self._completed: list[tuple[TokenRange, int]] = []
+        self._pending_sessions: dict[int, tuple[TokenRange, int]] = {}
+        self._completed_sessions: list[tuple[TokenRange, int]] = []
 
     def record_participation(self, session: int, token_range: TokenRange, as_of: int) -> None:
-        """Record that the write fence was raised to `as_of` before the session's snapshot was opened."""
-        self._pending.pop(session, None)
-        self._pending[session] = (token_range, as_of)
-        while len(self._pending) > PENDING_SESSIONS_MAX:
-            del self._pending[next(iter(self._pending))]
+        """Record that this replica joined `session`, having raised its write fence to `as_of`."""
+        self._pending_sessions.pop(session, None)
+        self._pending_sessions[session] = (token_range, as_of)
+        while len(self._pending_sessions) > PENDING_SESSIONS_MAX:
+            del self._pending_sessions[next(iter(self._pending_sessions))]
 
     def discard(self, session: int) -> None:
-        """Discard a session that did not complete, or in which this replica lost rows that it received."""
-        self._pending.pop(session, None)
+        """Forget a pending session, so that it can no longer be confirmed."""
+        self._pending_sessions.pop(session, None)
 
     def covered_buckets(self, session: int, local_ranges: Sequence[TokenRange]) -> Buckets:
-        """Return a mask of the buckets whose locally replicated tokens are all in the range of a pending session."""
-        pending = self._pending.get(session)
+        """Return a mask of the buckets in which the pending `session` covers every locally replicated token."""
+        pending = self._pending_sessions.get(session)
         versions = zero_versions() if pending is None else bucket_versions([(pending[0], 1)], local_ranges)
         return versions.astype(np.bool_)
 
     def confirm(self, session: int, local_ranges: Sequence[TokenRange]) -> Versions | None:
-        """Confirm a session. Return the versions to merge into the repaired watermarks, or None if it is unknown."""
-        newest = self._pending.pop(session, None)
-        if newest is None:
+        """Confirm a session and return the repaired version of each bucket, or None if the session is unknown."""
+        confirmed_session = self._pending_sessions.pop(session, None)
+        if confirmed_session is None:
             return None
-        self._completed = [older for older in self._completed if not _supersedes(newest, older)]
-        self._completed.append(newest)
-        return bucket_versions(self._completed, local_ranges)
+        self._completed_sessions = [
+            older for older in self._completed_sessions if not _supersedes(confirmed_session, older)
+        ]
+        self._completed_sessions.append(confirmed_session)
+        return bucket_versions(self._completed_sessions, local_ranges)
 
 
 def _supersedes(newer: tuple[TokenRange, int], older: tuple[TokenRange, int]) -> bool:
@@ -468,5 +472,5 @@ def _supersedes(newer: tuple[TokenRange, int], older: tuple[TokenRange, int]) ->
 def compute_time_based_watermarks(
     now_seconds: float, version_at: Callable[[float], int], *, gc_grace_seconds: float
 ) -> Versions:
-    """Return the purge watermarks for time-based purging, which ignores whether replicas have seen a tombstone."""
+    """Return purge watermarks that expire all tombstones older than `gc_grace_seconds`, repaired or not."""
     return uniform_versions(max(0, version_at(max(0.0, now_seconds - gc_grace_seconds))))

@@ -20,13 +20,13 @@ from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerMessageError, StaleReplicaError
-from antientropy.limits import SERVED_SESSIONS_MAX
+from antientropy.limits import OPEN_SESSIONS_MAX
 from antientropy.participant.sessions import (
     Lease,
     ParticipantSession,
     SessionRegistry,
-    late_request_error,
-    session_lost_error,
+    make_late_request_error,
+    make_session_lost_error,
 )
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_not_stale
@@ -41,7 +41,7 @@ logger = get_logger(__name__)
 _INDEX_WAIT_SECONDS: Final = 1.0
 
 
-class _Rejected(Exception):  # noqa: N818 - this becomes a normal response, not an error status
+class _RequestRejected(Exception):  # noqa: N818 - this becomes a normal response, not an error status
     """Aborts a comparison and carries the rejection to send in the response."""
 
     def __init__(self, kind: pb.Rejection.Kind.ValueType, detail: str, holder: str = "") -> None:
@@ -58,14 +58,14 @@ class Validator:
         self._rebuilds: dict[Replica, Future[None]] = {}
 
     async def compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
-        """Compare the roots, and open, renew or close the session of the request."""
+        """Compare the coordinator's root with the local one, and open, renew or close the session accordingly."""
         replica = self._registry.replicas.get(request.keyspace)
         try:
             if replica is not None and not replica.is_ready:
                 await self._wait_for_index(replica, request.keyspace)
             return await self._compare(request)
-        except _Rejected as rejected:
-            return pb.CompareResponse(rejection=rejected.rejection)
+        except _RequestRejected as error:
+            return pb.CompareResponse(rejection=error.rejection)
 
     async def _wait_for_index(self, replica: Replica, keyspace: str) -> None:
         """Wait briefly for the replica's index, and reject the request if it is still being built.
@@ -74,7 +74,7 @@ class Validator:
 
         Raises:
             StoreError: The rows cannot be read. The next request retries the build.
-            _Rejected: The index is not ready yet.
+            _RequestRejected: The index is not ready yet.
         """
         index_build = asyncio.wrap_future(replica.open_in_background())
         try:
@@ -82,7 +82,7 @@ class Validator:
                 return index_build.result()
         finally:
             index_build.cancel()
-        raise _Rejected(
+        raise _RequestRejected(
             pb.Rejection.KIND_NOT_READY,
             f"{self._registry.membership.local_endpoint} is building its index for {keyspace}, "
             f"{int(replica.build_progress * 100)}% done; retry when it is ready",
@@ -120,7 +120,7 @@ class Validator:
                 response = await self._compare_in_session(session, request)
                 session.last_sequence, session.last_response = request.sequence, response
                 keep_open = _should_keep_open(request, response)
-            except _Rejected:
+            except _RequestRejected:
                 keep_open = False
                 raise
             else:
@@ -132,18 +132,18 @@ class Validator:
     async def _open_session(self, request: pb.CompareRequest) -> ParticipantSession:
         """Open a session for a request, which must include the keyspace, the range and the owner."""
         if not request.keyspace:
-            raise session_lost_error()
+            raise make_session_lost_error()
         keyspace, token_range = self._resolve_range(request)
         owner = self._resolve_owner(request, keyspace, token_range)
-        if len(self._registry.sessions) >= SERVED_SESSIONS_MAX:
-            raise _Rejected(
+        if len(self._registry.sessions) >= OPEN_SESSIONS_MAX:
+            raise _RequestRejected(
                 pb.Rejection.KIND_BUSY,
-                f"the limit of {SERVED_SESSIONS_MAX} open repair sessions is reached; retry later",
+                f"too many open repair sessions (the limit is {OPEN_SESSIONS_MAX}); retry later",
             )
         session = self._registry.open(keyspace, token_range, owner, request.session)
         await self._registry.close_expired()
         if isinstance(session, Lease):
-            raise _Rejected(
+            raise _RequestRejected(
                 pb.Rejection.KIND_LEASED,
                 f"{token_range} of {keyspace} is being repaired by {session.owner} (session {session.session:016x})",
                 session.owner,
@@ -158,9 +158,9 @@ class Validator:
             raise PeerMessageError("the request has an owner position but no replica set hash")
         self._check_ring(keyspace, token_range, request.replicas_hash)
         replicas = next(
-            part.replicas
-            for part in self._registry.membership.ranges(keyspace)
-            if part.token_range.intersection(token_range) is not None
+            local_range.replicas
+            for local_range in self._registry.membership.ranges(keyspace)
+            if local_range.token_range.intersection(token_range) is not None
         )
         if request.owner_position > len(replicas):
             raise PeerMessageError(
@@ -169,7 +169,7 @@ class Validator:
         return sorted(replicas)[request.owner_position - 1]
 
     def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
-        """Return the keyspace and the range of a request, after checking that this node holds all of the range."""
+        """Return the keyspace and token range of a request, after checking that this node replicates them."""
         keyspace, token_range = codec.check_keyspace(request.keyspace), codec.read_range(request)
         if keyspace not in self._registry.replicas:
             raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
@@ -177,7 +177,7 @@ class Validator:
         return keyspace, token_range
 
     def _check_ring(self, keyspace: str, token_range: TokenRange, replicas_hash: int = 0) -> None:
-        """Reject a range that this node does not hold, or for which the coordinator sees different replicas."""
+        """Reject the request if this node does not hold ``token_range`` or disagrees about its replicas."""
         registry = self._registry
         if not registry.holds_range(keyspace, token_range):
             detail = f"{registry.membership.local_endpoint} does not hold all of {token_range} in {keyspace}"
@@ -190,7 +190,7 @@ class Validator:
         else:
             return
         detail += ": the ring has changed; run the repair again when the ring is stable"
-        raise _Rejected(pb.Rejection.KIND_NOT_A_REPLICA, detail)
+        raise _RequestRejected(pb.Rejection.KIND_NOT_A_REPLICA, detail)
 
     async def _compare_in_session(self, session: ParticipantSession, request: pb.CompareRequest) -> pb.CompareResponse:
         """Update the watermarks, compare the roots, and open a new snapshot for the session if they differ."""
@@ -230,12 +230,12 @@ class Validator:
                     registry.config,
                 )
             except StaleReplicaError as error:
-                raise _Rejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
+                raise _RequestRejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
         response.row_count_delta = snapshot.root.count - request.row_count
         return response
 
     def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
-        """Validate a request in full before any of it is recorded, and return the coordinator's root."""
+        """Validate all fields of a request before any state changes, and return the coordinator's root."""
         purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
         if request.repaired_version:
             self._check_not_in_future(int(purge_watermarks.max()))
@@ -247,7 +247,7 @@ class Validator:
         return codec.decode_root(request.root_digest, request.row_count)
 
     async def _update_watermarks(self, session: ParticipantSession, request: pb.CompareRequest) -> bytes:
-        """Apply a request's purge permission, write fence and confirmation.
+        """Record the purge version, write fence and confirmed session that a request carries.
 
         Returns:
             The encoded repaired watermark if the request confirms a session, and empty bytes otherwise.
@@ -264,7 +264,7 @@ class Validator:
             )
         if not request.confirmed_session:
             return b""
-        local_ranges = [part.token_range for part in self._registry.membership.ranges(session.keyspace)]
+        local_ranges = [local_range.token_range for local_range in self._registry.membership.ranges(session.keyspace)]
         purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
         await self._registry.run_in_thread(
             watermark_store.confirm, request.confirmed_session, local_ranges, purge_watermarks
@@ -274,7 +274,7 @@ class Validator:
         )
 
     def _decode_past_version(self, data: bytes) -> int:
-        """Decode a version and check that it is in the past. A future write fence would block application writes."""
+        """Decode a version and reject it if it is in the future, where a write fence would block new writes."""
         version = codec.decode_version(data)
         self._check_not_in_future(version)
         return version
@@ -289,7 +289,7 @@ class Validator:
     def _merge_purge_watermarks(
         self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest
     ) -> NDArray[np.uint64]:
-        """Return the higher of the local and the coordinator's purge watermark for each bucket."""
+        """Return the element-wise maximum of the local purge watermarks and the coordinator's."""
         if request.forced:
             return codec.NO_PURGE_WATERMARKS
         remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, token_range)
@@ -309,7 +309,7 @@ class Validator:
         remote_root = codec.decode_root(request.root_digest, request.row_count)
         hash_version, epoch = codec.decode_hash_scheme(hash_scheme)
         if hash_version != hashing.HASH_VERSION:
-            raise _Rejected(
+            raise _RequestRejected(
                 pb.Rejection.KIND_HASH_VERSION,
                 f"hash version {hash_version} is not supported by {self._registry.membership.local_endpoint}, "
                 f"which uses version {hashing.HASH_VERSION}; run the same release on all replicas",
@@ -343,7 +343,7 @@ class Validator:
     ) -> ReplicaSnapshot:
         registry = self._registry
         if registry.snapshot_count + self._pending_snapshot_count >= registry.config.sessions_max:
-            raise _Rejected(
+            raise _RequestRejected(
                 pb.Rejection.KIND_BUSY,
                 f"{registry.config.sessions_max} repair sessions are already open on "
                 f"{registry.membership.local_endpoint}; retry when one has finished",
@@ -357,7 +357,7 @@ class Validator:
             self._pending_snapshot_count -= 1
         if session.is_closed or registry.is_stopped:
             await close_in_thread(registry.executor, snapshot.close)
-            raise session_lost_error()
+            raise make_session_lost_error()
         session.snapshot = snapshot
         return snapshot
 
@@ -365,7 +365,7 @@ class Validator:
 def _replay_response(request: pb.CompareRequest, session: ParticipantSession) -> pb.CompareResponse:
     """Return the cached response for a duplicate request, or raise an error for an outdated one."""
     if request.sequence < session.last_sequence or session.last_response is None:
-        raise late_request_error()
+        raise make_late_request_error()
     return session.last_response
 
 

@@ -51,7 +51,7 @@ class ReplicaSnapshot:
     Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it pins pages of the store.
 
     Args:
-        store: The store in which damaged rows are quarantined.
+        store: The store in which corrupt rows are quarantined.
         reader: An open reader of the store. The snapshot takes ownership of it.
         index: A copy of the index that matches ``reader`` and covers at least ``token_range``. The snapshot takes
             ownership of it.
@@ -137,7 +137,7 @@ class ReplicaSnapshot:
                 yield live_rows
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """Read the snapshot's rows at the given tokens. Damaged rows are quarantined and skipped.
+        """Read the snapshot's rows at the given tokens. Corrupt rows are quarantined and skipped.
 
         Args:
             tokens: The tokens in ascending order. Tokens outside the snapshot's range are ignored.
@@ -147,7 +147,7 @@ class ReplicaSnapshot:
 
         Raises:
             StoreClosedError: The snapshot or the store has been closed.
-            StoreCorruptError: A row is damaged and the store cannot quarantine it.
+            StoreCorruptError: A row is corrupt and the store cannot quarantine it.
         """
         purge_watermarks = self.purge_watermarks.tolist()
         tokens_in_range = [token for token in tokens if self.token_range.contains(token)]
@@ -178,13 +178,13 @@ class ReplicaSnapshot:
 
 
 def read_intact_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> Iterator[Row]:
-    """Yield the rows at ``tokens`` (ascending), quarantining and skipping damaged rows if the store supports that.
+    """Yield the rows at the ascending ``tokens``, quarantining and skipping corrupt rows where possible.
 
-    This keeps one damaged row from blocking the repair of the others. The next comparison finds that the row is
+    This keeps one corrupt row from blocking the repair of the others. The next comparison finds that the row is
     missing and restores it from another replica.
 
     Raises:
-        StoreCorruptError: A row is damaged and could not be quarantined.
+        StoreCorruptError: A row is corrupt and could not be quarantined.
     """
     remaining_tokens = list(tokens)
     while remaining_tokens:
@@ -194,32 +194,34 @@ def read_intact_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) 
                 last_token = row.token
                 yield row
         except StoreCorruptError:
-            damaged_tokens = _quarantine_damaged_rows(
+            corrupt_tokens = _quarantine_corrupt_rows(
                 store, reader, [token for token in remaining_tokens if token >= last_token]
             )
-            if not damaged_tokens:
+            if not corrupt_tokens:
                 raise
             remaining_tokens = [
-                token for token in remaining_tokens if token > last_token and token not in damaged_tokens
+                token for token in remaining_tokens if token > last_token and token not in corrupt_tokens
             ]
         else:
             return
 
 
-def _quarantine_damaged_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
-    """Quarantine the damaged rows at ``tokens`` and return their tokens."""
+def _quarantine_corrupt_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
+    """Quarantine the corrupt rows at ``tokens`` and return their tokens."""
     quarantining_store, scrubbing_reader = as_quarantining_store(store), as_scrubbing_reader(reader)
     if quarantining_store is None or scrubbing_reader is None:
         return set()
-    damaged_by_token = {
-        token: [name for batch in scrubbing_reader.scrub(TokenRange(token, token)) for name in batch.corrupt_ids]
+    corrupt_by_token = {
+        token: [row_id for batch in scrubbing_reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
         for token in tokens
     }
-    quarantined_count = quarantining_store.quarantine([name for names in damaged_by_token.values() for name in names])
+    quarantined_count = quarantining_store.quarantine(
+        [row_id for row_ids in corrupt_by_token.values() for row_id in row_ids]
+    )
     logger.warning(
         "quarantined %d damaged rows; the next repair restores them if another replica has them", quarantined_count
     )
-    return {token for token, names in damaged_by_token.items() if names}
+    return {token for token, row_ids in corrupt_by_token.items() if row_ids}
 
 
 async def in_thread(
@@ -254,9 +256,9 @@ async def close_in_thread(executor: Executor, close: Callable[[], None]) -> None
 
 
 #: The number of rows indexed per reader (about 5 MB). Sorting and reducing large batches is cheaper per row.
-_ROWS_PER_VIEW: Final = 131_072
+_ROWS_PER_READER: Final = 131_072
 #: The time limit for one reader if the store is slow. While it is open, every 1,000 written rows take 11 MB of pages.
-_VIEW_SECONDS_MAX: Final = 0.25
+_READER_SECONDS_MAX: Final = 0.25
 
 
 def index_all_rows(
@@ -291,7 +293,11 @@ def index_all_rows(
 def _read_chunk(
     store: RowStore, drain_log: Callable[[], Iterable[Changes]], first_token: int
 ) -> tuple[Changes, RowDigests, int]:
-    """Return the changes logged before a new reader opened, its rows from ``first_token`` on, and the next token."""
+    """Read one batch of digests with a new reader, starting at ``first_token``.
+
+    Returns:
+        The changes logged before the reader opened, the digests, and the token at which to resume.
+    """
     log: list[Changes] = []
     parts: list[RowDigests] = []
     count, first_rows_at, sort_seconds = 0, 0.0, 0.0
@@ -305,9 +311,9 @@ def _read_chunk(
                 first_rows_at, sort_seconds = now, now - opened_at
             parts.append(part)
             count += len(part)
-            is_view_exhausted = count >= _ROWS_PER_VIEW or now >= first_rows_at + _VIEW_SECONDS_MAX
+            is_reader_exhausted = count >= _ROWS_PER_READER or now >= first_rows_at + _READER_SECONDS_MAX
             # If the store sorts all rows for every reader, read for at least as long as the sort took.
-            if is_view_exhausted and (sort_seconds < _VIEW_SECONDS_MAX or now - first_rows_at >= sort_seconds):
+            if is_reader_exhausted and (sort_seconds < _READER_SECONDS_MAX or now - first_rows_at >= sort_seconds):
                 # More rows with the last token may follow, so read that token again in full.
                 rows, last_token = RowDigests.concatenate(parts), part.tokens[-1]
                 earlier_rows = rows.take(slice(0, int(np.searchsorted(rows.tokens, last_token))))
@@ -487,7 +493,7 @@ class Replica:
         return ReplicaSnapshot(self.store, reader, index, token_range, purge_watermarks)
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
-        """Rebuild the index from all rows in the worker thread. The old index stays in use until then.
+        """Rebuild the index from all rows in the worker thread. The old index stays in use until the new one is ready.
 
         Args:
             epoch: The new hash epoch, which is persisted in the store. It defaults to the current epoch.

@@ -108,7 +108,7 @@ class WatermarkStore:
             self._ledger.record_participation(session, token_range, as_of)
 
     def record_failure(self, session: int) -> None:
-        """Record that this replica lost rows that it received in ``session``, so that it is never confirmed."""
+        """Prevent ``session`` from being confirmed, because this replica failed to store rows that it received."""
         with self._lock:
             self._ledger.discard(session)
 
@@ -144,7 +144,7 @@ class WatermarkStore:
     def _find_buckets_with_unowned_rows(
         self, versions: NDArray[np.uint64], local_ranges: Sequence[TokenRange]
     ) -> NDArray[np.int64]:
-        """Return the buckets set in ``versions`` that contain rows from ranges that this node no longer holds.
+        """Return the buckets with a nonzero entry in ``versions`` that still have rows outside ``local_ranges``.
 
         Those rows are not repaired, so they could resurrect deleted data if the node held their range again.
         """
@@ -220,7 +220,7 @@ def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig,
 
 
 def compute_repair_version(config: RepairConfig, started_at: float) -> int:
-    """Return the version up to which a repair that starts at ``started_at`` counts, or 0 if versions are not times."""
+    """Return the cutoff version of a repair that starts at ``started_at``, or 0 if versions are not timestamps."""
     if config.version_at is None:
         return 0
     return tombstones.session_version(

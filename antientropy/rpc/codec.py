@@ -24,7 +24,7 @@ from antientropy.limits import (
     CHUNK_BYTES_MAX,
     CHUNK_ROWS_MAX,
     CHUNK_ROWS_SENT_MAX,
-    EPOCH_STEP_MAX,
+    EPOCH_LEAD_MAX,
     KEY_BYTES_MAX,
     KEYSPACE_BYTES_MAX,
     PREVIEW_KEYS_MAX,
@@ -36,15 +36,15 @@ from antientropy.v1 import repair_pb2 as pb
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
 _UNIFORM_MARKER: Final = 255
 #: The mask for the hash of a replica set. 21 bits fit into a three-byte varint.
-_REPLICAS_MASK: Final = 2**21 - 1
+_REPLICAS_HASH_MASK: Final = 2**21 - 1
 #: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
 _ALL_TOMBSTONES: Final = 1
 _SOME_TOMBSTONES: Final = 2
 #: The number of hash function versions that can be encoded together with the epoch in one integer.
 _HASH_VERSION_COUNT: Final = 16
 #: The maximum row count, which ensures that the difference of two counts fits into a signed 64-bit integer.
-_ROWS_MAX: Final = 2**63 - 1
-#: Purge watermarks of zero for all buckets, with which no tombstone is excluded.
+_ROW_COUNT_MAX: Final = 2**63 - 1
+#: All-zero purge watermarks, which exclude no tombstones.
 NO_PURGE_WATERMARKS: Final[NDArray[np.uint64]] = np.zeros(BUCKETS, np.uint64)
 NO_PURGE_WATERMARKS.setflags(write=False)
 #: The maximum length of an endpoint: a 253-byte host name, a colon and a port.
@@ -60,7 +60,7 @@ _CHUNK_OVERHEAD_BYTES: Final = 512
 def pack_column(values: NDArray[np.uint64]) -> bytes:
     """Encode unsigned integers as a header byte, their minimum, and each value's offset from that minimum.
 
-    A single value takes one byte plus its own significant bytes. Any number of equal values takes the same space.
+    If all values are equal, the offsets are omitted, so the size does not depend on the number of values.
 
     Returns:
         The packed column, in the format that ``repair.proto`` describes.
@@ -81,16 +81,16 @@ def unpack_column(data: bytes, count: int, start: int = 0) -> tuple[NDArray[np.u
     if start >= len(data):
         raise PeerMessageError(f"missing packed column: the data ends before offset {start}")
     base_bytes, width = data[start] >> 4, data[start] & 15
-    first = start + 1 + base_bytes
-    end = first + width * count
+    entries_start = start + 1 + base_bytes
+    end = entries_start + width * count
     if base_bytes > 8 or width > 8 or end > len(data):
         raise PeerMessageError(
             f"invalid packed column of {count} {width}-byte entries: truncated, or wider than 8 bytes"
         )
-    base = int.from_bytes(data[start + 1 : first], "little")
+    base = int.from_bytes(data[start + 1 : entries_start], "little")
     padded_entries = np.zeros((count, 8), np.uint8)
     if width:
-        padded_entries[:, :width] = np.frombuffer(data, np.uint8, width * count, first).reshape(count, width)
+        padded_entries[:, :width] = np.frombuffer(data, np.uint8, width * count, entries_start).reshape(count, width)
     values = padded_entries.view("<u8").reshape(count).astype(np.uint64) + np.uint64(base)
     if bool((values < np.uint64(base)).any()):
         raise PeerMessageError("invalid packed column: an entry exceeds 64 bits")
@@ -124,23 +124,23 @@ def write_range(request: pb.CompareRequest | pb.RepairedRange, token_range: Toke
 
 
 def read_range(request: pb.CompareRequest | pb.RepairedRange) -> TokenRange:
-    """Return the token range of a message."""
+    """Decode and validate the token range in a message."""
     first, last = request.first_token, TOKEN_MAX - request.tokens_after
     if first > last:
-        raise PeerMessageError(f"invalid token range {first} to {last}: the range is empty")
+        raise PeerMessageError(f"invalid token range: first token {first} is greater than last token {last}")
     return TokenRange(first, last)
 
 
 def decode_root(digest: bytes, count: int) -> Root:
-    """Return the root for a 16-byte digest and a row count. If the count is 0, the digest must be empty."""
+    """Decode and validate a root from its digest and row count. The digest is empty if the count is 0."""
     if not count:
         if digest:
             raise PeerMessageError(f"invalid root digest: expected no bytes for an empty range, got {len(digest)}")
         return Root(hashing.EMPTY_DIGEST, 0)
     if len(digest) != hashing.DIGEST_BYTES:
         raise PeerMessageError(f"invalid root digest: expected {hashing.DIGEST_BYTES} bytes, got {len(digest)}")
-    if count > _ROWS_MAX:
-        raise PeerMessageError(f"invalid row count: expected at most {_ROWS_MAX}, got {count}")
+    if count > _ROW_COUNT_MAX:
+        raise PeerMessageError(f"invalid row count: expected at most {_ROW_COUNT_MAX}, got {count}")
     return Root(digest, count)
 
 
@@ -196,15 +196,15 @@ def check_epoch(peer_epoch: int, local_epoch: int) -> None:
     Raises:
         PeerMessageError: The peer's epoch is too far ahead of the local one.
     """
-    if peer_epoch > local_epoch + EPOCH_STEP_MAX:
+    if peer_epoch > local_epoch + EPOCH_LEAD_MAX:
         raise PeerMessageError(
-            f"hash epoch {peer_epoch} is more than {EPOCH_STEP_MAX} ahead of the local epoch {local_epoch}"
+            f"hash epoch {peer_epoch} is more than {EPOCH_LEAD_MAX} ahead of the local epoch {local_epoch}"
         )
 
 
 def hash_replicas(endpoints: Iterable[str]) -> int:
     """Return a nonzero 21-bit hash of a set of replicas."""
-    return (hashing.token_of(",".join(sorted(endpoints)).encode()) & _REPLICAS_MASK) or 1
+    return (hashing.token_of(",".join(sorted(endpoints)).encode()) & _REPLICAS_HASH_MASK) or 1
 
 
 # --- requests ---
@@ -216,7 +216,7 @@ def encode_tokens(tokens: NDArray[np.uint64]) -> bytes:
 
 
 def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
-    """Decode the tokens of a request, and check their number, their order and that they are in ``token_range``."""
+    """Decode the tokens of a request. They must be strictly ascending and within ``token_range``."""
     if len(tokens) % 8 or not 0 < len(tokens) // 8 <= TOKENS_PER_REQUEST_MAX:
         raise PeerMessageError(
             f"invalid tokens: expected 1 to {TOKENS_PER_REQUEST_MAX} tokens of 8 bytes each, got {len(tokens)} bytes"
@@ -245,14 +245,14 @@ class EncodedChunk:
 def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
     """Encode rows as a sequence of messages, each smaller than 1 MiB."""
     batch: list[Row] = []
-    size = _CHUNK_OVERHEAD_BYTES
+    chunk_bytes = _CHUNK_OVERHEAD_BYTES
     for row in rows:
         row_bytes = len(row.key) + len(row.value) + _ROW_OVERHEAD_BYTES
-        if batch and (size + row_bytes > CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_SENT_MAX):
+        if batch and (chunk_bytes + row_bytes > CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_SENT_MAX):
             yield _encode_chunk(batch)
-            batch, size = [], _CHUNK_OVERHEAD_BYTES
+            batch, chunk_bytes = [], _CHUNK_OVERHEAD_BYTES
         batch.append(row)
-        size += row_bytes
+        chunk_bytes += row_bytes
     if batch:
         yield _encode_chunk(batch)
 
@@ -303,13 +303,15 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
     if len(data) - end != hashing.DIGEST_BYTES:
         raise PeerMessageError(f"invalid chunk digest: expected {hashing.DIGEST_BYTES} bytes, got {len(data) - end}")
     # Check the individual lengths first, because a sum of huge lengths could overflow to the expected size.
-    size = len(message.content)
-    if max(int(key_lengths.max()), int(value_lengths.max())) > size or size != int(
+    content_bytes = len(message.content)
+    if max(int(key_lengths.max()), int(value_lengths.max())) > content_bytes or content_bytes != int(
         key_lengths.sum() + value_lengths.sum()
     ):
-        raise PeerMessageError(f"invalid chunk: the key and value lengths do not add up to its {size} content bytes")
-    ends = np.cumsum(np.concatenate((key_lengths, value_lengths)).astype(np.int64)).tolist()
-    rows = _split_rows(message.content, [0, *ends], versions.tolist(), tombstone_flags.tolist())
+        raise PeerMessageError(
+            f"invalid chunk: the key and value lengths do not add up to its {content_bytes} content bytes"
+        )
+    end_offsets = np.cumsum(np.concatenate((key_lengths, value_lengths)).astype(np.int64)).tolist()
+    rows = _split_rows(message.content, [0, *end_offsets], versions.tolist(), tombstone_flags.tolist())
     _check_rows(rows, token_range)
     if _xor_digests([row.digest for row in rows]) != data[end:]:
         raise PeerMessageError(f"a chunk of {count} rows does not match its digest")
@@ -317,14 +319,14 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
 
 
 def encode_sums(sums: RowSums) -> pb.MeasureResponse:
-    """Encode the totals of some rows as the response to a Measure request."""
+    """Encode row totals as a Measure response."""
     return pb.MeasureResponse(
         rows=sums.rows, row_bytes=sums.row_bytes, tombstones=sums.tombstones, first_keys=sums.first_keys
     )
 
 
 def decode_sums(message: pb.MeasureResponse) -> RowSums:
-    """Decode and validate the response to a Measure request."""
+    """Decode and validate the row totals in a Measure response."""
     keys = tuple(message.first_keys)
     if len(keys) != min(message.rows, PREVIEW_KEYS_MAX) or not all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
         raise PeerMessageError(
@@ -360,7 +362,7 @@ def _unpack_flags(data: bytes, count: int, tombstone_mode: int, start: int) -> t
 
 
 def _split_rows(content: bytes, offsets: list[int], versions: list[int], tombstone_flags: list[bool]) -> list[Row]:
-    """Split ``content`` (n keys followed by n values) into rows, at the 2n + 1 offsets in ``bounds``."""
+    """Split ``content`` (n keys followed by n values) into rows. ``offsets`` holds the 2n + 1 boundaries."""
     count = len(versions)
     return [
         Row(
@@ -374,7 +376,7 @@ def _split_rows(content: bytes, offsets: list[int], versions: list[int], tombsto
 
 
 def _check_rows(rows: list[Row], token_range: TokenRange) -> None:
-    """Check that the rows respect the store limits, have unique keys, are in token order and are in the range."""
+    """Validate the size, key uniqueness, token order and token range of ``rows``."""
     previous_token = token_range.first
     try:
         for row in rows:
@@ -393,11 +395,11 @@ class OpenSession(Enum):
     """The condition under which a comparison leaves the session open on the peer."""
 
     NEVER = pb.CompareRequest.OPEN_NONE
-    """Only compare. An open session is closed, even if the roots differ."""
+    """Compare the roots and close any open session, even if they differ."""
     IF_UNEQUAL = pb.CompareRequest.OPEN_IF_UNEQUAL
     """Open or renew the session if the roots differ, and close it if they are equal."""
     ALWAYS = pb.CompareRequest.OPEN_ALWAYS
-    """Open the session even if the roots are equal, to receive rows from other replicas. That needs no snapshot."""
+    """Open the session even if the roots are equal, so that the peer can receive rows from other replicas."""
 
 
 class RejectionKind(Enum):
@@ -450,13 +452,13 @@ class CompareResult:
     root_count: int
     """The number of rows that the peer has in the range."""
     purge_watermarks: NDArray[np.uint64]
-    """The higher of both sides' purge watermarks, with shape (256,). The peer's root and snapshot use these. If they
-    exceed the ones in the request, the coordinator must use them for its snapshot too."""
+    """The element-wise maximum of both sides' purge watermarks, with shape (256,). The peer's root and snapshot are
+    based on them. If they exceed those in the request, the coordinator must adopt them for its own snapshot."""
     epoch: int
     """The peer's hash epoch. If it differs from the local one, nothing was compared. The side with the lower epoch
     must rebuild its index before the next comparison. If that is the peer, it has already started."""
     repaired_version: int = 0
-    """The peer's lowest repaired watermark in the range, in reply to ``confirmed_session``."""
+    """The peer's lowest repaired watermark in the range, or 0 if the request had no ``confirmed_session``."""
     rejection: Rejection | None = None
     """The peer's rejection, if any. In that case, nothing was compared and no session is open."""
 

@@ -259,7 +259,8 @@ class QuarantiningStore(Protocol):
 
 
 def as_scrubbing_reader(reader: RowReader) -> ScrubbingReader | None:
-    """Return the reader if it supports scrubbing. The instance is checked, because wrappers forward methods."""
+    """Return the reader if it supports scrubbing, or None."""
+    # Check the instance rather than its class, because wrappers forward methods dynamically.
     return cast("ScrubbingReader", reader) if callable(getattr(reader, "scrub", None)) else None
 
 
@@ -389,7 +390,9 @@ def check_metadata(name: str, value: bytes) -> None:
         StoreError: The name does not have 1 to 64 bytes in UTF-8, or the value exceeds 64 KiB.
     """
     if not 0 < len(name.encode()) <= METADATA_NAME_BYTES_MAX:
-        raise StoreError(f"invalid metadata name {name!r}: expected 1 to {METADATA_NAME_BYTES_MAX} bytes")
+        raise StoreError(
+            f"invalid metadata name {name!r}: expected 1 to {METADATA_NAME_BYTES_MAX} bytes, got {len(name.encode())}"
+        )
     if len(value) > METADATA_BYTES_MAX:
         raise StoreError(
             f"metadata {name!r} is too large: expected at most {METADATA_BYTES_MAX} bytes, got {len(value)}"

@@ -91,7 +91,7 @@ class WriteBatch:
         return Changes.from_lists(self._tokens, self._versions, self._digests, self._signs)
 
     def put(self, row: EncodedRow, watermarks: EnforcedWatermarks | None) -> None:
-        """Write a row if it wins. If `watermarks` is given, reject a row that is below the write fence."""
+        """Write a row if it wins over the stored row, enforcing the write fence unless `watermarks` is None."""
         record = self.transaction.get(row.db_key)
         header = None if record is None or len(record) < HEADER.size else HEADER.unpack_from(record)
         if header is not None and (row.version, row.digest) <= (header[0], header[2]):
@@ -139,8 +139,8 @@ class WriteBatch:
 
     def quarantine_if_corrupt(self, db_key: bytes) -> bool:
         """Move a row to the quarantine database if it does not match its digest, and return True if it was moved."""
-        found = self.transaction.get(db_key)
-        record = None if found is None else bytes(found)
+        stored_record = self.transaction.get(db_key)
+        record = None if stored_record is None else bytes(stored_record)
         if record is None or is_intact(db_key, record):
             return False
         self.transaction.put(db_key, record, db=self._databases.quarantine)
@@ -152,7 +152,8 @@ class WriteBatch:
         return True
 
     def remove_orphaned_index_entries(self, tokens: set[bytes]) -> None:
-        """Remove the tombstone index entries at `tokens` that have no row. A corrupt row cannot identify its entry."""
+        """Remove the tombstone index entries at `tokens` that no longer have a row."""
+        # The header of a corrupt row cannot be trusted to locate its entry, so scan the index.
         with self.transaction.cursor(db=self._databases.tombstones) as cursor:
             index_keys = [bytes(db_key) for db_key in cursor.iternext(values=False) if bytes(db_key[8:16]) in tokens]
         for db_key in index_keys:
@@ -208,7 +209,7 @@ class LmdbRowStore:
         self._readers: set[LmdbReader] = set()
         self._listener: ChangeListener | None = None
         self._closed = False
-        self._idle = threading.Condition()
+        self._reads_finished = threading.Condition()
         self._active_reads = 0
         self._rows_rejected = 0
         self._owner_lock = lock_directory(self.path)
@@ -254,18 +255,18 @@ class LmdbRowStore:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
     def close(self) -> None:
         """Close all readers and files. Acknowledged writes are already committed, and closing again has no effect."""
         with self._lock:
-            with self._idle:
+            with self._reads_finished:
                 if self._closed:
                     return
                 self._closed = True
-                self._idle.wait_for(lambda: self._active_reads == 0)
+                self._reads_finished.wait_for(lambda: self._active_reads == 0)
             for reader in list(self._readers):
                 reader.close()
             self._environment.close()
@@ -340,20 +341,20 @@ class LmdbRowStore:
             if bool((purge_watermarks > self._watermarks.purge_watermarks).any()):
                 self._write_metadata(*self._watermarks.encode_purge(purge_watermarks))
             watermarks = self._watermarks
-        removed = 0
+        removed_count = 0
         start: bytes | None = b"\0"
-        while start is not None and removed < rows_max:
+        while start is not None and removed_count < rows_max:
             with self._fair_lock.hold():
                 self._check_open()
-                slice_count, start = self._purge_slice(watermarks, start, min(ROWS_PER_SLICE, rows_max - removed))
-            removed += slice_count
-        return removed
+                slice_count, start = self._purge_slice(watermarks, start, min(ROWS_PER_SLICE, rows_max - removed_count))
+            removed_count += slice_count
+        return removed_count
 
     def _purge_slice(self, watermarks: EnforcedWatermarks, start: bytes, rows_max: int) -> tuple[int, bytes | None]:
-        """Remove expired tombstones from `start` on. Return their number and the key to resume at, or None if done."""
+        """Remove a batch of expired tombstones, and return the count and the key to resume at (None when done)."""
         end = TOKEN.pack(int(watermarks.purge_watermarks.max()))
-        found: list[bytes] = []
-        scanned = 0
+        expired_keys: list[bytes] = []
+        scanned_count = 0
         with (
             translate_errors(self.path, "read"),
             self._environment.begin(db=self._databases.tombstones) as transaction,
@@ -362,26 +363,26 @@ class LmdbRowStore:
             has_entry = cursor.set_range(start)
             while (
                 has_entry
-                and scanned < 16 * rows_max
-                and len(found) < rows_max
+                and scanned_count < 16 * rows_max
+                and len(expired_keys) < rows_max
                 and (index_key := bytes(cursor.key())) < end
             ):
                 version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, 8)[0]
                 if watermarks.is_expired(token, version):
-                    found.append(index_key)
-                scanned += 1
+                    expired_keys.append(index_key)
+                scanned_count += 1
                 has_entry = cursor.next()
             resume_key = bytes(cursor.key()) if has_entry and bytes(cursor.key()) < end else None
         with self._write_transaction() as batch:
-            for index_key in found:
+            for index_key in expired_keys:
                 batch.remove_tombstone(index_key)
-        return len(found), resume_key
+        return len(expired_keys), resume_key
 
     def quarantine(self, row_ids: Sequence[bytes]) -> int:
         """Move rows that do not match their digest to the quarantine database, so that repair can replace them.
 
         Args:
-            row_ids: The identifiers that a scrub reported. Rows that are intact by now are kept.
+            row_ids: The identifiers that a scrub reported. Rows that are no longer corrupt are kept.
 
         Returns:
             The number of rows moved.
@@ -389,7 +390,7 @@ class LmdbRowStore:
         Raises:
             StoreError: A write failed.
         """
-        moved = 0
+        quarantined_count = 0
         for first in range(0, len(row_ids), ROWS_PER_SLICE):
             with self._fair_lock.hold():
                 self._check_open()
@@ -398,14 +399,14 @@ class LmdbRowStore:
                     quarantined_keys = [db_key for db_key in db_keys if batch.quarantine_if_corrupt(db_key)]
                     if quarantined_keys:
                         batch.remove_orphaned_index_entries({db_key[: TOKEN.size] for db_key in quarantined_keys})
-                moved += len(quarantined_keys)
-        return moved
+                quarantined_count += len(quarantined_keys)
+        return quarantined_count
 
     def read_quarantined(self) -> dict[bytes, bytes]:
         """Read the quarantined rows.
 
         Returns:
-            The raw record of each row, consisting of its header and value, by row key.
+            A mapping from row key to raw record (header and value).
 
         Raises:
             StoreError: The read failed.
@@ -512,14 +513,14 @@ class LmdbRowStore:
         if len(keys) > ROWS_PER_READ_MAX:
             raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
         with self._read_transaction() as transaction:
-            record = [
+            records = [
                 transaction.get(TOKEN.pack(hashing.token_of(key)) + key) if 0 < len(key) <= KEY_BYTES_MAX else None
                 for key in keys
             ]
-        return [None if data is None else decode_row(key, data) for key, data in zip(keys, record, strict=True)]
+        return [None if data is None else decode_row(key, data) for key, data in zip(keys, records, strict=True)]
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """Find the versions that new rows must exceed to be certain of being stored.
+        """Look up the version that a new write to each key must exceed in order to be stored.
 
         Args:
             keys: The row keys.
@@ -559,21 +560,21 @@ class LmdbRowStore:
         Raises:
             StoreError: The read failed.
         """
-        within = TokenRange.full() if token_range is None else token_range
-        start = TOKEN.pack(within.first)
+        scan_range = TokenRange.full() if token_range is None else token_range
+        start = TOKEN.pack(scan_range.first)
         if after_key is not None:
             # Appending a zero byte gives the smallest LMDB key that sorts after it.
             start = max(start, TOKEN.pack(hashing.token_of(after_key)) + after_key + b"\0")
-        found: list[Row] = []
+        page: list[Row] = []
         with self._read_transaction() as transaction, transaction.cursor() as cursor:
             has_entry = cursor.set_range(start)
-            while has_entry and len(found) < min(limit, ROWS_PER_READ_MAX):
+            while has_entry and len(page) < min(limit, ROWS_PER_READ_MAX):
                 db_key = cursor.key()
-                if TOKEN.unpack_from(db_key)[0] > within.last:
+                if TOKEN.unpack_from(db_key)[0] > scan_range.last:
                     break
-                found.append(decode_row(bytes(db_key[TOKEN.size :]), cursor.value()))
+                page.append(decode_row(bytes(db_key[TOKEN.size :]), cursor.value()))
                 has_entry = cursor.next()
-        return found
+        return page
 
     @property
     def row_count(self) -> int:
@@ -611,16 +612,16 @@ class LmdbRowStore:
 
     @contextmanager
     def _keep_open(self) -> Iterator[None]:
-        """Keep the files open during a short read, without waiting for the write lock that is held during an fsync."""
-        with self._idle:
+        """Prevent the store from closing during a short read, without taking the write lock."""
+        with self._reads_finished:
             self._check_open()
             self._active_reads += 1
         try:
             yield
         finally:
-            with self._idle:
+            with self._reads_finished:
                 self._active_reads -= 1
-                self._idle.notify_all()
+                self._reads_finished.notify_all()
 
     @contextmanager
     def _read_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:

@@ -70,7 +70,7 @@ REBUILD_ADVICE: Final = "move this directory aside and restart, so that the othe
 #: An LMDB meta page. The file starts with two, for the last two commits. The fields are the page header (skipped),
 #: magic number, version, address, map size, page size, the rest of the two main trees (skipped), last page and
 #: transaction id.
-_META: Final = struct.Struct("=16xIIQQI92xQQ")
+_META_PAGE: Final = struct.Struct("=16xIIQQI92xQQ")
 _MAGIC: Final = 0xBEEFC0DE
 
 
@@ -183,6 +183,7 @@ def reserve_lock_file(path: Path) -> None:
 
 
 def _make_store_error(path: Path, action: str, code: int, reason: str) -> StoreError:
+    # LMDB reports a short write as EIO.
     if code in _FULL_ERRNOS or (code == errno.EIO and _is_disk_full(path)):
         return StoreFullError(f"{path}: cannot {action}: no space left. Nothing was changed; free some disk space")
     if code in _READ_ONLY_ERRNOS:
@@ -193,7 +194,7 @@ def _make_store_error(path: Path, action: str, code: int, reason: str) -> StoreE
 
 
 def _is_disk_full(path: Path) -> bool:
-    """Return True if the disk or file size limit is nearly exhausted. LMDB reports such a short write as EIO."""
+    """Return True if the disk is nearly full, or the data file is close to the file size limit."""
     try:
         status = os.statvfs(path)
     except OSError:
@@ -242,7 +243,7 @@ _LOOKUPS_PER_BATCH: Final = 128
 #: The number of complete rows that are read per lock acquisition. Their values are all in memory at the same time.
 _ROWS_PER_BATCH: Final = 64
 #: The average record size above which a reader uses memory views. For smaller records, copying is faster.
-_COPIED_BYTES_MAX: Final = 3_072
+_COPIED_RECORD_BYTES_MAX: Final = 3_072
 
 
 class LmdbReader:
@@ -267,7 +268,7 @@ class LmdbReader:
             transaction = environment.begin(db=databases.rows)
             stats = transaction.stat(databases.rows)
             pages = stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
-            self._uses_views = pages * stats["psize"] > _COPIED_BYTES_MAX * stats["entries"]
+            self._uses_views = pages * stats["psize"] > _COPIED_RECORD_BYTES_MAX * stats["entries"]
             if self._uses_views:
                 # The cast is safe, because the code below converts the memory views to bytes.
                 transaction.abort()
@@ -317,28 +318,28 @@ class LmdbReader:
     def _read_headers(
         self, cursor: lmdb.Cursor[bytes], start: bytes, last: int, rows_max: int, headers: list[bytes]
     ) -> bytes | None:
-        """Append tokens and headers from `start` on. Return the key to resume at, or None at the end of the range."""
+        """Append up to `rows_max` entries to `headers`, and return the key to resume at (None when done)."""
         if not cursor.set_range(start):
             return None
         rows = islice(cursor.iternext(), rows_max)
         if self._uses_views:
-            found = [bytes(db_key[:8]) + bytes(record[:25]) for db_key, record in rows]
+            batch_headers = [bytes(db_key[:8]) + bytes(record[:25]) for db_key, record in rows]
         else:
-            found = [db_key[:8] + record[:25] for db_key, record in rows]
-        resume_key = bytes(cursor.key()) + b"\0" if len(found) == rows_max else None
+            batch_headers = [db_key[:8] + record[:25] for db_key, record in rows]
+        resume_key = bytes(cursor.key()) + b"\0" if len(batch_headers) == rows_max else None
         if last != TOKEN_MAX:
-            match_count = bisect_left(found, TOKEN.pack(last + 1))
-            if match_count < len(found):
+            match_count = bisect_left(batch_headers, TOKEN.pack(last + 1))
+            if match_count < len(batch_headers):
                 resume_key = None
-                del found[match_count:]
-        headers += found
+                del batch_headers[match_count:]
+        headers += batch_headers
         return resume_key
 
     def _to_digests(self, headers: list[bytes]) -> RowDigests:
-        joined = b"".join(headers)
-        if len(joined) != len(headers) * _HEADER_TYPE.itemsize:
+        header_bytes = b"".join(headers)
+        if len(header_bytes) != len(headers) * _HEADER_TYPE.itemsize:
             raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REBUILD_ADVICE}")
-        records = np.frombuffer(joined, _HEADER_TYPE)
+        records = np.frombuffer(header_bytes, _HEADER_TYPE)
         return RowDigests(
             records["token"].astype(np.uint64),
             records["version"].astype(np.uint64),
@@ -347,29 +348,29 @@ class LmdbReader:
 
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
         """Yield the rows at `tokens`, verifying each against its digest."""
-        number, start = 0, b""
-        while number < len(tokens):
-            found: list[tuple[bytes, bytes]] = []
+        token_index, start = 0, b""
+        while token_index < len(tokens):
+            entries: list[tuple[bytes, bytes]] = []
             with self._open_cursor() as cursor:
-                while number < len(tokens) and len(found) < _ROWS_PER_BATCH:
-                    token = TOKEN.pack(tokens[number])
+                while token_index < len(tokens) and len(entries) < _ROWS_PER_BATCH:
+                    token = TOKEN.pack(tokens[token_index])
                     has_entry = cursor.set_range(start or token)
                     while has_entry and (db_key := bytes(cursor.key()))[:8] == token:
-                        if len(found) >= _ROWS_PER_BATCH:
+                        if len(entries) >= _ROWS_PER_BATCH:
                             start = db_key
                             break
-                        found.append((db_key, bytes(cursor.value())))
+                        entries.append((db_key, bytes(cursor.value())))
                         has_entry = cursor.next()
                     else:
-                        number, start = number + 1, b""
-            for db_key, record in found:
+                        token_index, start = token_index + 1, b""
+            for db_key, record in entries:
                 yield decode_verified_row(self._path, db_key, record)
 
     def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
         """Verify all rows in a range, and yield one result per batch. Corrupt rows are identified by their LMDB key."""
         start: bytes | None = TOKEN.pack(token_range.first)
         while start is not None:
-            found: list[tuple[bytes, bytes]] = []
+            entries: list[tuple[bytes, bytes]] = []
             with self._open_cursor() as cursor:
                 has_entry = cursor.set_range(start)
                 start = None
@@ -377,14 +378,14 @@ class LmdbReader:
                     db_key = bytes(cursor.key())
                     if TOKEN.unpack_from(db_key)[0] > token_range.last:
                         break
-                    if len(found) >= _ROWS_PER_BATCH:
+                    if len(entries) >= _ROWS_PER_BATCH:
                         start = db_key
                         break
-                    found.append((db_key, bytes(cursor.value())))
+                    entries.append((db_key, bytes(cursor.value())))
                     has_entry = cursor.next()
-            row_bytes = sum(len(db_key) + len(record) for db_key, record in found)
-            corrupt_keys = tuple(db_key for db_key, record in found if not is_intact(db_key, record))
-            yield ScrubResult(len(found), row_bytes, corrupt_keys)
+            row_bytes = sum(len(db_key) + len(record) for db_key, record in entries)
+            corrupt_keys = tuple(db_key for db_key, record in entries if not is_intact(db_key, record))
+            yield ScrubResult(len(entries), row_bytes, corrupt_keys)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
         """Yield the digests of the tombstones below `before_version`, oldest first."""
@@ -438,7 +439,7 @@ def is_intact(db_key: bytes, record: bytes) -> bool:
 
 
 def decode_verified_row(path: Path, db_key: bytes, record: bytes) -> Row:
-    """Decode a stored record, raising ``StoreCorruptError`` if it is corrupt so that it cannot spread to replicas."""
+    """Decode a stored record, raising ``StoreCorruptError`` if it does not match its digest."""
     if is_intact(db_key, record):
         return decode_row(db_key[TOKEN.size :], record)
     token = TOKEN.unpack_from(db_key)[0]
@@ -479,16 +480,16 @@ def check_data_file(path: Path) -> None:
 def _read_expected_size(file: Path) -> int:
     """Return the file size that the latest meta page implies, or 0 if there is no valid meta page."""
     with file.open("rb") as data:
-        head = data.read(_META.size)
-        if len(head) < _META.size:
+        first_meta = data.read(_META_PAGE.size)
+        if len(first_meta) < _META_PAGE.size:
             return 0
-        magic, _, _, _, page_bytes, last_page, commit = _META.unpack(head)
+        magic, _, _, _, page_bytes, last_page, transaction_id = _META_PAGE.unpack(first_meta)
         data.seek(page_bytes)
-        second = data.read(_META.size)
+        second_meta = data.read(_META_PAGE.size)
     if magic != _MAGIC:
         return 0  # LMDB reports this error when it opens the file.
-    if len(second) == _META.size and _META.unpack(second)[-1] > commit:
-        last_page = _META.unpack(second)[-2]
+    if len(second_meta) == _META_PAGE.size and _META_PAGE.unpack(second_meta)[-1] > transaction_id:
+        last_page = _META_PAGE.unpack(second_meta)[-2]
     return int((last_page + 1) * page_bytes)
 
 

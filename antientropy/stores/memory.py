@@ -36,7 +36,7 @@ class _StoredRow:
 
 
 class _View:
-    """The rows at one point in time, shared by all readers of that state. They are sorted on first use."""
+    """A snapshot of the rows that several readers can share. The rows are sorted on first use."""
 
     def __init__(self, rows: dict[bytes, _StoredRow]) -> None:
         self._rows = rows
@@ -59,8 +59,10 @@ class _View:
 
     def tombstones(self, before_version: int) -> list[_StoredRow]:
         """Return the tombstones below `before_version`, oldest first."""
-        found = [stored for stored in self._rows.values() if stored.row.deleted and stored.row.version < before_version]
-        return sorted(found, key=lambda stored: (stored.row.version, stored.sort_key))
+        tombstone_rows = [
+            stored for stored in self._rows.values() if stored.row.deleted and stored.row.version < before_version
+        ]
+        return sorted(tombstone_rows, key=lambda stored: (stored.row.version, stored.sort_key))
 
 
 class MemoryRowStore:
@@ -105,15 +107,15 @@ class MemoryRowStore:
         Raises:
             RowRejectedError: A row exceeds a limit. Nothing was applied.
         """
-        incoming = []
+        incoming_rows = []
         for row in rows:
             check_row(row)
-            incoming.append(_StoredRow(row, row.token, row.digest))
+            incoming_rows.append(_StoredRow(row, row.token, row.digest))
         with self._lock:
             changes: list[tuple[_StoredRow, int]] = []
-            applied = sum(self._put(stored, changes, enforce_fence=not from_repair) for stored in incoming)
+            applied_count = sum(self._put(stored, changes, enforce_fence=not from_repair) for stored in incoming_rows)
             self._notify_listener(changes)
-        return applied
+        return applied_count
 
     def _put(self, stored: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
         old = self._rows.get(stored.row.key)
@@ -164,31 +166,33 @@ class MemoryRowStore:
         with self._lock:
             self._set_metadata(*self._watermarks.encode_purge(purge_watermarks))
             candidates = _View(self._rows).tombstones(int(self._watermarks.purge_watermarks.max()))
-            expired = [
+            expired_rows = [
                 stored for stored in candidates if self._watermarks.is_expired(stored.token, stored.row.version)
             ][: max(0, rows_max)]
             changes: list[tuple[_StoredRow, int]] = []
-            for stored in expired:
+            for stored in expired_rows:
                 self._remove(stored, changes)
             self._notify_listener(changes)
-        return len(expired)
+        return len(expired_rows)
 
     def quarantine(self, row_ids: Sequence[bytes]) -> int:
         """Discard rows that do not match their digest, so that repair can replace them.
 
         Args:
-            row_ids: The keys of the rows that a scrub reported. Rows that are intact by now are kept.
+            row_ids: The keys of the rows that a scrub reported. Rows that are no longer corrupt are kept.
 
         Returns:
             The number of rows discarded.
         """
         with self._lock:
-            found = [stored for key in row_ids if (stored := self._rows.get(key)) is not None and not stored.is_intact]
+            corrupt_rows = [
+                stored for key in row_ids if (stored := self._rows.get(key)) is not None and not stored.is_intact
+            ]
             changes: list[tuple[_StoredRow, int]] = []
-            for stored in found:
+            for stored in corrupt_rows:
                 self._remove(stored, changes)
             self._notify_listener(changes)
-        return len(found)
+        return len(corrupt_rows)
 
     def read_metadata(self, name: str) -> bytes | None:
         """Read a metadata entry.
@@ -269,11 +273,11 @@ class MemoryRowStore:
             The row or tombstone for each key in the given order, with None for a key that is not stored.
         """
         with self._lock:
-            found = [self._rows.get(key) for key in keys]
-        return [None if stored is None else stored.row for stored in found]
+            stored_rows = [self._rows.get(key) for key in keys]
+        return [None if stored is None else stored.row for stored in stored_rows]
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """Find the versions that new rows must exceed to be certain of being stored.
+        """Look up the version that a new write to each key must exceed in order to be stored.
 
         Args:
             keys: The row keys.
@@ -299,16 +303,16 @@ class MemoryRowStore:
         Returns:
             The rows in token order, including tombstones.
         """
-        after = None if after_key is None else (hashing.token_of(after_key), after_key)
-        found: list[Row] = []
+        after_sort_key = None if after_key is None else (hashing.token_of(after_key), after_key)
+        page: list[Row] = []
         with self._lock:
             view = self._view = self._view or _View(self._rows)
         for stored in view.rows_in_range(TokenRange.full() if token_range is None else token_range):
-            if len(found) >= limit:
+            if len(page) >= limit:
                 break
-            if after is None or stored.sort_key > after:
-                found.append(stored.row)
-        return found
+            if after_sort_key is None or stored.sort_key > after_sort_key:
+                page.append(stored.row)
+        return page
 
     @property
     def row_count(self) -> int:

@@ -1,7 +1,7 @@
 """Fair scheduling of writers for a store that allows only one write transaction at a time.
 
-Repair writes its rows in short transactions. An application write waits for at most the transaction in progress and
-then goes next, and the same holds for the repair.
+Repair writes its rows in short transactions. Application writes and repair writes take turns, so that each waits only
+for the transaction in progress.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 Row = TypeVar("Row")
 
-#: The time for which a transaction accepts repair rows. It is about as long as a disk takes to commit them.
+#: The time limit for adding repair rows to one transaction. It roughly equals the time that a disk takes to commit.
 SLICE_SECONDS: Final = 0.01
 #: The maximum number of rows purged or quarantined in one transaction, which takes less than ``SLICE_SECONDS``.
 ROWS_PER_SLICE: Final = 256
@@ -52,16 +52,16 @@ class FairWriteLock:
         Returns:
             The sum of the values that `commit` returned.
         """
-        consumed = applied = 0
+        consumed_count = applied_count = 0
 
         def next_slice() -> Iterator[Row]:
-            nonlocal consumed
+            nonlocal consumed_count
             deadline = time.monotonic() + SLICE_SECONDS
-            while consumed < len(rows) and time.monotonic() < deadline:
-                consumed += 1
-                yield rows[consumed - 1]
+            while consumed_count < len(rows) and time.monotonic() < deadline:
+                consumed_count += 1
+                yield rows[consumed_count - 1]
 
-        while consumed < len(rows):
+        while consumed_count < len(rows):
             with self.hold():
-                applied += commit(next_slice())
-        return applied
+                applied_count += commit(next_slice())
+        return applied_count

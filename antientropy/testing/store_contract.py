@@ -35,7 +35,7 @@ from antientropy.limits import (
 from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowReader, RowStore
 
-FULL: Final = TokenRange.full()
+FULL_RANGE: Final = TokenRange.full()
 #: The timeout for the threads in concurrency tests.
 _THREAD_TIMEOUT_SECONDS: Final = 30.0
 
@@ -150,27 +150,27 @@ class StoreContract:
     def test_the_winning_row_is_kept_in_any_order(self, batches: list[list[Row]], data: st.DataObject) -> None:
         """Check that apply is idempotent and commutative, and returns the number of changed rows."""
         winners: dict[bytes, Row] = {}
-        flat = [row for batch in batches for row in batch]
+        all_rows = [row for batch in batches for row in batch]
         with self.temporary_store() as first_store, self.temporary_store() as second_store:
             for batch in batches:
-                changed = 0
+                changed_count = 0
                 for row in batch:
                     if row.key not in winners or row.wins_over(winners[row.key]):
                         winners[row.key] = row
-                        changed += 1
-                assert first_store.apply(batch) == changed, (
+                        changed_count += 1
+                assert first_store.apply(batch) == changed_count, (
                     "apply must return the number of rows that changed the store"
                 )
-            assert first_store.apply(flat) == 0, "applying the same rows again must not change the store"
-            second_store.apply(data.draw(st.permutations(flat)))
+            assert first_store.apply(all_rows) == 0, "applying the same rows again must not change the store"
+            second_store.apply(data.draw(st.permutations(all_rows)))
             for store in (first_store, second_store):
                 assert read_all_rows(store) == sort_rows(winners.values())
                 check_counters(store, winners.values())
 
     def test_a_rejected_batch_is_not_applied(self, store: RowStore) -> None:
         """Check that apply is atomic, both when a row is invalid and when the iterable raises."""
-        good = Row(b"good", 1, b"v")
-        for bad in (
+        valid_row = Row(b"good", 1, b"v")
+        for invalid_row in (
             Row(b"", 1, b""),
             Row(b"k" * (KEY_BYTES_MAX + 1), 1, b""),
             Row(b"k", 1, b"v" * (VALUE_BYTES_MAX + 1)),
@@ -180,7 +180,7 @@ class StoreContract:
         ):
             for from_repair in (False, True):
                 with pytest.raises(RowRejectedError):
-                    store.apply([good, bad], from_repair=from_repair)
+                    store.apply([valid_row, invalid_row], from_repair=from_repair)
         with pytest.raises(ZeroDivisionError):
             store.apply(Row(b"%d" % number, 1, b"%d" % (1 // (3 - number))) for number in range(5))
         assert read_all_rows(store) == []
@@ -189,28 +189,28 @@ class StoreContract:
     def test_the_largest_row_fits(self, store: RowStore) -> None:
         """Check that the store accepts a row with the maximum key, value and version, and a minimal row."""
         row = Row(b"k" * KEY_BYTES_MAX, self.version_max, b"v" * VALUE_BYTES_MAX)
-        smallest = Row(b"\0", 0, b"")
-        assert store.apply([row, smallest]) == 2
-        assert read_all_rows(store) == sort_rows([row, smallest])
+        smallest_row = Row(b"\0", 0, b"")
+        assert store.apply([row, smallest_row]) == 2
+        assert read_all_rows(store) == sort_rows([row, smallest_row])
 
     def test_repair_rows_follow_the_same_conflict_rules(self, store: RowStore) -> None:
-        """Check last-write-wins for a batch of repair rows that is too large for one slice."""
+        """Check that last-write-wins applies to repair rows, even when they span several transactions."""
         rows = make_rows(700)
-        newer = [Row(row.key, 50, b"newer") for row in rows[:100]]
-        store.apply(newer)
+        newer_rows = [Row(row.key, 50, b"newer") for row in rows[:100]]
+        store.apply(newer_rows)
         assert store.apply(rows, from_repair=True) == 600
         assert store.apply(rows, from_repair=True) == 0
-        assert read_all_rows(store) == sort_rows([*newer, *rows[100:]])
+        assert read_all_rows(store) == sort_rows([*newer_rows, *rows[100:]])
 
     # --- reading ---
 
     def test_digests_are_in_token_order(self, store: RowStore) -> None:
-        """Check that any ascending, disjoint ranges are read in chunks that are neither empty nor too large."""
+        """Check that digests() yields the rows of the given ranges in token order, in bounded, non-empty chunks."""
         rows = sort_rows(make_rows(300))
         store.apply(rows)
         with open_reader(store) as reader:
             for ranges in (
-                [FULL],
+                [FULL_RANGE],
                 [],
                 [TokenRange(0, rows[0].token)],
                 [TokenRange(rows[3].token, rows[7].token), TokenRange(rows[9].token, rows[9].token)],
@@ -228,8 +228,8 @@ class StoreContract:
         for start in range(0, len(rows), 4_096):
             store.apply(rows[start : start + 4_096])
         with open_reader(store) as reader:
-            next(iter(reader.digests([FULL])))
-            chunks = list(reader.digests([FULL]))
+            next(iter(reader.digests([FULL_RANGE])))
+            chunks = list(reader.digests([FULL_RANGE]))
         assert len(chunks) > 1
         assert fingerprints(chunks) == [fingerprint(row) for row in sort_rows(rows)]
 
@@ -248,12 +248,12 @@ class StoreContract:
         store.apply([Row(b"4", 41, b"alive again"), Row(b"6", 42, b"", deleted=True)])
         with open_reader(store) as reader:
             for before in (0, 1, 20, 42, 43, VERSION_MAX):
-                found = sorted(fingerprints(reader.tombstones(before)))
+                actual = sorted(fingerprints(reader.tombstones(before)))
                 expected = [row for row in read_all_rows(store) if row.deleted and row.version < before]
-                assert found == sorted(fingerprint(row) for row in expected)
+                assert actual == sorted(fingerprint(row) for row in expected)
 
     def test_keys_may_share_a_token(self, store: RowStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Check that the store keeps rows apart when the tokens of their keys collide."""
+        """Check that keys with colliding tokens are stored as separate rows."""
         monkeypatch.setattr(hashing, "token_of", lambda key: (key[0] % 2) << 56)
         rows = [Row(b"%d" % number, 5, b"v%d" % number) for number in range(10)]
         store.apply(rows)
@@ -265,20 +265,20 @@ class StoreContract:
         assert {row.key for row in read_all_rows(store)} == {row.key for row in rows} - {b"4"}
 
     def test_a_reader_is_a_snapshot(self, store: RowStore) -> None:
-        """Check that a reader does not see the writes and purges that follow its opening."""
+        """Check that a reader is not affected by writes and purges made after it was opened."""
         rows = sort_rows([*make_rows(50), Row(b"gone", 3, b"", deleted=True)])
         store.apply(rows)
         with open_reader(store) as reader:
             store.apply([Row(row.key, 9, b"newer") for row in rows[:10]])
             store.apply([Row(b"another", 9, b"v")])
             store.purge(uniform_watermarks(9), 10)
-            assert fingerprints(reader.digests([FULL])) == [fingerprint(row) for row in rows]
+            assert fingerprints(reader.digests([FULL_RANGE])) == [fingerprint(row) for row in rows]
             assert list(reader.rows_at([row.token for row in rows])) == rows
             assert sum(len(chunk) for chunk in reader.tombstones(9)) == 1
         assert len(read_all_rows(store)) == 51
 
     def test_a_closed_reader_raises(self, store: RowStore) -> None:
-        """Check that a reader can be closed twice and during an iteration, and that later reads fail."""
+        """Check that reads fail after close(), and that closing twice or during an iteration is safe."""
         store.apply(make_rows(10))
         reader = store.read()
         rows = reader.rows_at(sorted(row.token for row in make_rows(10)))
@@ -286,7 +286,7 @@ class StoreContract:
         reader.close()
         reader.close()
         with pytest.raises(StoreClosedError):
-            list(reader.digests([FULL]))
+            list(reader.digests([FULL_RANGE]))
         with pytest.raises(StoreClosedError):
             list(reader.rows_at([make_rows(1)[0].token]))
         with suppress(StoreClosedError):
@@ -326,17 +326,17 @@ class StoreContract:
 
     def test_purge_removes_the_oldest_expired_tombstones(self, store: RowStore) -> None:
         """Check that purge respects rows_max, and keeps live rows and newer tombstones."""
-        live = [Row(b"live%d" % number, number, b"v") for number in range(20)]
-        dead = [Row(b"dead%d" % number, number, b"", deleted=True) for number in range(400)]
-        store.apply([*live, *dead])
+        live_rows = [Row(b"live%d" % number, number, b"v") for number in range(20)]
+        deleted_rows = [Row(b"dead%d" % number, number, b"", deleted=True) for number in range(400)]
+        store.apply([*live_rows, *deleted_rows])
         assert store.purge(uniform_watermarks(0), 10) == 0
         assert store.purge(uniform_watermarks(5), 0) == 0
         assert store.purge(uniform_watermarks(390), 3) == 3
-        assert read_all_rows(store) == sort_rows([*live, *dead[3:]])
+        assert read_all_rows(store) == sort_rows([*live_rows, *deleted_rows[3:]])
         assert store.purge(uniform_watermarks(390), 300) == 300
         assert store.purge(uniform_watermarks(390), 300) == 87
-        assert read_all_rows(store) == sort_rows([*live, *dead[390:]])
-        check_counters(store, [*live, *dead[390:]])
+        assert read_all_rows(store) == sort_rows([*live_rows, *deleted_rows[390:]])
+        check_counters(store, [*live_rows, *deleted_rows[390:]])
 
     def test_purge_uses_the_watermark_of_each_bucket(self, store: RowStore) -> None:
         """Check that a tombstone is purged only by the watermark of its own bucket."""
@@ -363,16 +363,16 @@ class StoreContract:
         assert store.apply([Row(b"k", 6, b"v")]) == 1, "write_metadata must be able to lower the purge watermarks"
 
     def test_rows_below_the_write_fence_are_rejected(self, store: RowStore) -> None:
-        """Check that late rows are rejected and counted whether or not their key exists, except from a repair."""
+        """Check that rows below the write fence are rejected and counted, unless they come from a repair."""
         store.apply([Row(b"known", 3, b"x")])
         store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(tombstones.uniform_versions(10)))
-        late = [Row(b"known", 5, b"", deleted=True), Row(b"known", 7, b"y"), Row(b"new", 9, b"z")]
-        assert store.apply([*late, Row(b"known", 2, b"older"), Row(b"known", 3, b"x")]) == 0
+        late_rows = [Row(b"known", 5, b"", deleted=True), Row(b"known", 7, b"y"), Row(b"new", 9, b"z")]
+        assert store.apply([*late_rows, Row(b"known", 2, b"older"), Row(b"known", 3, b"x")]) == 0
         assert store.rows_rejected == 3, "a row that loses to the stored row must not count as rejected"
         assert read_all_rows(store) == [Row(b"known", 3, b"x")]
         assert store.apply([Row(b"new", 10, b"z")]) == 1
-        assert store.apply(late, from_repair=True) == 2
-        assert read_all_rows(store) == sort_rows([late[1], Row(b"new", 10, b"z")])
+        assert store.apply(late_rows, from_repair=True) == 2
+        assert read_all_rows(store) == sort_rows([late_rows[1], Row(b"new", 10, b"z")])
         assert store.rows_rejected == 3
         fence = tombstones.zero_versions()
         fence[hashing.token_of(b"known") >> 56] = 20
@@ -394,9 +394,9 @@ class StoreContract:
                 store.purge(uniform_watermarks(purge_watermark), 5)
                 assert recorder.rows() == sorted(fingerprint(row) for row in read_all_rows(store))
             store.subscribe(None)
-            before = recorder.reports
+            calls_before = recorder.call_count
             store.apply([Row(b"unseen", self.version_max, b"")])
-            assert recorder.reports == before
+            assert recorder.call_count == calls_before
 
     def test_on_open_is_atomic_with_the_snapshot(self, store: RowStore) -> None:
         """Check that a snapshot has exactly the changes reported before on_open, despite concurrent writes."""
@@ -414,11 +414,11 @@ class StoreContract:
             writers = [pool.submit(write, worker) for worker in range(2)]
             try:
                 for _ in range(15):
-                    seen: list[list[Fingerprint]] = []
-                    reader = store.read(lambda seen=seen: seen.append(recorder.rows()))  # type: ignore[misc]
+                    rows_at_open: list[list[Fingerprint]] = []
+                    reader = store.read(lambda rows_at_open=rows_at_open: rows_at_open.append(recorder.rows()))  # type: ignore[misc]
                     try:
-                        assert len(seen) == 1, "on_open must be called exactly once"
-                        assert sorted(fingerprints(reader.digests([FULL]))) == seen[0]
+                        assert len(rows_at_open) == 1, "on_open must be called exactly once"
+                        assert sorted(fingerprints(reader.digests([FULL_RANGE]))) == rows_at_open[0]
                     finally:
                         reader.close()
             finally:
@@ -437,7 +437,7 @@ class StoreContract:
                     [Row(b"%d/%d" % (worker, key), version, b"v") for key in range(20)], from_repair=worker == 0
                 )
                 with open_reader(store) as reader:
-                    versions = [version for _, version, _ in fingerprints(reader.digests([FULL]))]
+                    versions = [version for _, version, _ in fingerprints(reader.digests([FULL_RANGE]))]
                 for other in range(1, 4):
                     worker_versions = [version for version in versions if version // 100 == other]
                     assert len(worker_versions) in (0, 20)
@@ -460,7 +460,7 @@ class StoreContract:
             columns = RowDigests.from_lists(
                 [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
             )
-            assert replica.root(FULL) == HashTree.build(columns, epoch=replica.epoch).root
+            assert replica.root(FULL_RANGE) == HashTree.build(columns, epoch=replica.epoch).root
         finally:
             replica.close()
 
@@ -487,16 +487,16 @@ class ChangeRecorder:
     """A listener that records all reported changes."""
 
     def __init__(self) -> None:
-        self.reports = 0
+        self.call_count = 0
         self._changes: list[Changes] = []
 
     def __call__(self, changes: Changes) -> None:
         """Record the changes of one commit."""
-        self.reports += 1
+        self.call_count += 1
         self._changes.append(changes)
 
     def rows(self) -> list[Fingerprint]:
-        """Return the sorted fingerprints of the rows that the store should have, according to the changes."""
+        """Replay the recorded changes, and return the sorted fingerprints of the resulting rows."""
         counts: dict[Fingerprint, int] = {}
         for changes in list(self._changes):
             rows = RowDigests(changes.tokens, changes.versions, changes.digests)
@@ -528,14 +528,14 @@ def fingerprint(row: Row) -> Fingerprint:
 
 def fingerprints(chunks: Iterable[RowDigests]) -> list[Fingerprint]:
     """Return the fingerprints of all rows in `chunks`."""
-    found: list[Fingerprint] = []
+    result: list[Fingerprint] = []
     for chunk in chunks:
         digests = hashing.digest_bytes(chunk.digests)
-        found += [
+        result += [
             (token, version, digests[16 * number : 16 * number + 16])
             for number, (token, version) in enumerate(zip(chunk.tokens.tolist(), chunk.versions.tolist(), strict=True))
         ]
-    return found
+    return result
 
 
 @contextmanager
@@ -549,11 +549,11 @@ def open_reader(store: RowStore) -> Iterator[RowReader]:
 
 
 def read_all_rows(store: RowStore) -> list[Row]:
-    """Return all rows sorted by token and key, after checking that they match the digests that the store lists."""
+    """Return all rows sorted by token and key, asserting that they match the store's digests."""
     with open_reader(store) as reader:
-        found = fingerprints(reader.digests([FULL]))
-        rows = list(reader.rows_at(sorted({token for token, _, _ in found})))
-    assert sorted(found) == sorted(fingerprint(row) for row in rows)
+        listed_fingerprints = fingerprints(reader.digests([FULL_RANGE]))
+        rows = list(reader.rows_at(sorted({token for token, _, _ in listed_fingerprints})))
+    assert sorted(listed_fingerprints) == sorted(fingerprint(row) for row in rows)
     return sort_rows(rows)
 
 

@@ -1,4 +1,4 @@
-"""A repair transport for tests that sends the same bytes as gRPC over the in-memory network."""
+"""An in-memory repair transport for tests, which serializes messages exactly as the gRPC transport does."""
 
 from __future__ import annotations
 

@@ -28,11 +28,11 @@ from antientropy.core.sketch import (
     token_mask,
     walk_all,
 )
-from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, last_token, node_cover
+from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_BITS, TOKEN_MAX, last_token, overlapping_nodes
 from antientropy.limits import SYMBOLS_PER_REQUEST_MAX, SYMBOLS_PER_SKETCH_MAX
 
 #: The maximum number of peeling rounds after new symbols arrive. A decodable sketch of any size needs a few dozen.
-_ROUNDS_MAX: Final = 512
+_PEELING_ROUNDS_MAX: Final = 512
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -85,7 +85,10 @@ class SketchDecoder:
     """
 
     def __init__(self, bits: int, nodes: Indices, epoch: int, imbalance: int | None = None) -> None:
-        """Create a decoder. With a single sketch, `imbalance` may give the local minus the remote row count."""
+        """Create a decoder with one empty sketch per node.
+
+        `imbalance` is the local row count minus the remote row count. It applies only if there is a single node.
+        """
         count = len(nodes)
         self.bits: Final = bits
         self.nodes: Final = nodes
@@ -116,15 +119,15 @@ class SketchDecoder:
         added_lengths = np.zeros(len(self.nodes), np.int64)
         added_lengths[sketch_indices] = lengths
         differences = self._subtract_known_items(added_lengths, differences, sketch_indices)
-        old, new = self.lengths, self.lengths + added_lengths
-        offsets = np.cumsum(new) - new
-        symbols = Symbols.zero(int(new.sum()))
-        sketch_of_symbol, symbol_index = expand_spans(np.zeros_like(old), old)
+        old_lengths, new_lengths = self.lengths, self.lengths + added_lengths
+        offsets = np.cumsum(new_lengths) - new_lengths
+        symbols = Symbols.zero(int(new_lengths.sum()))
+        sketch_of_symbol, symbol_index = expand_spans(np.zeros_like(old_lengths), old_lengths)
         symbols.put(offsets[sketch_of_symbol] + symbol_index, self._symbols)
-        sketch_of_symbol, symbol_index = expand_spans(old[sketch_indices], new[sketch_indices])
+        sketch_of_symbol, symbol_index = expand_spans(old_lengths[sketch_indices], new_lengths[sketch_indices])
         new_cells = offsets[sketch_indices][sketch_of_symbol] + symbol_index
         symbols.put(new_cells, differences)
-        self.lengths, self._symbols = new, symbols
+        self.lengths, self._symbols = new_lengths, symbols
         self._peel(new_cells, offsets)
         self._update_status(offsets)
 
@@ -136,13 +139,13 @@ class SketchDecoder:
         """
         imbalances = self.imbalances()
         sketch_of_symbol, symbol_index = expand_spans(np.zeros_like(self.lengths), self.lengths)
-        shares = 2.0 / (symbol_index + 2.0)
+        inclusion_probabilities = 2.0 / (symbol_index + 2.0)
         # Counts are known only modulo 2**16. That suffices, because deviations grow with the square root of d.
         deviations: NDArray[np.float64] = (
-            self._symbols.counts - shares * imbalances[sketch_of_symbol] + 2**15
+            self._symbols.counts - inclusion_probabilities * imbalances[sketch_of_symbol] + 2**15
         ) % 2**16 - 2**15
         # The first symbol contains every item, so it carries no information beyond the imbalance.
-        variances = np.where(symbol_index > 0, shares * (1.0 - shares), 1.0)
+        variances = np.where(symbol_index > 0, inclusion_probabilities * (1.0 - inclusion_probabilities), 1.0)
         squares = np.where(symbol_index > 0, deviations**2 / variances, 0.0)
         means: NDArray[np.float64] = np.bincount(sketch_of_symbol, squares, len(imbalances)) / np.maximum(
             self.lengths - 1, 1
@@ -166,23 +169,23 @@ class SketchDecoder:
             return differences
         ranks = np.full(len(self.nodes), -1, np.int64)
         ranks[sketch_indices] = np.arange(len(sketch_indices))
-        known = self.items.take(ranks[self.items.sketches] >= 0)
+        known_items = self.items.take(ranks[self.items.sketches] >= 0)
         firsts = self.lengths[sketch_indices]
         known_symbols = compute_symbols(
-            known.tokens,
-            known.versions,
-            groups=ranks[known.sketches],
+            known_items.tokens,
+            known_items.versions,
+            groups=ranks[known_items.sketches],
             firsts=firsts,
             lasts=firsts + added_lengths[sketch_indices],
             epoch=self.epoch,
-            signs=known.signs,
+            signs=known_items.signs,
         )
         return differences.minus(known_symbols)
 
     def _peel(self, changed_cells: Indices, offsets: Indices) -> None:
         """Repeatedly decode the pure symbols and subtract their items, until no symbol is pure."""
         owners = np.repeat(np.arange(len(self.lengths)), self.lengths)
-        for _ in range(_ROUNDS_MAX):
+        for _ in range(_PEELING_ROUNDS_MAX):
             items, seeds, checksums = self._find_pure_items(changed_cells, owners)
             if not len(items):
                 return
@@ -201,8 +204,8 @@ class SketchDecoder:
         has_one_item = np.abs(counts) == 1
         cells, signs = changed_cells[has_one_item], counts[has_one_item]
         sketches = owners[cells]
-        usable = ~(self.is_decoded | self.has_failed)[sketches]
-        cells, signs, sketches = cells[usable], signs[usable], sketches[usable]
+        is_undecided = ~(self.is_decoded | self.has_failed)[sketches]
+        cells, signs, sketches = cells[is_undecided], signs[is_undecided], sketches[is_undecided]
         factors = signs.view(np.uint64)
         tokens = (self._symbols.tokens[cells] * factors) & self._mask
         tokens |= self._prefixes[sketches] & ~self._mask
@@ -211,39 +214,41 @@ class SketchDecoder:
         is_pure = ((self._symbols.checksums[cells] * factors) ^ checksums) & CHECKSUM_MASK == 0
         if self.bits:
             is_pure &= (tokens ^ self._prefixes[sketches]) >> np.uint64(TOKEN_BITS - self.bits) == 0
-        chosen = np.flatnonzero(is_pure)
+        pure_indices = np.flatnonzero(is_pure)
         # The same item may be decoded from several symbols.
-        _, first_occurrences = np.unique(seeds[chosen] + sketches[chosen].astype(np.uint64), return_index=True)
-        chosen = chosen[first_occurrences]
-        items = Items(sketches[chosen], tokens[chosen], versions[chosen], signs[chosen])
-        return items, seeds[chosen], checksums[chosen]
+        _, first_occurrences = np.unique(
+            seeds[pure_indices] + sketches[pure_indices].astype(np.uint64), return_index=True
+        )
+        pure_indices = pure_indices[first_occurrences]
+        items = Items(sketches[pure_indices], tokens[pure_indices], versions[pure_indices], signs[pure_indices])
+        return items, seeds[pure_indices], checksums[pure_indices]
 
     def _subtract_items(self, items: Items, seeds: U64, checksums: U64, offsets: Indices) -> Indices:
         """Subtract items from all symbols that contain them, and return the indices of the changed symbols."""
         factors = (-items.signs).view(np.uint64)
         columns = (items.tokens * factors, items.versions * factors, checksums * factors)
         limits, starts = self.lengths[items.sketches], offsets[items.sketches]
-        changed = np.zeros(len(self._symbols), np.bool_)
+        is_changed = np.zeros(len(self._symbols), np.bool_)
         positions, indices = walk_all(seeds, int(limits.max(initial=0)))
-        inside = np.flatnonzero(indices < limits[positions])
-        chosen = positions[inside]
-        cells = starts[chosen] + indices[inside]
-        np.add.at(self._symbols.tokens, cells, columns[0][chosen])
-        np.add.at(self._symbols.versions, cells, columns[1][chosen])
-        np.add.at(self._symbols.checksums, cells, columns[2][chosen])
-        changed[cells] = True
-        changed_cells: Indices = np.flatnonzero(changed)
+        in_bounds_indices = np.flatnonzero(indices < limits[positions])
+        item_indices = positions[in_bounds_indices]
+        cells = starts[item_indices] + indices[in_bounds_indices]
+        np.add.at(self._symbols.tokens, cells, columns[0][item_indices])
+        np.add.at(self._symbols.versions, cells, columns[1][item_indices])
+        np.add.at(self._symbols.checksums, cells, columns[2][item_indices])
+        is_changed[cells] = True
+        changed_cells: Indices = np.flatnonzero(is_changed)
         return changed_cells
 
     def _update_status(self, offsets: Indices) -> None:
         """Mark the sketches whose symbols are all zero as decoded, or as failed if an item was decoded twice."""
         symbols = self._symbols
         residue = (symbols.tokens & self._mask) | symbols.versions | (symbols.checksums & CHECKSUM_MASK)
-        nonempty = np.flatnonzero(self.lengths)
-        if not len(nonempty):
+        nonempty_indices = np.flatnonzero(self.lengths)
+        if not len(nonempty_indices):
             return
         empty = np.zeros(len(self.lengths), np.bool_)
-        empty[nonempty] = np.bitwise_or.reduceat(residue, offsets[nonempty]) == 0
+        empty[nonempty_indices] = np.bitwise_or.reduceat(residue, offsets[nonempty_indices]) == 0
         newly_decoded = empty & ~self.is_decoded & ~self.has_failed
         seeds, _ = hashes(self.items.tokens, self.items.versions, self.epoch)
         order = np.lexsort((seeds, self.items.sketches))
@@ -253,7 +258,7 @@ class SketchDecoder:
         self.is_decoded |= newly_decoded & ~self.has_failed
 
 
-#: The number of symbols in the first request. Three decode one missing row always, and one updated row in 72% of cases.
+#: The number of symbols in the first request. Three always decode one missing row, and 72% of the time one updated row.
 _INITIAL_SYMBOLS: Final = 3
 #: The encoded size of a listed row (token and version), which is used to choose between a sketch and a listing.
 LISTED_ROW_BYTES: Final = 14
@@ -262,18 +267,18 @@ _ITEMS_PER_NODE: Final = 90
 #: The size of the first batch after a split, per node and in total. It is small, and serves to estimate each node.
 _PROBE_SYMBOLS: Final = 8
 _PROBE_SYMBOLS_TOTAL: Final = 256
-#: The number of symbols that estimate the item count to within a third.
+#: The number of symbols needed to estimate the item count to within a third.
 _ESTIMATE_SYMBOLS: Final = 24
 #: Above this many items, a bad estimate costs more than requesting ``_ESTIMATE_SYMBOLS`` symbols first.
-_MANY_ITEMS: Final = 400
-#: The number of nodes from which their mean improves the estimate for each of them.
-_MANY_NODES: Final = 8
+_ESTIMATE_FIRST_ITEMS_MIN: Final = 400
+#: The minimum number of nodes at which their mean improves the per-node estimates.
+_POOLED_ESTIMATE_NODES_MIN: Final = 8
 #: The smallest fraction of an estimate that a batch targets. An estimate from a few symbols can be far too high.
 _ESTIMATE_FRACTION_MIN: Final = 0.4
 #: The number of standard deviations above the estimate that later batches target.
-_CONFIDENCE: Final = 0.4
+_MARGIN_STANDARD_DEVIATIONS: Final = 0.4
 #: The fraction by which a sketch grows if it was expected to decode but did not.
-_GROWTH: Final = 0.25
+_GROWTH_FRACTION: Final = 0.25
 #: A node is split if it needs more than this fraction of the precomputed symbols. The early threshold applies while a
 #: split wastes only a few symbols, and the late one applies after that.
 _SPLIT_FRACTION_EARLY: Final = 0.6
@@ -282,8 +287,8 @@ _SPLIT_FRACTION_LATE: Final = 0.95
 
 def symbols_needed(items: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the mean number of symbols needed to decode `items` items, fitted to runs with 1 to 1,000 items."""
-    needed: NDArray[np.float64] = np.where(items <= 1.0, 1.0, 1.35 * items + 1.15 * np.sqrt(items) - 1.0)
-    return needed
+    symbol_counts: NDArray[np.float64] = np.where(items <= 1.0, 1.0, 1.35 * items + 1.15 * np.sqrt(items) - 1.0)
+    return symbol_counts
 
 
 def _relative_deviation(samples: Indices) -> NDArray[np.float64]:
@@ -340,23 +345,26 @@ class SketchSearch:
         """Return the next request, or None if every node has been decoded or handed over to the tree search."""
         sketch_indices = np.flatnonzero(self._is_active)
         firsts, lasts = self._decoder.lengths[sketch_indices], self._targets[sketch_indices]
-        selected = (np.cumsum(lasts - firsts) <= SYMBOLS_PER_REQUEST_MAX) & (lasts > firsts)
-        if not bool(selected.any()):
+        is_selected = (np.cumsum(lasts - firsts) <= SYMBOLS_PER_REQUEST_MAX) & (lasts > firsts)
+        if not bool(is_selected.any()):
             return None
         self._pending_request = SymbolsRequest(
-            self._decoder.bits, self._decoder.nodes[sketch_indices[selected]], firsts[selected], lasts[selected]
+            self._decoder.bits,
+            self._decoder.nodes[sketch_indices[is_selected]],
+            firsts[is_selected],
+            lasts[is_selected],
         )
         return self._pending_request
 
     def feed(self, remote: Symbols) -> None:
         """Process the symbols that the peer sent for the pending request."""
-        pending = self._pending_request
-        if pending is None:
+        request = self._pending_request
+        if request is None:
             raise RuntimeError("no request for symbols is pending; call next_request() first")
         self._pending_request = None
-        local = node_symbols(self._snapshot, pending.bits, pending.nodes, pending.firsts, pending.lasts)
-        sketch_indices = np.searchsorted(self._decoder.nodes, pending.nodes)
-        self._decoder.add(sketch_indices, pending.lasts - pending.firsts, local.minus(remote))
+        local = node_symbols(self._snapshot, request.bits, request.nodes, request.firsts, request.lasts)
+        sketch_indices = np.searchsorted(self._decoder.nodes, request.nodes)
+        self._decoder.add(sketch_indices, request.lasts - request.firsts, local.minus(remote))
         self._plan_next_batch()
 
     def _plan_next_batch(self) -> None:
@@ -365,50 +373,52 @@ class SketchSearch:
         is_undecodable = (
             self._is_active & (decoder.has_failed | (decoder.lengths >= SYMBOLS_PER_SKETCH_MAX)) & ~decoder.is_decoded
         )
-        self._hand_over(self.failed_nodes, np.flatnonzero(is_undecodable))
+        self._retire_nodes(self.failed_nodes, np.flatnonzero(is_undecodable))
         self._is_active &= ~decoder.is_decoded
-        active = np.flatnonzero(self._is_active)
-        if not len(active):
+        active_indices = np.flatnonzero(self._is_active)
+        if not len(active_indices):
             self._collect_results()
             return
-        items = self._estimate_items(active)
+        items = self._estimate_items(active_indices)
         if self._may_list_rows:
-            self._hand_over(self.nodes_to_list, active[self._select_cheaper_to_list(active, items)])
+            self._retire_nodes(self.nodes_to_list, active_indices[self._select_cheaper_to_list(active_indices, items)])
         if decoder.bits == BUCKET_BITS:
-            self._defer_excess_nodes(active, items)
-        keep = self._is_active[active]
-        active, items = active[keep], items[keep]
-        if not len(active):
+            self._defer_excess_nodes(active_indices, items)
+        keep = self._is_active[active_indices]
+        active_indices, items = active_indices[keep], items[keep]
+        if not len(active_indices):
             self._collect_results()
             return
-        lengths = decoder.lengths[active]
-        needed = symbols_needed(items)
+        lengths = decoder.lengths[active_indices]
+        symbol_counts = symbols_needed(items)
         capacity = PRECOMPUTED_SYMBOLS * np.where(
             lengths <= _ESTIMATE_SYMBOLS, _SPLIT_FRACTION_EARLY, _SPLIT_FRACTION_LATE
         )
-        needs_split = float(needed.mean()) > float(capacity.mean()) or bool((lengths >= PRECOMPUTED_SYMBOLS).any())
-        if not decoder.bits and int(lengths[0]) < _ESTIMATE_SYMBOLS and float(items[0]) > _MANY_ITEMS:
+        needs_split = float(symbol_counts.mean()) > float(capacity.mean()) or bool(
+            (lengths >= PRECOMPUTED_SYMBOLS).any()
+        )
+        if not decoder.bits and int(lengths[0]) < _ESTIMATE_SYMBOLS and float(items[0]) > _ESTIMATE_FIRST_ITEMS_MIN:
             self._targets[:] = _ESTIMATE_SYMBOLS
         elif decoder.bits < BUCKET_BITS and needs_split:
-            self._split_nodes(active, items)
+            self._split_nodes(active_indices, items)
         else:
-            self._targets[active] = self._compute_targets(lengths, items)
+            self._targets[active_indices] = self._compute_targets(lengths, items)
 
     def _compute_targets(self, lengths: Indices, items: NDArray[np.float64]) -> Indices:
-        """Return the length that each sketch should reach: the expected need, and at least a quarter more than now.
+        """Return the target length of each sketch: the estimated symbols needed, or at least 25% more than it has.
 
         Surplus symbols are wasted, so the first batch targets the estimate and only later batches exceed it.
         """
-        if self._batches and len(self._is_active) < _MANY_NODES:
-            items = items * (1.0 + _CONFIDENCE * _relative_deviation(lengths))
+        if self._batches and len(self._is_active) < _POOLED_ESTIMATE_NODES_MIN:
+            items = items * (1.0 + _MARGIN_STANDARD_DEVIATIONS * _relative_deviation(lengths))
         self._batches += 1
-        grown_lengths = lengths + np.maximum(2.0, np.ceil(lengths * _GROWTH))
+        grown_lengths = lengths + np.maximum(2.0, np.ceil(lengths * _GROWTH_FRACTION))
         targets = np.maximum(grown_lengths, np.ceil(symbols_needed(items))).astype(np.int64)
         length_max = PRECOMPUTED_SYMBOLS if self._decoder.bits < BUCKET_BITS else SYMBOLS_PER_SKETCH_MAX
-        bounded: Indices = np.minimum(targets, length_max)
-        return bounded
+        capped_lengths: Indices = np.minimum(targets, length_max)
+        return capped_lengths
 
-    def _estimate_items(self, active: Indices) -> NDArray[np.float64]:
+    def _estimate_items(self, active_indices: Indices) -> NDArray[np.float64]:
         """Return the estimated item count of each active node, combining its own estimate with the mean of all nodes.
 
         An estimate from m symbols is off by a factor of about 1 + sqrt(2 / (m - 1)). If tokens are evenly distributed,
@@ -417,29 +427,33 @@ class SketchSearch:
         """
         decoder = self._decoder
         estimates = np.maximum(decoder.estimates(), 1.0)
-        active_estimates = estimates[active]
-        if len(estimates) < _MANY_NODES:
+        active_estimates = estimates[active_indices]
+        if len(estimates) < _POOLED_ESTIMATE_NODES_MIN:
             return active_estimates
         mean = float(estimates.mean())
         samples = np.maximum(decoder.lengths - 1, 1)
         noise = 2.0 * mean**2 / samples
         spread = max(mean, float(np.var(estimates)) - float(noise.mean()))
-        posterior: NDArray[np.float64] = (active_estimates * spread + mean * noise[active]) / (spread + noise[active])
+        posterior: NDArray[np.float64] = (active_estimates * spread + mean * noise[active_indices]) / (
+            spread + noise[active_indices]
+        )
         return posterior
 
-    def _select_cheaper_to_list(self, active: Indices, items: NDArray[np.float64]) -> NDArray[np.bool_]:
-        """Return a mask of the active nodes whose rows take fewer bytes than their remaining symbols."""
+    def _select_cheaper_to_list(self, active_indices: Indices, items: NDArray[np.float64]) -> NDArray[np.bool_]:
+        """Return a mask of the active nodes for which listing rows is cheaper than requesting more symbols."""
         decoder = self._decoder
-        remaining_bytes = np.maximum(symbols_needed(items) - decoder.lengths[active], 1.0) * symbol_bytes(decoder.bits)
+        remaining_bytes = np.maximum(symbols_needed(items) - decoder.lengths[active_indices], 1.0) * symbol_bytes(
+            decoder.bits
+        )
         if not decoder.bits:
             # The estimate may rest on very few symbols, so require a clear advantage.
             return 2.0 * LISTED_ROW_BYTES * self._remote_count < remaining_bytes
-        rows = np.array([self._estimate_rows(node) for node in decoder.nodes[active].tolist()])
-        cheaper: NDArray[np.bool_] = remaining_bytes > LISTED_ROW_BYTES * rows
-        return cheaper
+        rows = np.array([self._estimate_rows(node) for node in decoder.nodes[active_indices].tolist()])
+        is_cheaper: NDArray[np.bool_] = remaining_bytes > LISTED_ROW_BYTES * rows
+        return is_cheaper
 
     def _estimate_rows(self, node: int) -> int:
-        """Estimate the number of rows that the peer has in a node from the local count."""
+        """Estimate the peer's row count in a node, based on the local row count."""
         tree, bits = self._snapshot.tree, self._decoder.bits
         level = min(BUCKET_BITS // LEVEL_BITS, tree.depth)
         width = LEVEL_BITS * level - bits
@@ -447,17 +461,17 @@ class SketchSearch:
             return int(tree.counts(level, np.array([node >> -width], np.uint32))[0]) >> -width
         return int(tree.counts(level, np.arange(node << width, (node + 1) << width, dtype=np.uint32)).sum())
 
-    def _defer_excess_nodes(self, active: Indices, items: NDArray[np.float64]) -> None:
+    def _defer_excess_nodes(self, active_indices: Indices, items: NDArray[np.float64]) -> None:
         """Defer the nodes that exceed the item limit to the next pass. The first node is always searched."""
         if self._snapshot.tree.root.count + self._remote_count <= self._items_max:
             return
-        excess = np.flatnonzero(np.cumsum(items) > self._items_max)[1:]
-        if len(excess):
-            first = int(self._decoder.nodes[active[excess[0]]])
+        excess_indices = np.flatnonzero(np.cumsum(items) > self._items_max)[1:]
+        if len(excess_indices):
+            first = int(self._decoder.nodes[active_indices[excess_indices[0]]])
             self.complete_to = min(self.complete_to, last_token(BUCKET_BITS, first - 1))
-            self._is_active[active[excess]] = False
+            self._is_active[active_indices[excess_indices]] = False
 
-    def _hand_over(self, destination: list[Nodes], sketch_indices: Indices) -> None:
+    def _retire_nodes(self, destination: list[Nodes], sketch_indices: Indices) -> None:
         if len(sketch_indices):
             destination.append(Nodes(self._decoder.bits, self._decoder.nodes[sketch_indices]))
             self._is_active[sketch_indices] = False
@@ -467,10 +481,10 @@ class SketchSearch:
         decoded_nodes = np.flatnonzero(self._decoder.is_decoded)
         items = self._decoder.items
         if len(decoded_nodes):
-            chosen = items.take(self._decoder.is_decoded[items.sketches])
-            self.results.append((Nodes(self._decoder.bits, self._decoder.nodes[decoded_nodes]), chosen))
+            decoded_items = items.take(self._decoder.is_decoded[items.sketches])
+            self.results.append((Nodes(self._decoder.bits, self._decoder.nodes[decoded_nodes]), decoded_items))
 
-    def _split_nodes(self, active: Indices, items: NDArray[np.float64]) -> None:
+    def _split_nodes(self, active_indices: Indices, items: NDArray[np.float64]) -> None:
         """Replace the active nodes with descendants that have a few dozen items each."""
         decoder = self._decoder
         self._collect_results()
@@ -478,17 +492,17 @@ class SketchSearch:
         bits = min(decoder.bits + steps, BUCKET_BITS)
         steps = bits - decoder.bits
         width = 1 << steps
-        children = ((decoder.nodes[active] << steps)[:, None] + np.arange(width)).ravel()
-        parents = np.repeat(np.arange(len(active)), width)
-        cover = node_cover(bits, self._snapshot.token_range)
-        inside = (children >= cover[0]) & (children <= cover[-1])
-        children, parents = children[inside], parents[inside]
-        samples = decoder.lengths[active]
+        children = ((decoder.nodes[active_indices] << steps)[:, None] + np.arange(width)).ravel()
+        parents = np.repeat(np.arange(len(active_indices)), width)
+        range_nodes = overlapping_nodes(bits, self._snapshot.token_range)
+        is_in_range = (children >= range_nodes[0]) & (children <= range_nodes[-1])
+        children, parents = children[is_in_range], parents[is_in_range]
+        samples = decoder.lengths[active_indices]
         conservative_items = np.maximum(1.0 - _relative_deviation(samples), _ESTIMATE_FRACTION_MIN) * items / width
         targets = np.ceil(symbols_needed(conservative_items))
-        probe = max(_PROBE_SYMBOLS, _PROBE_SYMBOLS_TOTAL // len(children))
-        is_uncertain = (samples < _ESTIMATE_SYMBOLS) | (len(children) >= _MANY_NODES)
-        length_max = np.where(is_uncertain, probe, PRECOMPUTED_SYMBOLS)
+        probe_length = max(_PROBE_SYMBOLS, _PROBE_SYMBOLS_TOTAL // len(children))
+        is_uncertain = (samples < _ESTIMATE_SYMBOLS) | (len(children) >= _POOLED_ESTIMATE_NODES_MIN)
+        length_max = np.where(is_uncertain, probe_length, PRECOMPUTED_SYMBOLS)
         targets = np.clip(targets, 2, np.minimum(length_max, PRECOMPUTED_SYMBOLS)).astype(np.int64)
         self._start_decoder(SketchDecoder(bits, children, decoder.epoch))
         self._targets = targets[parents]

@@ -37,18 +37,18 @@ def child_hashes(tree: HashTree, level: int, nodes: Indices, salt: int) -> NDArr
 
 
 def handle_hashes_request(request: HashesRequest, snapshot: SearchSnapshot) -> tuple[HashesReply, RowsReply | None]:
-    """Compare the coordinator's hashes on the participant, and return the hashes or rows below those that differ."""
+    """Compare the coordinator's hashes with the local tree, and return the hashes or rows of differing nodes."""
     tree = snapshot.tree
     no_hashes = np.empty((0, FAN_OUT), np.uint32)
     if tree.depth <= request.level:
         return HashesReply(tree.depth, np.empty(0, np.uint16), no_hashes), None
-    unequal = child_hashes(tree, request.level, request.nodes, request.salt) != request.hashes
-    masks = (unequal * (1 << np.arange(FAN_OUT))).sum(axis=1).astype(np.uint16)
-    differing = (request.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[unequal]
+    is_different = child_hashes(tree, request.level, request.nodes, request.salt) != request.hashes
+    masks = (is_different * (1 << np.arange(FAN_OUT))).sum(axis=1).astype(np.uint16)
+    differing_children = (request.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[is_different]
     if not is_at_leaves(request, tree.depth):
-        below = child_hashes(tree, request.level + 1, differing, request.salt)
-        return HashesReply(tree.depth, masks, below), None
-    page = list_rows(snapshot, LEVEL_BITS * (request.level + 1), differing, 0)
+        grandchild_hashes = child_hashes(tree, request.level + 1, differing_children, request.salt)
+        return HashesReply(tree.depth, masks, grandchild_hashes), None
+    page = list_rows(snapshot, LEVEL_BITS * (request.level + 1), differing_children, 0)
     return HashesReply(tree.depth, masks, no_hashes), RowsReply(page.rows, page.last)
 
 
@@ -58,7 +58,7 @@ class _Listing:
 
     Attributes:
         is_known_to_differ: Whether the hashes of the nodes are known to differ.
-        explained_node: The node that contains ``token``, if a difference was found in it before that token, or -1.
+        explained_node: The node at which the listing resumes, if a difference was already found in it, or -1.
     """
 
     bits: int
@@ -79,7 +79,7 @@ class _Descent:
 
 
 class TreeSearch:
-    """A search of a snapshot's range by descents and row listings, with at most one of each in flight.
+    """A search for differences by tree descents and row listings, with at most one request of each kind in flight.
 
     Attributes:
         results: The differences found so far, each of which covers some nodes.
@@ -94,8 +94,8 @@ class TreeSearch:
         self._rows_max = rows_max
         self._listings: deque[_Listing] = deque()
         self._descents: deque[_Descent] = deque()
-        self._listing: _Listing | None = None
-        self._descent: tuple[_Descent, HashesRequest] | None = None
+        self._pending_listing: _Listing | None = None
+        self._pending_descent: tuple[_Descent, HashesRequest] | None = None
         self.results: list[Difference] = []
         self.rows_by_strategy: Counter[Strategy] = Counter()
         self.complete_to = TOKEN_MAX
@@ -104,25 +104,25 @@ class TreeSearch:
     @property
     def is_finished(self) -> bool:
         """Whether no request is queued or in flight."""
-        return not (self._listings or self._descents or self._listing or self._descent)
+        return not (self._listings or self._descents or self._pending_listing or self._pending_descent)
 
     def handle_empty_peer(self) -> None:
         """Record all local rows as differences, because the peer has no rows."""
         self._compare(_Listing(0, np.zeros(1, np.int64), 0, False, False), RowsReply(RowDigests.empty(), TOKEN_MAX))
 
     def list_nodes(self, bits: int, nodes: Indices, *, with_digests: bool = False) -> None:
-        """Queue a listing of the rows of nodes that may or may not differ."""
+        """Queue a row listing for nodes whose hashes have not been compared."""
         self._queue_listing(_Listing(bits, nodes, 0, with_digests, is_known_to_differ=False))
 
     def descend(self, bits: int, nodes: Indices, *, with_digests: bool = False) -> None:
         """Queue a descent into the given nodes."""
         level = -(-bits // LEVEL_BITS)
         width = 1 << (LEVEL_BITS * level - bits)
-        below = (nodes[:, None] * width + np.arange(width)).ravel()
+        descendants = (nodes[:, None] * width + np.arange(width)).ravel()
         if level >= self._snapshot.tree.depth:
-            self._queue_listing(_Listing(LEVEL_BITS * level, below, 0, with_digests, is_known_to_differ=False))
+            self._queue_listing(_Listing(LEVEL_BITS * level, descendants, 0, with_digests, is_known_to_differ=False))
         else:
-            self._queue_descent(level, below, with_digests=with_digests)
+            self._queue_descent(level, descendants, with_digests=with_digests)
 
     # --- hashes ---
 
@@ -134,7 +134,7 @@ class TreeSearch:
         tree = self._snapshot.tree
         hashes = child_hashes(tree, descent.level, descent.nodes, self._salt)
         request = HashesRequest(descent.level, tree.depth, self._salt, descent.nodes, hashes, descent.with_digests)
-        self._descent = descent, request
+        self._pending_descent = descent, request
         return request
 
     def feed_hashes(self, reply: HashesReply, leaves: RowsReply | None) -> None:
@@ -144,9 +144,9 @@ class TreeSearch:
             PeerMessageError: The reply does not match the request.
             RuntimeError: No hashes request is pending.
         """
-        if self._descent is None:
+        if self._pending_descent is None:
             raise RuntimeError("no request for hashes is pending; call request_hashes() first")
-        (descent, request), self._descent = self._descent, None
+        (descent, request), self._pending_descent = self._pending_descent, None
         if reply.leaf_level <= descent.level:
             # The peer's tree has no deeper level.
             self._queue_listing(
@@ -157,8 +157,8 @@ class TreeSearch:
             raise PeerMessageError(
                 f"wrong number of nodes in the hashes reply: expected {len(descent.nodes)}, got {len(reply.masks)}"
             )
-        unequal = (reply.masks[:, None] >> np.arange(FAN_OUT, dtype=np.uint16)) & np.uint16(1) != 0
-        children = (descent.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[unequal]
+        is_different = (reply.masks[:, None] >> np.arange(FAN_OUT, dtype=np.uint16)) & np.uint16(1) != 0
+        children = (descent.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[is_different]
         if is_at_leaves(request, reply.leaf_level):
             self._queue_listing(
                 _Listing(LEVEL_BITS * (descent.level + 1), children, 0, descent.with_digests, is_known_to_differ=True),
@@ -169,13 +169,15 @@ class TreeSearch:
             raise PeerMessageError(
                 f"wrong number of hashes in the hashes reply: expected {len(children)} sets, got {len(reply.hashes)}"
             )
-        local = child_hashes(self._snapshot.tree, descent.level + 1, children, self._salt)
-        below = (children[:, None] * FAN_OUT + np.arange(FAN_OUT))[local != reply.hashes]
+        local_hashes = child_hashes(self._snapshot.tree, descent.level + 1, children, self._salt)
+        differing_grandchildren = (children[:, None] * FAN_OUT + np.arange(FAN_OUT))[local_hashes != reply.hashes]
         level = descent.level + 2
         if level >= min(self._snapshot.tree.depth, reply.leaf_level):
-            self._queue_listing(_Listing(LEVEL_BITS * level, below, 0, descent.with_digests, is_known_to_differ=True))
+            self._queue_listing(
+                _Listing(LEVEL_BITS * level, differing_grandchildren, 0, descent.with_digests, is_known_to_differ=True)
+            )
         else:
-            self._queue_descent(level, below, with_digests=descent.with_digests)
+            self._queue_descent(level, differing_grandchildren, with_digests=descent.with_digests)
 
     def _queue_descent(self, level: int, nodes: Indices, *, with_digests: bool) -> None:
         nodes = self._nodes_within_limit(LEVEL_BITS * level, nodes)
@@ -190,7 +192,7 @@ class TreeSearch:
         if not self._listings:
             return None
         listing = self._listings.popleft()
-        self._listing = listing
+        self._pending_listing = listing
         return RowsRequest(listing.bits, listing.nodes, listing.token, listing.with_digests)
 
     def feed_rows(self, reply: RowsReply) -> None:
@@ -200,13 +202,13 @@ class TreeSearch:
             PeerMessageError: The reply does not match the request.
             RuntimeError: No rows request is pending.
         """
-        if self._listing is None:
+        if self._pending_listing is None:
             raise RuntimeError("no request for rows is pending; call request_rows() first")
-        listing, self._listing = self._listing, None
+        listing, self._pending_listing = self._pending_listing, None
         self._compare(listing, reply)
 
     def _queue_listing(self, listing: _Listing, reply: RowsReply | None = None) -> None:
-        """Queue a listing in batches of nodes, or compare it now if `reply` already has its first rows."""
+        """Queue a listing in batches of nodes, or compare it immediately if `reply` is given."""
         if reply is not None:
             self._compare(listing, reply)
             return
@@ -229,9 +231,11 @@ class TreeSearch:
         while token <= last:
             page = list_rows(self._snapshot, listing.bits, listing.nodes, token)
             page_end = min(page.last, last)
-            cut = int(np.searchsorted(remote.tokens, np.uint64(page_end), "right"))
-            results.append(_compare_page(page, page_end, remote.take(slice(0, cut)), with_digests=listing.with_digests))
-            remote = remote.take(slice(cut, None))
+            split_index = int(np.searchsorted(remote.tokens, np.uint64(page_end), "right"))
+            results.append(
+                _compare_page(page, page_end, remote.take(slice(0, split_index)), with_digests=listing.with_digests)
+            )
+            remote = remote.take(slice(split_index, None))
             self.rows_by_strategy[Strategy.DESCENT if listing.is_known_to_differ else Strategy.ROWS] += len(results[-1])
             token = page_end + 1
             if self.complete_to == TOKEN_MAX and self.rows_by_strategy.total() > self._rows_max:
@@ -254,7 +258,7 @@ class TreeSearch:
             self._queue_listing(replace(listing, nodes=remaining_nodes, token=last + 1, explained_node=explained_node))
 
     def _defer_after(self, token: int) -> None:
-        """Leave everything after `token` to the next pass, and keep the queued work before it."""
+        """Defer all tokens after `token` to the next pass, and trim the queued work accordingly."""
         self.complete_to = min(self.complete_to, token)
         listings, descents = list(self._listings), list(self._descents)
         self._listings.clear()
@@ -265,11 +269,11 @@ class TreeSearch:
             self._queue_descent(descent.level, descent.nodes, with_digests=descent.with_digests)
 
     def _nodes_within_limit(self, bits: int, nodes: Indices) -> Indices:
-        """Return those of the ascending `nodes` that start at or before ``complete_to``."""
+        """Return the `nodes` that start at or before ``complete_to``. They must be in ascending order."""
         return nodes[: int(np.searchsorted(nodes, self.complete_to >> (TOKEN_BITS - bits), "right"))]
 
     def _check_unexplained_nodes(self, listing: _Listing, differing_nodes: Indices, last: int) -> None:
-        """Handle the differing nodes in which no differing row was found.
+        """Handle nodes whose hashes differ although their listed rows match.
 
         Such nodes are listed again with digests. If digests were already compared, a tree is inconsistent.
         """
@@ -303,8 +307,8 @@ def _validate_listing(listing: _Listing, reply: RowsReply, within: TokenRange) -
         raise PeerMessageError("the listed rows are out of order")
     nodes = nodes_for_tokens(rows.tokens, listing.bits)
     where = np.minimum(np.searchsorted(listing.nodes, nodes), len(listing.nodes) - 1)
-    outside = not within.contains(int(rows.tokens[0])) or not within.contains(int(rows.tokens[-1]))
-    if outside or int(rows.tokens[0]) < listing.token or bool((listing.nodes[where] != nodes).any()):
+    is_outside = not within.contains(int(rows.tokens[0])) or not within.contains(int(rows.tokens[-1]))
+    if is_outside or int(rows.tokens[0]) < listing.token or bool((listing.nodes[where] != nodes).any()):
         raise PeerMessageError("the listed rows are outside the requested nodes")
 
 

@@ -219,7 +219,7 @@ class Locator:
         sketch.results, sketch.nodes_to_list, sketch.failed_nodes = [], [], []
 
     def _accept_items(self, nodes: Nodes, items: Items) -> None:
-        """Accept decoded items if they are consistent with the local rows, and descend into nodes where they are not.
+        """Validate decoded items against the local rows, and fall back to a tree descent for nodes that fail.
 
         An item attributed to this replica must exist locally, and an item attributed to the peer must not.
         """
@@ -228,8 +228,8 @@ class Locator:
         local_rows = self._read_local_rows(nodes, np.unique(items.tokens))
         local_hashes, _ = hashes(local_rows.tokens, local_rows.versions, 0)
         item_hashes, _ = hashes(items.tokens, items.versions, 0)
-        within = self._snapshot.token_range
-        is_outside = (items.tokens < np.uint64(within.first)) | (items.tokens > np.uint64(within.last))
+        token_range = self._snapshot.token_range
+        is_outside = (items.tokens < np.uint64(token_range.first)) | (items.tokens > np.uint64(token_range.last))
         is_invalid = (np.isin(item_hashes, local_hashes) != (items.signs > 0)) | is_outside
         if bool(is_invalid.any()):
             invalid_nodes = np.unique(nodes_for_tokens(items.tokens[is_invalid], nodes.bits))
@@ -240,7 +240,7 @@ class Locator:
         self._sketch_results.append(_to_difference(items, local_rows))
 
     def _read_local_rows(self, nodes: Nodes, tokens: U64) -> RowDigests:
-        """Return the local rows at `tokens`, using lookups for a few tokens and a scan of their nodes for many."""
+        """Return the local rows at `tokens`, using point lookups or a range scan, whichever is cheaper."""
         if len(tokens) * _ROWS_READ_PER_LOOKUP < self._snapshot.tree.root.count:
             ranges = [TokenRange(token, token) for token in tokens.tolist()]
             return RowDigests.concatenate([*self._snapshot.digests(ranges)])

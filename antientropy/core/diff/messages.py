@@ -71,20 +71,20 @@ class _Reader:
             raise PeerMessageError(f"invalid Locate message: expected a value of at most {maximum}, got {value}")
         return value
 
-    def column(self, count: int) -> U64:
+    def read_column(self, count: int) -> U64:
         """Read a column of `count` values that was encoded by :func:`_pack`."""
         base, width = self.read_varint(TOKEN_MAX), self.read_varint(8)
-        wide = np.zeros((count, 8), np.uint8)
-        wide[:, :width] = np.frombuffer(self.read_bytes(count * width), np.uint8).reshape(count, width)
-        column: U64 = wide.view("<u8").ravel().astype(np.uint64) + np.uint64(base)
+        padded_bytes = np.zeros((count, 8), np.uint8)
+        padded_bytes[:, :width] = np.frombuffer(self.read_bytes(count * width), np.uint8).reshape(count, width)
+        column: U64 = padded_bytes.view("<u8").ravel().astype(np.uint64) + np.uint64(base)
         if count and bool((column < np.uint64(base)).any()):
             raise PeerMessageError("invalid Locate message: a column value exceeds 64 bits")
         return column
 
     def read_ascending(self, count: int, maximum: int) -> U64:
         """Read a delta-encoded column of ascending values that must not exceed `maximum`."""
-        steps = self.column(count)
-        column: U64 = np.cumsum(steps, dtype=np.uint64)
+        deltas = self.read_column(count)
+        column: U64 = np.cumsum(deltas, dtype=np.uint64)
         if count and (bool((column[1:] < column[:-1]).any()) or int(column[-1]) > maximum):
             raise PeerMessageError(f"invalid Locate message: a column is out of order or exceeds {maximum}")
         return column
@@ -127,7 +127,7 @@ def _read_nodes(reader: _Reader, count: int, bits: int) -> Indices:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SymbolsRequest:
-    """A request for symbols ``firsts[g]`` to ``lasts[g] - 1`` of each node g. Nodes ascend, and shapes are (k,)."""
+    """A request for symbols ``firsts[g]`` to ``lasts[g] - 1`` of each node g, with nodes in ascending order."""
 
     bits: int
     nodes: Indices
@@ -156,7 +156,7 @@ class SymbolsRequest:
         bits = reader.read_varint(BUCKET_BITS)
         count = reader.read_varint(2**bits)
         nodes = _read_nodes(reader, count, bits)
-        firsts, lengths = reader.column(count), reader.column(count)
+        firsts, lengths = reader.read_column(count), reader.read_column(count)
         if bool((firsts > SYMBOLS_PER_SKETCH_MAX).any()) or bool((lengths > SYMBOLS_PER_SKETCH_MAX).any()):
             raise PeerMessageError(f"the request exceeds the limit of {SYMBOLS_PER_SKETCH_MAX} symbols per sketch")
         lasts = (firsts + lengths).astype(np.int64)
@@ -170,7 +170,7 @@ class SymbolsRequest:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class HashesRequest:
-    """A request to compare the coordinator's salted 4-byte child hashes, of shape (n, 16), for n nodes."""
+    """A request to compare child hashes. It carries 16 salted 4-byte hashes for each node."""
 
     level: int
     leaf_level: int
@@ -199,7 +199,8 @@ class HashesRequest:
         level, leaf_level, with_digests = reader.read_bytes(3)
         if not level < leaf_level <= TREE_DEPTH_MAX or with_digests > 1:
             raise PeerMessageError(
-                f"invalid hashes request: level {level}, tree depth {leaf_level}, digest flag {with_digests}"
+                f"invalid hashes request: expected level < tree depth <= {TREE_DEPTH_MAX} and a digest flag of 0 or 1, "
+                f"got level {level}, tree depth {leaf_level}, digest flag {with_digests}"
             )
         salt = int.from_bytes(reader.read_bytes(4), "little")
         count = reader.read_varint(HASH_NODES_PER_REQUEST_MAX)
@@ -210,7 +211,7 @@ class HashesRequest:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowsRequest:
-    """A request to list the rows of some nodes from ``token`` on, as token, version and optionally digest."""
+    """A request for the tokens, versions and optionally digests of the rows in `nodes`, starting at ``token``."""
 
     bits: int
     nodes: Indices
@@ -234,7 +235,8 @@ class RowsRequest:
         bits, with_digests = reader.read_bytes(2)
         if bits > _BITS_MAX or with_digests > 1:
             raise PeerMessageError(
-                f"invalid rows request: {bits} prefix bits (at most {_BITS_MAX}), digest flag {with_digests}"
+                f"invalid rows request: expected at most {_BITS_MAX} prefix bits and a digest flag of 0 or 1, "
+                f"got {bits} prefix bits, digest flag {with_digests}"
             )
         token = reader.read_varint(TOKEN_MAX)
         count = reader.read_varint(NODES_PER_REQUEST_MAX)
@@ -289,7 +291,7 @@ class LocateRequest:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class HashesReply:
-    """The children that differ, and the hashes of the next level below them."""
+    """The reply to a :class:`HashesRequest`, with the differing children and the hashes of their own children."""
 
     leaf_level: int
     """The depth of the participant's tree."""
@@ -309,7 +311,7 @@ class RowsReply:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LocateReply:
-    """The reply to a :class:`LocateRequest`. ``leaves`` has the rows of the leaves that differ in ``hashes``."""
+    """The reply to a :class:`LocateRequest`. If the descent reached differing leaves, ``leaves`` lists their rows."""
 
     symbols: Symbols | None = None
     hashes: HashesReply | None = None
@@ -364,8 +366,10 @@ def _read_hashes(reader: _Reader, request: HashesRequest) -> HashesReply:
     if leaf_level <= request.level:
         return HashesReply(leaf_level, np.empty(0, np.uint16), np.empty((0, FAN_OUT), np.uint32))
     masks = np.frombuffer(reader.read_bytes(2 * len(request.nodes)), "<u2").astype(np.uint16)
-    differing = 0 if is_at_leaves(request, leaf_level) else int(np.unpackbits(masks.view(np.uint8)).sum())
-    hashes = np.frombuffer(reader.read_bytes(4 * FAN_OUT * differing), "<u4").astype(np.uint32).reshape(-1, FAN_OUT)
+    differing_count = 0 if is_at_leaves(request, leaf_level) else int(np.unpackbits(masks.view(np.uint8)).sum())
+    hashes = (
+        np.frombuffer(reader.read_bytes(4 * FAN_OUT * differing_count), "<u4").astype(np.uint32).reshape(-1, FAN_OUT)
+    )
     return HashesReply(leaf_level, masks, hashes)
 
 
@@ -387,7 +391,7 @@ def _read_rows(reader: _Reader, *, with_digests: bool) -> RowsReply:
     count = reader.read_varint(ROWS_LISTED_PER_REPLY_MAX + 1)
     last = TOKEN_MAX - reader.read_varint(TOKEN_MAX)
     tokens = reader.read_ascending(count, last)
-    versions = reader.column(count)
+    versions = reader.read_column(count)
     digests = np.zeros((count, 2), np.uint64)
     if with_digests:
         digests = hashing.digest_columns(reader.read_bytes(count * hashing.DIGEST_BYTES))

@@ -31,15 +31,15 @@ from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, SessionLostError
-from antientropy.limits import EPOCH_STEP_MAX
+from antientropy.limits import EPOCH_LEAD_MAX
 from antientropy.membership import ReplicatedRange
 from antientropy.replica.indexed import Replica
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import CompareResult, OpenSession, Rejection, RejectionKind
 from antientropy.v1 import repair_pb2 as pb
 
-HOUR = 3600.0
-HALF = TokenRange(0, 2**63 - 1)
+HOUR_SECONDS = 3600.0
+LOWER_HALF = TokenRange(0, 2**63 - 1)
 
 
 @pytest.fixture
@@ -79,25 +79,25 @@ async def expect_rejection(comparison: Awaitable[CompareResult]) -> Rejection:
 
 
 async def test_equal_compare_with_all_optional_fields_fits_in_100_bytes(peers: PeerNetwork) -> None:
-    rows = [make_row(number, make_version(30 * HOUR)) for number in range(20_000)]
+    rows = [make_row(number, make_version(30 * HOUR_SECONDS)) for number in range(20_000)]
     local, remote = peers.add_node(rows), peers.add_node(rows)
     first = peers.make_client(remote)
-    assert (await first.compare(local.root(), repaired_version=make_version(9 * HOUR))).equal
+    assert (await first.compare(local.root(), repaired_version=make_version(9 * HOUR_SECONDS))).equal
     peers.statistics.find_bytes = 0
     response = await peers.make_client(remote).compare(
         local.root(),
-        np.full(256, make_version(20 * HOUR), np.uint64),
-        repaired_version=make_version(HOUR),
+        np.full(256, make_version(20 * HOUR_SECONDS), np.uint64),
+        repaired_version=make_version(HOUR_SECONDS),
         confirmed_session=first.session,
-        purge_version=make_version(10 * HOUR),
+        purge_version=make_version(10 * HOUR_SECONDS),
         replicas=(local.endpoint, remote.endpoint),
     )
     assert response.equal
-    assert response.repaired_version == make_version(9 * HOUR)
+    assert response.repaired_version == make_version(9 * HOUR_SECONDS)
     assert peers.statistics.find_bytes <= 100, peers.statistics.find_bytes
 
 
-async def test_compare_with_open_session_never_leaves_no_session(peers: PeerNetwork) -> None:
+async def test_compare_opens_no_session_if_open_session_is_never(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(2)])
     client = peers.make_client(remote)
     response = await client.compare(local.root(), open_session=OpenSession.NEVER)
@@ -193,9 +193,9 @@ async def test_restarted_coordinator_supersedes_its_earlier_session(peers: PeerN
 
 async def test_snapshots_are_limited_by_sessions_max(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(number) for number in range(100)], sessions_max=1)
-    first = peers.make_client(remote, token_range=HALF)
+    first = peers.make_client(remote, token_range=LOWER_HALF)
     await first.compare(EMPTY_ROOT)
-    other = peers.make_client(remote, token_range=TokenRange(HALF.last + 1, FULL.last), owner="127.0.0.1:9002")
+    other = peers.make_client(remote, token_range=TokenRange(LOWER_HALF.last + 1, FULL.last), owner="127.0.0.1:9002")
     rejection = await expect_rejection(other.compare(EMPTY_ROOT))
     assert rejection.kind is RejectionKind.BUSY
     assert (await other.compare(remote.root(other._range))).equal
@@ -227,12 +227,12 @@ async def test_replica_with_lower_epoch_rebuilds_its_index(peers: PeerNetwork) -
     await wait_until(lambda: remote.replica.epoch == 3)
     await client.compare(local.root(), epoch=3)
     assert remote.service.snapshot_count == 1
-    outdated_client = peers.make_client(remote, owner="127.0.0.1:9002", token_range=HALF)
+    outdated_client = peers.make_client(remote, owner="127.0.0.1:9002", token_range=LOWER_HALF)
     await client.close_session()
     assert (await outdated_client.compare(EMPTY_ROOT, epoch=1)).epoch == 3
     assert remote.replica.epoch == 3
     with pytest.raises(PeerError, match="epoch"):
-        await client.compare(local.root(), epoch=4 + EPOCH_STEP_MAX)
+        await client.compare(local.root(), epoch=4 + EPOCH_LEAD_MAX)
 
 
 async def test_instantly_rebuilt_index_is_used_from_next_request(
@@ -325,7 +325,9 @@ async def test_watermark_in_the_future_is_rejected(peers: PeerNetwork, seconds_a
         await peers.make_client(remote).compare(EMPTY_ROOT, purge_version=make_version(seconds_ago))
     purge_watermarks = np.full(256, make_version(seconds_ago), np.uint64)
     with pytest.raises(PeerError, match="future"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, purge_watermarks, repaired_version=make_version(HOUR))
+        await peers.make_client(remote).compare(
+            EMPTY_ROOT, purge_watermarks, repaired_version=make_version(HOUR_SECONDS)
+        )
     assert not remote.service.watermarks["kv"].read().fence.any()
     assert remote.service.session_count == 0
 
@@ -338,7 +340,7 @@ async def test_repaired_version_is_rejected_without_version_at(peers: PeerNetwor
 
 async def test_stale_replica_is_rejected_with_recovery_advice(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1), make_row(2)])
-    purge_watermarks = np.full(256, make_version(HOUR), np.uint64)
+    purge_watermarks = np.full(256, make_version(HOUR_SECONDS), np.uint64)
     rejection = await expect_rejection(peers.make_client(remote).compare(local.root(), purge_watermarks))
     assert rejection.kind is RejectionKind.STALE_REPLICA
     assert "--force" in rejection.detail
@@ -407,8 +409,8 @@ async def test_send_target_must_be_another_replica_of_the_range(peers: PeerNetwo
         with pytest.raises(PeerError, match="INVALID_ARGUMENT"):
             await client.send_rows(invalid_target, np.array([make_row(1).token], np.uint64))
     source.ring.ring = [
-        ReplicatedRange(HALF, (source.endpoint, target.endpoint), source.endpoint),
-        ReplicatedRange(TokenRange(HALF.last + 1, FULL.last), (source.endpoint,), source.endpoint),
+        ReplicatedRange(LOWER_HALF, (source.endpoint, target.endpoint), source.endpoint),
+        ReplicatedRange(TokenRange(LOWER_HALF.last + 1, FULL.last), (source.endpoint,), source.endpoint),
     ]
     with pytest.raises(PeerError, match="invalid target"):
         await client.send_rows(target.endpoint, np.array([make_row(1).token], np.uint64))
@@ -416,10 +418,10 @@ async def test_send_target_must_be_another_replica_of_the_range(peers: PeerNetwo
 
 async def test_range_no_longer_replicated_locally_is_rejected(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
-    remote.ring.ring = [ReplicatedRange(HALF, (remote.endpoint,), remote.endpoint)]
+    remote.ring.ring = [ReplicatedRange(LOWER_HALF, (remote.endpoint,), remote.endpoint)]
     rejection = await expect_rejection(peers.make_client(remote).compare(EMPTY_ROOT))
     assert rejection.kind is RejectionKind.NOT_A_REPLICA
-    client = peers.make_client(remote, token_range=HALF)
+    client = peers.make_client(remote, token_range=LOWER_HALF)
     assert (await client.compare(EMPTY_ROOT)).rejection is None
     remote.ring.ring = []
     rejection = await expect_rejection(client.compare(EMPTY_ROOT))
@@ -431,13 +433,15 @@ async def test_compare_is_rejected_if_replica_sets_disagree(peers: PeerNetwork) 
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1)])
     wrong_replicas = (remote.endpoint,)
     rejection = await expect_rejection(
-        peers.make_client(remote).compare(local.root(), repaired_version=make_version(HOUR), replicas=wrong_replicas)
+        peers.make_client(remote).compare(
+            local.root(), repaired_version=make_version(HOUR_SECONDS), replicas=wrong_replicas
+        )
     )
     assert rejection.kind is RejectionKind.NOT_A_REPLICA
     assert not remote.service.watermarks["kv"].read().fence.any()
     replicas = (remote.endpoint, local.endpoint)
     response = await peers.make_client(remote).compare(
-        local.root(), repaired_version=make_version(HOUR), replicas=replicas
+        local.root(), repaired_version=make_version(HOUR_SECONDS), replicas=replicas
     )
     assert response.equal
 
@@ -459,10 +463,10 @@ async def test_sent_and_received_chunks_are_throttled(peers: PeerNetwork, monkey
 
 
 async def test_owner_is_encoded_as_index_into_replicas(peers: PeerNetwork) -> None:
-    """The index saves 15 bytes, and a rejection still reports the owner's full endpoint."""
+    """A rejection reports the owner's full endpoint, although the request encodes the owner as an index."""
     local, remote = peers.add_node(), peers.add_node([make_row(1)])
     replicas = (remote.endpoint, local.endpoint)
     first = peers.make_client(remote, owner=local.endpoint)
-    await first.compare(EMPTY_ROOT, repaired_version=make_version(HOUR), replicas=replicas)
+    await first.compare(EMPTY_ROOT, repaired_version=make_version(HOUR_SECONDS), replicas=replicas)
     rejection = await expect_rejection(peers.make_client(remote, owner="127.0.0.1:9002").compare(local.root()))
     assert rejection.holder == local.endpoint

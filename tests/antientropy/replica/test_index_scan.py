@@ -102,20 +102,20 @@ def check_scan_with_concurrent_writes(store: RowStore, application_store: RowSto
 def test_writes_during_the_scan_are_counted_once(
     stores: tuple[RowStore, RowStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(indexed, "_ROWS_PER_VIEW", 3 * CHUNK_ROWS)
+    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 3 * CHUNK_ROWS)
     check_scan_with_concurrent_writes(*stores)
 
 
 def test_rows_that_share_a_token_are_read_in_one_view(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each of 20 consecutive tokens has about 25 rows, which is more than one chunk."""
-    monkeypatch.setattr(indexed, "_ROWS_PER_VIEW", 1)
+    """The index stays correct when the rows of one token exceed the chunk size."""
+    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 1)
     monkeypatch.setattr("antientropy.core.hashing.token_of", lambda key: int(key) % 20)
     store = MemoryRowStore()
     check_scan_with_concurrent_writes(store, store)
 
 
 def test_writes_during_the_scan_do_not_bloat_the_data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexed, "_ROWS_PER_VIEW", 2 * CHUNK_ROWS)
+    monkeypatch.setattr(indexed, "_ROWS_PER_READER", 2 * CHUNK_ROWS)
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply([Row(b"%d" % number, 1, bytes(100)) for number in range(10 * ROW_COUNT)])
         versions = iter(range(2, 10**6))

@@ -111,14 +111,14 @@ while True:
 @pytest.mark.process
 @pytest.mark.parametrize("acknowledged_min", [1, 7, 40])
 def test_acknowledged_writes_survive_sigkill(tmp_path: Path, acknowledged_min: int) -> None:
-    """A subprocess reports each acknowledged batch, and is killed while it is still writing."""
+    """Every batch that a writer process acknowledged is still stored after the process is killed."""
     writer = subprocess.Popen([sys.executable, "-c", WRITER_SCRIPT, str(tmp_path)], stdout=subprocess.PIPE, text=True)
     assert writer.stdout is not None
     try:
         for _ in range(acknowledged_min):
             assert writer.stdout.readline()
         os.kill(writer.pid, signal.SIGKILL)
-        acknowledged = acknowledged_min + len(writer.stdout.read().splitlines())
+        acknowledged_count = acknowledged_min + len(writer.stdout.read().splitlines())
     finally:
         writer.kill()
         writer.wait()
@@ -130,7 +130,7 @@ def test_acknowledged_writes_survive_sigkill(tmp_path: Path, acknowledged_min: i
                 batch = int(row.key.split(b"-")[0])
                 rows_per_batch[batch] = rows_per_batch.get(batch, 0) + 1
         assert set(rows_per_batch.values()) == {50}, "a batch was only partially written"
-        assert acknowledged <= len(rows_per_batch) <= acknowledged + 1
+        assert acknowledged_count <= len(rows_per_batch) <= acknowledged_count + 1
         hot = store.get(b"hot")
         assert hot is not None
         assert hot.version == len(rows_per_batch) == store.version_max
@@ -167,7 +167,7 @@ except StoreError as error:
 
 @pytest.mark.process
 def test_failed_disk_write_rejects_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
-    """A file size limit in a subprocess makes the kernel reject LMDB's write."""
+    """A batch that exceeds the kernel's file size limit is rejected, and later writes still succeed."""
     result = subprocess.run(
         [sys.executable, "-B", "-c", FILE_SIZE_LIMIT_SCRIPT, str(tmp_path)],
         capture_output=True,
@@ -182,7 +182,7 @@ def test_failed_disk_write_rejects_the_batch_and_the_store_stays_usable(tmp_path
 
 
 def test_disk_errors_are_translated_to_store_errors(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A real ENOSPC needs a dedicated file system, so the test raises LMDB's errors directly."""
+    """LMDB errors map to store errors. They are raised directly, because ENOSPC needs a dedicated file system."""
     from antientropy.stores.lmdb_files import translate_errors
 
     with pytest.raises(StoreFullError, match="no space left"), translate_errors(tmp_path, "write"):
@@ -201,7 +201,7 @@ def test_disk_errors_are_translated_to_store_errors(monkeypatch: pytest.MonkeyPa
 
 
 def test_lock_file_is_not_sparse(tmp_path: Path) -> None:
-    """The lock file is memory-mapped, so writing to a hole on a full disk would kill the process with SIGBUS."""
+    """The lock file is fully allocated, because writing to a mapped hole on a full disk causes SIGBUS."""
     with LmdbRowStore(tmp_path):
         status = (tmp_path / "lock.mdb").stat()
     assert status.st_blocks * 512 >= status.st_size > 64 * LMDB_READERS_MAX
@@ -224,7 +224,7 @@ def test_path_that_is_not_a_directory_is_rejected(tmp_path: Path) -> None:
 
 
 def test_read_only_directory_is_reported(tmp_path: Path) -> None:
-    """Root ignores file permissions, so a test run as root temporarily switches to another user."""
+    """Opening a read-only directory raises `StoreReadOnlyError`. If run as root, the test switches users."""
     with tempfile.TemporaryDirectory() as parent:
         path = Path(parent) / "data"
         path.mkdir()
@@ -297,8 +297,8 @@ def test_store_cannot_be_opened_twice(tmp_path: Path) -> None:
     LmdbRowStore(tmp_path).close()
 
 
-def test_forked_process_may_not_use_the_store_of_its_parent(tmp_path: Path) -> None:
-    """The child does not hold the lock, and the parent's index would miss its writes."""
+def test_forked_child_cannot_use_the_parent_store(tmp_path: Path) -> None:
+    """A forked child is rejected, because it does not hold the lock and the parent would miss its writes."""
     script = """
 import os, sys
 from antientropy import StoreError
@@ -336,9 +336,9 @@ def test_reader_can_be_used_from_another_thread(tmp_path: Path) -> None:
 def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copied_bytes_max: int
 ) -> None:
-    """Read random ranges with small chunks, small batches and colliding tokens, and compare with a memory store."""
+    """Range reads match those of a memory store, even with small chunks, small batches and colliding tokens."""
     monkeypatch.setattr(hashing, "token_of", lambda key: int(key) % 200 << int(key) % 7 * 8)
-    monkeypatch.setattr(lmdb_files, "_COPIED_BYTES_MAX", copied_bytes_max)
+    monkeypatch.setattr(lmdb_files, "_COPIED_RECORD_BYTES_MAX", copied_bytes_max)
     random = Random(copied_bytes_max)
     rows = [Row(b"%d" % number, 1, b"v") for number in range(900)]
     tokens = sorted({row.token for row in rows} | {random.getrandbits(64) for _ in range(30)})
@@ -366,7 +366,7 @@ def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
 
 
 def test_lmdb_reads_many_rows_of_one_token_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Closing the reader reveals the batch size, because rows that were already fetched are still returned."""
+    """Rows of one token are fetched in batches, so a closed reader yields only the rest of the current batch."""
     monkeypatch.setattr(hashing, "token_of", lambda key: key[0])
     monkeypatch.setattr(lmdb_files, "_ROWS_PER_BATCH", 10)
     store = LmdbRowStore(tmp_path)
@@ -416,7 +416,7 @@ def test_format_1_is_upgraded(tmp_path: Path) -> None:
 
 
 def test_truncated_data_file_is_rejected_on_open(tmp_path: Path) -> None:
-    """LMDB memory-maps the data file, so reading past its end would kill the process with SIGBUS."""
+    """A truncated data file is rejected, because reading past the end of its memory map would cause SIGBUS."""
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"%d" % number, 5, bytes(9_000)) for number in range(100)])
     file = tmp_path / "data.mdb"
