@@ -21,13 +21,13 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX
-from antientropy.history import FILE_NAME, RepairedRange, RepairHistory, fetch_peer_histories, summarize_ranges
+from antientropy.history import HISTORY_FILE_NAME, RepairedRange, RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.limits import REPAIRED_RANGES_MAX
 from antientropy.rpc.codec import hash_replicas
 from antientropy.v1 import repair_pb2 as pb
 
-HALF = TOKEN_MAX // 2
-LOW, HIGH = TokenRange(0, HALF), TokenRange(HALF + 1, TOKEN_MAX)
+MIDDLE_TOKEN = TOKEN_MAX // 2
+LOW, HIGH = TokenRange(0, MIDDLE_TOKEN), TokenRange(MIDDLE_TOKEN + 1, TOKEN_MAX)
 
 
 def make_entry(
@@ -79,7 +79,7 @@ def test_history_file_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     history.load()
     for repaired_at in range(100):
         history.add_range("kv", make_entry(FULL, repaired_at))
-    assert len((tmp_path / FILE_NAME).read_text().splitlines()) <= 20
+    assert len((tmp_path / HISTORY_FILE_NAME).read_text().splitlines()) <= 20
     reloaded = RepairHistory(tmp_path)
     reloaded.load()
     assert reloaded.ranges("kv") == [make_entry(FULL, 99)]
@@ -89,7 +89,7 @@ def test_corrupt_lines_are_skipped_and_logged(tmp_path: Path, caplog: pytest.Log
     history = RepairHistory(tmp_path)
     history.load()
     history.add_range("kv", make_entry(LOW, 1.0))
-    path = tmp_path / FILE_NAME
+    path = tmp_path / HISTORY_FILE_NAME
     with path.open("ab") as file:
         file.write(b'{"repaired": 7}\n\xff\xfe\n[]\n' + path.read_bytes()[:40])
     reloaded = RepairHistory(tmp_path)
@@ -197,7 +197,10 @@ def test_summary_uses_latest_of_overlapping_repairs() -> None:
         (20.0, 1),
         (None, 0),
     ]
-    parts = [make_entry(TokenRange(0, HALF - 1), 30.0), make_entry(TokenRange(HALF, HALF), 20.0)]
+    parts = [
+        make_entry(TokenRange(0, MIDDLE_TOKEN - 1), 30.0),
+        make_entry(TokenRange(MIDDLE_TOKEN, MIDDLE_TOKEN), 20.0),
+    ]
     assert summarize_ranges("kv", local_ranges, parts, purge_watermarks)[0].repaired_at == 20.0, (
         "the oldest subrange sets the time"
     )
@@ -213,8 +216,8 @@ def test_file_format_does_not_change_with_python_names(tmp_path: Path) -> None:
         '{"keyspace":"kv","repaired":{"token_range":{"first":0,"last":9},"replicas":["a","b"],"session":7,'
         '"acknowledged_version":9,"repaired_at":1.0,"differences":1}}\n'
     )
-    (tmp_path / FILE_NAME).write_text(content)
+    (tmp_path / HISTORY_FILE_NAME).write_text(content)
     history = RepairHistory(tmp_path)
     history.load()
     assert [repair.repair_id for repair in history.repairs] == ["abc"]
-    assert sorted((tmp_path / FILE_NAME).read_text().splitlines()) == sorted(content.splitlines())
+    assert sorted((tmp_path / HISTORY_FILE_NAME).read_text().splitlines()) == sorted(content.splitlines())

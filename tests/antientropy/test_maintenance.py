@@ -1,4 +1,4 @@
-"""Tests the purge decision and the background tasks of one node, in virtual time."""
+"""Tests for the purge decision and the background tasks of one node, in virtual time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TOMBSTONES = [Row(b"key%d" % version, version, b"", True) for version in range(1
 
 
 class InlineExecutor(Executor):
-    """Runs each function immediately, because virtual time does not wait for threads."""
+    """An executor that runs each function immediately, because virtual time does not wait for threads."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -44,7 +44,7 @@ class InlineExecutor(Executor):
 
 
 class Node:
-    """Node B of the replicas A and B. It holds tombstones of the versions 1 to 40, and a version is a second."""
+    """Replica B of a two-node cluster. Versions are in seconds, and its tombstones have versions 1 to 40."""
 
     def __init__(self, *, repaired_version: int = 100, rows: Sequence[Row] = TOMBSTONES, **settings: Any) -> None:
         self.store = MemoryRowStore()
@@ -86,9 +86,9 @@ class Node:
     def purge(self) -> list[Row]:
         """Purge once, and return the tombstones that were removed."""
         count = run(self.maintenance.purge("rows"))
-        removed = [row for row in TOMBSTONES if self.store.get(row.key) is None]
-        assert count == len(removed)
-        return removed
+        removed_rows = [row for row in TOMBSTONES if self.store.get(row.key) is None]
+        assert count == len(removed_rows)
+        return removed_rows
 
     def run_for(self, seconds: float) -> None:
         async def scenario() -> None:
@@ -103,7 +103,7 @@ class Node:
         return self.metrics.value(f"antientropy_scrub_{name}_total", keyspace="rows")
 
 
-def record_of(token_range: TokenRange, version: int, replicas: tuple[str, ...] = (A, B)) -> RepairedRange:
+def make_repaired_range(token_range: TokenRange, version: int, replicas: tuple[str, ...] = (A, B)) -> RepairedRange:
     return RepairedRange(
         token_range=token_range,
         replicas=replicas,
@@ -121,21 +121,21 @@ def test_nothing_is_purged_without_a_complete_repair() -> None:
 def test_tombstones_below_the_acknowledged_version_are_purged_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(antientropy.maintenance, "PURGE_ROWS_PER_SLICE_MAX", 3)
     node = Node()
-    node.history = [record_of(FULL, 21)]
+    node.history = [make_repaired_range(FULL, 21)]
     assert node.purge() == TOMBSTONES[:20]
 
 
 def test_purge_is_limited_to_the_repaired_range() -> None:
     node = Node()
     node.ranges = [ReplicatedRange(LOWER, (A, B), A), ReplicatedRange(UPPER, (A, B), A)]
-    node.history = [record_of(LOWER, 100)]
+    node.history = [make_repaired_range(LOWER, 100)]
     assert node.purge() == [row for row in TOMBSTONES if row.token <= LOWER.last] != []
 
 
 def test_repair_counts_only_where_the_replica_set_is_unchanged() -> None:
     node = Node()
     node.ranges = [ReplicatedRange(LOWER, (A, B, C), A), ReplicatedRange(UPPER, (A, B), A)]
-    node.history = [record_of(FULL, 100)]
+    node.history = [make_repaired_range(FULL, 100)]
     assert node.purge() == [row for row in TOMBSTONES if row.token >= UPPER.first] != []
 
 
@@ -155,13 +155,13 @@ def test_nothing_is_purged_during_a_repair() -> None:
 @pytest.mark.parametrize(("mode", "count"), [(PurgeMode.TIME, 30), (PurgeMode.REPAIR, 5), (PurgeMode.NEVER, 0)])
 def test_purge_mode_selects_the_rule(mode: PurgeMode, count: int) -> None:
     node = Node(repaired_version=20, purge=mode, gc_grace_seconds=969)
-    node.history = [record_of(FULL, 6)]
+    node.history = [make_repaired_range(FULL, 6)]
     assert node.purge() == TOMBSTONES[:count]
 
 
 def test_purge_watermark_is_not_raised_without_tombstones() -> None:
     node = Node(rows=[Row(b"key", 1, b"value")])
-    node.history = [record_of(FULL, 50)]
+    node.history = [make_repaired_range(FULL, 50)]
     assert run(node.maintenance.purge("rows")) == 0
     assert not node.watermarks.read().purge_watermarks.any()
 

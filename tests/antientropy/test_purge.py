@@ -119,7 +119,7 @@ async def test_equal_replica_is_not_marked_repaired_while_another_differs() -> N
 
 
 async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> None:
-    """One replica has an old value, one has its tombstone, and the third overwrites the row continuously."""
+    """A tombstone replaces the old value even while a third replica continuously overwrites the row."""
     stores: list[Store] = [MemoryRowStore() for _ in range(3)]
     async with memory_cluster(*stores, config=make_config()) as cluster:
         versions = [version_at(cluster.clock() - hours * 3_600) for hours in (9, 8)]
@@ -250,7 +250,7 @@ async def test_rows_replace_purgeable_tombstones_during_concurrent_writes() -> N
 
 
 async def test_forced_repair_also_streams_to_peers_equal_to_coordinator() -> None:
-    """Tombstones expired by age and no repair completed in that time, so only a forced repair can recover."""
+    """A forced repair makes all replicas equal after tombstones have expired by age without a repair."""
     stores = [MemoryRowStore() for _ in range(3)]
     for store in stores:
         store.apply([*make_rows(20), Row(b"gone", 0, b"", deleted=True)])
@@ -265,7 +265,7 @@ async def test_forced_repair_also_streams_to_peers_equal_to_coordinator() -> Non
 
 
 def test_peer_purge_watermarks_are_adopted_only_for_repaired_range() -> None:
-    """Two ranges share a bucket. Replicas of the unrepaired range must not be rejected as stale because of that."""
+    """Repairing part of a bucket must not cause replicas of the rest of the bucket to be rejected as stale."""
     middle = 1 << 55
     lower, upper, rest = (
         TokenRange(0, middle - 1),

@@ -28,14 +28,18 @@ from antientropy.core.tokens import TOKEN_MAX
 from peerkit.rpc.fake_network import Fault, FaultKind
 
 LOW, HIGH = TokenRange(0, TOKEN_MAX // 2), TokenRange(TOKEN_MAX // 2 + 1, TOKEN_MAX)
-HOUR = 3600.0
+HOUR_SECONDS = 3600.0
 
 
 @pytest.mark.parametrize(
     ("text", "inside", "outside"),
     [
-        ("22:00-06:00", (22 * HOUR, 0.0, 6 * HOUR - 1), (6 * HOUR, 12 * HOUR, 22 * HOUR - 1)),
-        ("1:30-02:00", (1.5 * HOUR,), (2 * HOUR, 0.0)),
+        (
+            "22:00-06:00",
+            (22 * HOUR_SECONDS, 0.0, 6 * HOUR_SECONDS - 1),
+            (6 * HOUR_SECONDS, 12 * HOUR_SECONDS, 22 * HOUR_SECONDS - 1),
+        ),
+        ("1:30-02:00", (1.5 * HOUR_SECONDS,), (2 * HOUR_SECONDS, 0.0)),
         ("00:00-24:00", (0.0, DAY_SECONDS - 0.1), ()),
     ],
 )
@@ -123,7 +127,7 @@ def test_backward_clock_jump_does_not_delay_repairs() -> None:
     schedule.observe([make_planned_range(LOW, 1e6), make_planned_range(HIGH)], 1e6)
     schedule.record_failure(schedule.ranges[1], 1e6, "no")
     schedule.observe([make_planned_range(LOW, 1e6), make_planned_range(HIGH)], 1_000.0)
-    assert [entry.token_range for entry in schedule.get_due_ranges(1_000.0 + HOUR)] == [LOW, HIGH]
+    assert [entry.token_range for entry in schedule.get_due_ranges(1_000.0 + HOUR_SECONDS)] == [LOW, HIGH]
 
 
 @given(
@@ -182,7 +186,7 @@ def make_scheduler(cluster: Cluster, number: int, **settings: float) -> RepairSc
 
 
 async def test_schedule_reflects_repairs_by_other_nodes(tmp_path: Path) -> None:
-    async with scheduled_cluster(tmp_path, initial_delay_seconds=HOUR) as (cluster, schedulers):
+    async with scheduled_cluster(tmp_path, initial_delay_seconds=HOUR_SECONDS) as (cluster, schedulers):
         await schedulers[0].start()
         last = (await run_repair(cluster[1]))[-1]
         assert last.state is RepairState.COMPLETED

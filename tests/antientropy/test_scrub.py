@@ -177,7 +177,7 @@ async def test_service_scrubs_in_background_and_repair_restores_corrupt_rows(tmp
 
 @pytest.mark.parametrize("coordinator", [0, 1, 2])
 async def test_corrupt_rows_found_during_repair_do_not_block_other_rows(tmp_path: Path, coordinator: int) -> None:
-    """One replica is corrupt and one is empty. The third supplies the rows that the corrupt one cannot."""
+    """An empty replica receives every row even if one of its two sources is corrupt."""
     corrupt_keys = [b"key%d" % number for number in range(0, 900, 90)]
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply(ROWS)

@@ -273,8 +273,8 @@ async def test_large_messages_wait_for_the_byte_budget(server: Server) -> None:
     first.finish.set()
     await settle()
     assert large.requests
-    blocked = [await server.start("2:1", message(4 * MIB)) for _ in range(4)]
-    assert [(call.has_read, call.requests) for call in blocked] == [(True, [])] * 3 + [(False, [])]
+    blocked_calls = [await server.start("2:1", message(4 * MIB)) for _ in range(4)]
+    assert [(call.has_read, call.requests) for call in blocked_calls] == [(True, [])] * 3 + [(False, [])]
 
 
 @with_server

@@ -331,7 +331,7 @@ async def replace(world: World, machine: Machine, rng: Random, seconds: float) -
     await machine.crash()
     host_id = machine.host_id
     if rng.random() < 0.5:
-        machine.renew()
+        machine.reset_as_new_node()
         machine.replaces = machine.endpoint
     else:
         world.retired.add(machine)

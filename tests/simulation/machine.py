@@ -174,7 +174,7 @@ class Machine:
             shutil.rmtree(self.directory)
             disk_snapshot.rename(self.directory)
 
-    def renew(self) -> None:
+    def reset_as_new_node(self) -> None:
         """Assign a new host id and clear the data directory, so that the next start creates a new node."""
         self.host_id = str(uuid.UUID(int=self.rng.getrandbits(128), version=4))
         shutil.rmtree(self.gossip_directory, ignore_errors=True)

@@ -28,7 +28,7 @@ from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryTransport
 from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, NO_OWNER
 from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
-from gossiper_tools.kvstore.environment import Environment, Register, Stop
+from gossiper_tools.kvstore.environment import Environment, ServiceRegistrar, StopCallback
 from gossiper_tools.kvstore.errors import ERRORS_BY_REASON, KvStoreError, UnreachableError
 from gossiper_tools.kvstore.node import KvStoreNode
 from gossiper_tools.kvstore.peers import ReplicaService
@@ -138,9 +138,9 @@ class StoreMachine(Machine, Environment):
         shutil.rmtree(self.directory / "rows", ignore_errors=True)
         self.has_all_rows = False
 
-    def renew(self) -> None:
+    def reset_as_new_node(self) -> None:
         """Assign a new host id and discard all data, so that the next start creates a new node."""
-        super().renew()
+        super().reset_as_new_node()
         self.lose_rows()
 
     def record_applied(self, row: Row) -> None:
@@ -192,8 +192,8 @@ class StoreMachine(Machine, Environment):
         )
 
     async def listen(
-        self, name: str, config: KvStoreConfig, services: Sequence[Register], on_malformed: OnMalformed
-    ) -> tuple[str, Stop]:
+        self, name: str, config: KvStoreConfig, services: Sequence[ServiceRegistrar], on_malformed: OnMalformed
+    ) -> tuple[str, StopCallback]:
         """Return a dummy listener, because simulated clients call the node's coordinator directly."""
 
         async def stop() -> None:

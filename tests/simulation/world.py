@@ -136,7 +136,7 @@ class World:
             elif "cannot replace" in text and "try again" not in text:
                 machine.replaces = None
             elif "was removed" in text or "has left" in text:
-                machine.renew()
+                machine.reset_as_new_node()
             await asyncio.sleep(machine.rng.uniform(1.0, 5.0))
             if self._faults_over.is_set() and (self.core is None or machine not in self.core):
                 return
@@ -160,7 +160,7 @@ class World:
         if not self.owners.was_removed(machine.endpoint):
             self.report(Violation("stopped_without_reason", f"{machine.endpoint}: {gossiper.failure}"))
         await machine.crash()
-        machine.renew()
+        machine.reset_as_new_node()
         await self.revive(machine)
 
     # -- faults ------------------------------------------------------------------------------------------------------

@@ -112,7 +112,7 @@ class Session:
 
 
 class Model:
-    """All replicas, all in-flight messages, and the record of writes that the invariants are checked against."""
+    """The simulated cluster: its replicas, its in-flight messages and a log of writes for checking invariants."""
 
     def __init__(
         self, rules: Rules, *, mode: PurgeMode = PurgeMode.REPAIR, delay: int = 0, names: str = "ABC", keys: str = "abc"
@@ -138,7 +138,9 @@ class Model:
         """Return the enabled steps in weighted groups. A group is drawn first, and then one of its steps."""
         alive = self._list_alive_members()
         dead = [name for name, replica in self.replicas.items() if not replica.alive]
-        purging = [name for name, replica in self.replicas.items() if replica.pending_purge.any() and replica.alive]
+        purging_names = [
+            name for name, replica in self.replicas.items() if replica.pending_purge.any() and replica.alive
+        ]
         targets = [tuple(alive), *[(name,) for name in alive]] if alive else []
         full_repair_coordinators = [name for name in alive if len(alive) == len(self.members)]
         members = sorted(self.members)
@@ -155,7 +157,7 @@ class Model:
             (6, [(self.deliver, number) for number in range(len(self.delayed_writes))]),
             (4, [(self.deliver_push, number) for number in range(len(self.delayed_pushes))]),
             (12, [(self.follow_up, number) for number in range(len(self.finished_sessions))]),
-            (12, [(self.purge_one, name) for name in purging]),
+            (12, [(self.purge_one, name) for name in purging_names]),
             (6, [(self.start, name) for name in dead]),
             (1, [(self.crash, name) for name in alive]),
             (1, [(self.back_up, name) for name in members]),
@@ -396,7 +398,9 @@ class Model:
                     return
         if set(session.members) == set(session.participants):
             self.permit_purge_on_all(session)
-        views = {name: self.filter_expired(self.replicas[name].snapshot, session) for name in session.participants}
+        views = {
+            name: self.drop_expired_tombstones(self.replicas[name].snapshot, session) for name in session.participants
+        }
         if not self.rules.confirms_all_at_once and session.as_of:
             for name in session.participants:
                 if views[name] == views[session.coordinator]:
@@ -408,7 +412,7 @@ class Model:
                     session.pushes.append((name, key, winner))
                     session.steps.append(("push", str(len(session.pushes) - 1)))
 
-    def filter_expired(self, rows: Rows, session: Session) -> Rows:
+    def drop_expired_tombstones(self, rows: Rows, session: Session) -> Rows:
         if not rows or not self.rules.hides_expired_tombstones:
             return rows
         purge_watermarks = session.purge_watermarks.tolist()
@@ -464,13 +468,13 @@ class Model:
         if self.mode is not PurgeMode.REPAIR:
             return
         repaired = {name: self.replicas[name].watermarks.repaired for name in session.members}
-        permitted = self.rules.compute_purge_limit(repaired, session.members)
+        purge_limit = self.rules.compute_purge_limit(repaired, session.members)
         for name in session.members:
             if self.replicas[name].alive:
-                self.permit_purge(self.replicas[name], permitted, PurgeMode.REPAIR)
+                self.permit_purge(self.replicas[name], purge_limit, PurgeMode.REPAIR)
 
-    def permit_purge(self, replica: Replica, permitted: Versions, mode: PurgeMode) -> None:
-        watermarks = replica.watermarks.with_purge(permitted, mode)
+    def permit_purge(self, replica: Replica, purge_limit: Versions, mode: PurgeMode) -> None:
+        watermarks = replica.watermarks.with_purge(purge_limit, mode)
         replica.pending_purge = watermarks.purge_watermarks
         if self.rules.records_before_purge:
             replica.watermarks = watermarks

@@ -238,12 +238,12 @@ class Members(MemoryCluster):
 
     def get_events(self, observer: AsyncGossiper, subject: Subject) -> list[str]:
         """Return the events that ``observer`` received about ``subject``, such as ["joined", "dead: convicted"]."""
-        ignored = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped
+        ignored_types = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped
         return [
             type(event).__name__.removeprefix("Endpoint").lower()
             + (f": {event.reason}" if isinstance(event, EndpointDead | EndpointForgotten) else "")
             for event in self._events[observer]
-            if not isinstance(event, ignored) and event.endpoint == _get_endpoint(subject)
+            if not isinstance(event, ignored_types) and event.endpoint == _get_endpoint(subject)
         ]
 
     def check(self) -> None:
@@ -267,7 +267,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
     """
     generations = {local_endpoint: 0}
     alive: set[str] = set()
-    departed: set[str] = set()
+    departed_endpoints: set[str] = set()
     for event in events:
         if isinstance(event, LocalStopped | EventsMissed | UserEvent | Query):
             continue
@@ -278,7 +278,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
         if isinstance(event, EndpointForgotten):
             assert endpoint not in alive, f"forgotten while alive: {event}"
             del generations[endpoint]
-            departed.discard(endpoint)
+            departed_endpoints.discard(endpoint)
             continue
         previous_generation, generation = generations.get(endpoint, 0), event.new.generation
         assert generation >= previous_generation, f"the generation decreased from {previous_generation}: {event}"
@@ -286,21 +286,21 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
             assert event.old.endpoint in generations, f"replaced an endpoint that never joined: {event}"
             del generations[event.old.endpoint]
             alive.discard(event.old.endpoint)
-            departed.discard(event.old.endpoint)
+            departed_endpoints.discard(event.old.endpoint)
         elif isinstance(event, EndpointRestarted | EndpointReplaced):
             assert generation > previous_generation, f"no new generation: {event}"
-            departed.discard(endpoint)
+            departed_endpoints.discard(endpoint)
             if event.new.liveness.value != "down":  # otherwise an EndpointDead event follows
                 alive.discard(endpoint)
         elif isinstance(event, EndpointAlive):
-            assert endpoint not in alive | departed, f"marked alive twice, or after departing: {event}"
+            assert endpoint not in alive | departed_endpoints, f"marked alive twice, or after departing: {event}"
             alive.add(endpoint)
         elif isinstance(event, EndpointDead):
             assert endpoint in alive, f"dead, but was not alive: {event}"
             alive.remove(endpoint)
         elif isinstance(event, EndpointLeft | EndpointRemoved):
-            assert endpoint not in alive | departed, f"departed twice, or while alive: {event}"
-            departed.add(endpoint)
+            assert endpoint not in alive | departed_endpoints, f"departed twice, or while alive: {event}"
+            departed_endpoints.add(endpoint)
         generations[endpoint] = generation
 
 

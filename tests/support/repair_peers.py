@@ -57,7 +57,7 @@ def sort_by_token(rows: list[Row]) -> list[Row]:
 
 @dataclass
 class MessageFault:
-    """Injects a fault into the first `times` messages that match a method, direction and stream index."""
+    """A hook that injects a fault into the first `times` messages with a given method, direction and index."""
 
     kind: FaultKind
     method: str

@@ -1,4 +1,4 @@
-"""A `ClusterState` with a manual clock, for tests of single rules."""
+"""A `ClusterState` driver with a manual clock, for testing individual state rules."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def build_tombstone(version: int) -> VersionedValue:
 
 
 class StateDriver:
-    """A wrapper around the state of the node `LOCAL`, which has started `GENERATION`."""
+    """A wrapper around the cluster state of node `LOCAL`, running in generation `GENERATION`."""
 
     def __init__(self, **options: Any) -> None:
         windows = ArrivalWindows(size=100, first_interval_seconds=1.0, interval_seconds_max=2.0)

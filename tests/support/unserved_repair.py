@@ -9,11 +9,11 @@ import grpc
 from antientropy.v1 import admin_pb2_grpc
 
 
-async def _abort(_servicer: object, _request: Any, context: Any) -> None:
+async def _abort_unimplemented(_servicer: object, _request: Any, context: Any) -> None:
     await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not part of this test")
 
 
-_unimplemented: Any = _abort
+_unimplemented: Any = _abort_unimplemented
 
 
 class UnimplementedRepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):

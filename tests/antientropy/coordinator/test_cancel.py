@@ -65,19 +65,19 @@ async def start_stalled_repair(
 ) -> AsyncIterator[tuple[str, asyncio.Task[list[RepairUpdate]]]]:
     """Start a repair on the first node and stall it. Yield the repair ID and the task that collects its updates."""
     injector = StallInjector(cluster, method, is_request)
-    received: list[RepairUpdate] = []
+    received_updates: list[RepairUpdate] = []
 
     async def consume_updates() -> list[RepairUpdate]:
         async with aclosing(cluster[0].service.repair("kv", options)) as updates:
-            received.append(await anext(updates))
-            received.extend([update async for update in updates])
-        return received
+            received_updates.append(await anext(updates))
+            received_updates.extend([update async for update in updates])
+        return received_updates
 
     task = asyncio.create_task(consume_updates())
     async with asyncio.timeout(10):
         await injector.reached.wait()
     try:
-        yield received[0].repair_id, task
+        yield received_updates[0].repair_id, task
     finally:
         cluster.network.faults = lambda _crossing: None
         task.cancel()
@@ -154,7 +154,7 @@ async def test_repair_raises_if_service_stops_while_it_starts() -> None:
 
 
 async def test_reader_opened_after_cancellation_is_closed(tmp_path: Path) -> None:
-    """The store is busy when the repair is canceled. A leaked reader would pin its LMDB pages forever."""
+    """A reader that opens after the repair is canceled must be closed, or it would pin its LMDB pages forever."""
 
     reached, resume = threading.Event(), threading.Event()
     late_readers: list[LmdbReader] = []

@@ -213,7 +213,7 @@ async def scenario() -> AsyncIterator[Scenario]:
         yield Scenario(cluster)
 
 
-async def test_late_writes_do_not_return_what_was_purged(scenario: Scenario) -> None:
+async def test_late_writes_do_not_resurrect_purged_rows(scenario: Scenario) -> None:
     cluster = scenario.cluster
     late_write = scenario.write(KEYS[0], targets=(0,), drop=True)
     delete = scenario.write(KEYS[1], delete=True, targets=(), drop=True)
@@ -229,7 +229,7 @@ async def test_late_writes_do_not_return_what_was_purged(scenario: Scenario) -> 
 
 
 @pytest.mark.parametrize("coordinator", ALL_NODES)
-async def test_a_restored_backup_is_refused_and_told_the_way_out(scenario: Scenario, coordinator: int) -> None:
+async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenario, coordinator: int) -> None:
     cluster = scenario.cluster
     scenario.write(KEYS[0])
     scenario.back_up(2)
@@ -249,8 +249,8 @@ async def test_a_restored_backup_is_refused_and_told_the_way_out(scenario: Scena
     assert KEYS[0] not in cluster[2].rows()
 
 
-async def test_what_was_purged_is_known_although_all_who_purged_were_replaced(scenario: Scenario) -> None:
-    """The stale replica is rejected even though the other peer is equal to the coordinator."""
+async def test_purge_watermarks_survive_replacement_of_every_node_that_purged(scenario: Scenario) -> None:
+    """A stale replica is rejected even if the other peer's rows match the coordinator's."""
     cluster = scenario.cluster
     scenario.write(KEYS[0])
     scenario.write(KEYS[1])
@@ -288,7 +288,7 @@ async def test_forced_repair_admits_stale_replica_and_may_resurrect_rows(scenari
 
 @pytest.mark.parametrize("between_buckets", [True, False])
 async def test_regaining_a_range_does_not_resurrect_its_old_rows(between_buckets: bool) -> None:
-    """A node gives up a range and later regains it, still holding the rows that it had before."""
+    """Rows that a node kept after giving up a range are not resurrected when it regains the range."""
     first = 2**56 if between_buckets else 2**55
     moved_range, kept_range = TokenRange(0, first - 1), TokenRange(first, TokenRange.full().last)
     key = next(
@@ -311,19 +311,19 @@ async def test_regaining_a_range_does_not_resurrect_its_old_rows(between_buckets
         assign_range(all_replicas[:2])
         scenario.write(key, delete=True, targets=(0, 1), drop=True)
         await scenario.repair_and_purge()
-        purged = key not in cluster[0].rows()
+        is_purged = key not in cluster[0].rows()
         assign_range(all_replicas)
         scenario.advance_time()
         # If the tombstone was purged, the replica with the old row must be rejected.
-        assert await scenario.repair(0) is (RepairState.PARTIAL if purged else RepairState.COMPLETED)
+        assert await scenario.repair(0) is (RepairState.PARTIAL if is_purged else RepairState.COMPLETED)
         row = cluster[0].rows().get(key)
         assert row is None or row.deleted, "the deleted row was resurrected"
 
 
 async def test_only_empty_store_gets_initial_watermarks() -> None:
-    populated = MemoryRowStore()
-    populated.apply([Row(KEYS[0], 5, b"")])
-    async with memory_cluster(MemoryRowStore(), populated, config=CONFIG) as cluster:
+    populated_store = MemoryRowStore()
+    populated_store.apply([Row(KEYS[0], 5, b"")])
+    async with memory_cluster(MemoryRowStore(), populated_store, config=CONFIG) as cluster:
         empty, existing = (node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes)
         assert (
             version_at(cluster.clock() - 2 * DELAY_SECONDS) < int(empty.repaired.min()) <= version_at(cluster.clock())
@@ -337,7 +337,7 @@ async def test_only_empty_store_gets_initial_watermarks() -> None:
 async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Simulate a machine that starts before its clock is synchronized."""
+    """A write fence that was set by a fast clock stops rejecting writes after the clock is corrected."""
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[0].apply([Row(KEYS[0], 5, b"")])
     # The maintenance task checks the watermarks against the clock before each purge.

@@ -343,7 +343,7 @@ async def test_session_is_closed_even_if_its_opening_was_never_acknowledged(peer
 
 
 async def test_cancelled_compare_leaks_no_snapshot(peers: PeerNetwork) -> None:
-    """The caller cancels while a slow disk is still opening the snapshot."""
+    """A snapshot that is still being opened when the caller cancels is closed afterwards."""
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote)
     started, resume, open_snapshot = threading.Event(), threading.Event(), remote.replica.snapshot

@@ -138,7 +138,7 @@ async def test_equal_replicas_need_one_round_trip_and_no_session() -> None:
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32), st.sampled_from(list(Strategy)), st.integers(2, 4))
 def test_any_strategy_converges_with_concurrent_writes(seed: int, strategy: Strategy, replicas: int) -> None:
-    """Random writes reach some of the replicas during a repair. A second repair makes the replicas equal."""
+    """Replicas that receive random writes during one repair are equal after the next."""
     # Use a seed because the number of random draws depends on thread timing, which Hypothesis would report as flaky.
     rng = random.Random(seed)
     stores = make_stores(replicas, rng.choice([0, 10, 300]))
@@ -240,7 +240,7 @@ async def test_token_collisions_exceeding_page_and_list_limits_are_repaired(
 
 
 async def test_different_keys_with_same_token_are_both_repaired() -> None:
-    """Two keys with the same token look like two versions of one row until the second pass sees both."""
+    """Both keys reach both replicas, although the first pass mistakes them for two versions of one row."""
     local, remote = MemoryRowStore(), MemoryRowStore()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashing, "token_of", lambda key: 42)
@@ -355,7 +355,7 @@ async def test_continuous_writes_neither_delay_repair_nor_count_as_differences(m
 
 
 async def test_repair_loses_no_concurrent_writes(tmp_path: Path) -> None:
-    """A thread writes to random replicas during several repairs. A final repair must converge on the latest writes."""
+    """Writes made during repairs survive, and a final repair brings the latest ones to every replica."""
     stores: list[Store] = [LmdbRowStore(tmp_path / str(number), durable=False) for number in range(3)]
     newest: dict[bytes, int] = {}
     stop = threading.Event()
@@ -476,9 +476,9 @@ async def test_trace_reports_every_request() -> None:
     stores[0].apply(make_rows(3, version=2))
     async with memory_cluster(*stores) as cluster:
         updates = await run_repair(cluster[0], RepairOptions(trace=True))
-        traced = [update for update in updates if update.trace]
-        assert len(traced) == updates[-1].statistics.requests
-        assert any("Push to n1:1" in update.message and "bytes" in update.message for update in traced)
+        trace_updates = [update for update in updates if update.trace]
+        assert len(trace_updates) == updates[-1].statistics.requests
+        assert any("Push to n1:1" in update.message and "bytes" in update.message for update in trace_updates)
         assert not [update for update in await run_repair(cluster[0]) if update.trace]
 
 
@@ -566,13 +566,13 @@ async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, 
     diverge(stores, 23, 200)
     config = RepairConfig(rpc_timeout_seconds=0.05)
     async with memory_cluster(*stores, config=config) as cluster:
-        lost = cluster.ring.endpoints[2]
+        lost_endpoint = cluster.ring.endpoints[2]
         is_lost = False
 
         def fail_replica(crossing: Crossing) -> Fault | None:
             nonlocal is_lost
-            is_lost = is_lost or (crossing.method == method and crossing.destination == lost)
-            return Fault(kind) if is_lost and lost == crossing.destination else None
+            is_lost = is_lost or (crossing.method == method and crossing.destination == lost_endpoint)
+            return Fault(kind) if is_lost and lost_endpoint == crossing.destination else None
 
         cluster.network.faults = fail_replica
         _, copies = count_differences(cluster.nodes[:2])
@@ -583,6 +583,7 @@ async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, 
         if mode is RepairMode.PREVIEW:
             assert sum(flow.rows for flow in last.previews) == copies
         else:
+            assert f"at least {last.statistics.rows_moved} " in last.message
             assert cluster[0].rows() == cluster[1].rows()
         assert cluster[0].resource_count == cluster[1].resource_count == 0
 
@@ -836,7 +837,7 @@ def make_epoch_response(epoch: int) -> pb.CompareResponse:
 async def test_misbehaving_replica_is_skipped_and_reported(
     make_response: Callable[[int], pb.CompareResponse], expected_text: str
 ) -> None:
-    """One replica keeps sending misleading Compare responses. The other replicas are still repaired."""
+    """A replica that keeps sending misleading Compare responses is skipped, and the others are still repaired."""
     stores = make_stores(3)
     stores[0].apply(make_rows(10, version=2))
     for store in stores:

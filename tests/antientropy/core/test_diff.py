@@ -161,7 +161,7 @@ def test_equal_versions_with_different_content_are_found_by_digest(strategy: Str
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_colliding_tokens_are_reported_separately(strategy: Strategy) -> None:
-    """The replicas are equal except at some tokens that several keys share."""
+    """Differences at tokens that several keys share are reported as collisions."""
     rows = make_random_rows(2_000, 1)
     extra = rows.take(np.arange(0, 12))
     other = update_rows(extra, slice(None), 3)
@@ -201,7 +201,7 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
     def select_tokens(rows: RowDigests, tokens: NDArray[np.uint64]) -> RowDigests:
         return rows.take(np.isin(rows.tokens, tokens))
 
-    fetched, pushed, shared = fetch_tokens(diff), push_tokens(diff), diff.colliding
+    fetched_tokens, pushed_tokens, shared = fetch_tokens(diff), push_tokens(diff), diff.colliding
     colliding_rows = sorted(
         {
             (token, version, high, low)
@@ -213,10 +213,14 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
     )
     columns = np.array(colliding_rows, np.uint64).reshape(-1, 4)
     merged = RowDigests(columns[:, 0], columns[:, 1], columns[:, 2:])
-    replaced_tokens = np.concatenate((fetched, shared)), np.concatenate((pushed, shared))
+    replaced_tokens = np.concatenate((fetched_tokens, shared)), np.concatenate((pushed_tokens, shared))
     return (
-        RowDigests.concatenate([exclude_tokens(local, replaced_tokens[0]), select_tokens(remote, fetched), merged]),
-        RowDigests.concatenate([exclude_tokens(remote, replaced_tokens[1]), select_tokens(local, pushed), merged]),
+        RowDigests.concatenate(
+            [exclude_tokens(local, replaced_tokens[0]), select_tokens(remote, fetched_tokens), merged]
+        ),
+        RowDigests.concatenate(
+            [exclude_tokens(remote, replaced_tokens[1]), select_tokens(local, pushed_tokens), merged]
+        ),
     )
 
 
@@ -259,9 +263,10 @@ def test_repeated_passes_converge(
 def test_token_with_more_rows_than_one_reply_converges(
     strategy: Strategy, local_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The peer has 40 rows at one token, and a conflict at the previous token.
+    """Repeated passes converge even if the peer's 40 rows at one token do not fit in one reply.
 
     The local replica has the first `local_count` of these rows, except that its 40th row has different content.
+    The replicas also conflict at the previous token.
     """
     monkeypatch.setattr(index, "ROWS_LISTED_PER_REPLY_MAX", 10)
     monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_REPLY_MAX", 10)
@@ -330,7 +335,7 @@ def test_undecodable_symbols_fall_back_to_another_strategy(strategy: Strategy, m
 
 @pytest.mark.parametrize("forgery", ["nonexistent local row", "common row reported as remote"])
 def test_items_that_contradict_local_rows_are_discarded(forgery: str) -> None:
-    """The forged symbols are self-consistent, but decode to items that contradict the local rows."""
+    """The search falls back to tree descent if forged symbols decode to items that contradict the local rows."""
     local, remote = (Replica(rows) for rows in make_diverged_rows(2_000, 5, 0.001))
     forged = remote.sketch.copy()
     if forgery == "nonexistent local row":
@@ -520,7 +525,7 @@ def test_requests_that_exceed_a_limit_are_rejected(request_: LocateRequest) -> N
 
 @pytest.mark.parametrize("kind", ["missing locally", "missing remotely", "older locally", "older remotely"])
 def test_one_row_is_usually_found_with_one_request(kind: str) -> None:
-    """An updated row is two items, and the first batch of symbols does not always separate them."""
+    """One differing row usually takes one request. An update is two items, so it sometimes takes more."""
     request_count = 0
     for seed in range(60):
         rows = make_random_rows(500, seed)

@@ -52,7 +52,7 @@ def test_equal_rows_in_any_order_produce_equal_trees(rows: list[Row], depth: int
 def test_any_single_difference_is_found_at_any_depths(
     rows: list[Row], depth: int, other_depth: int, data: st.DataObject
 ) -> None:
-    """The difference is a changed version, a changed value, a tombstone or a missing row."""
+    """A changed version, a changed value, a tombstone or a missing row alters exactly one node per level."""
     index = data.draw(st.integers(0, len(rows) - 1))
     row = rows[index]
     changed = data.draw(
@@ -261,7 +261,7 @@ def test_epoch_digests_are_a_nonlinear_bijection() -> None:
 
 
 def test_sets_that_collide_under_one_epoch_differ_under_another() -> None:
-    """Digests are truncated to 8 bits, so that a brute-force search finds pairs of rows that collide in epoch 1."""
+    """Row pairs whose digests, truncated to 8 bits, collide in epoch 1 rarely collide in epoch 2."""
     digests = make_random_digests(2_000)
 
     def xor_digests(epoch: int, rows: NDArray[np.int64]) -> list[int]:

@@ -47,7 +47,7 @@ def get_decoded_items(decoder: SketchDecoder) -> set[tuple[int, int, int, int]]:
     )
 
 
-def test_symbol_i_holds_an_item_with_probability_1_over_1_plus_half_i() -> None:
+def test_symbol_inclusion_probability_matches_the_formula() -> None:
     rows = make_rows(100_000)
     counts = compute_symbols(
         rows.tokens, rows.versions, groups=np.zeros(100_000, np.int64), firsts=indices(0), lasts=indices(40), epoch=0
@@ -234,7 +234,7 @@ def test_random_symbols_never_decode_and_take_bounded_work() -> None:
 
 
 def test_decoder_never_yields_more_items_than_symbols() -> None:
-    """A malicious peer repeatedly puts a different item into every symbol."""
+    """The number of decoded items stays bounded even if a malicious peer keeps forging new ones."""
     rows = make_rows(50)
     single = [
         compute_symbols(

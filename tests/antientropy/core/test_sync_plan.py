@@ -136,7 +136,7 @@ def test_broken_links_are_avoided_and_a_second_pass_converges(
 
 
 def test_load_is_spread_across_sources() -> None:
-    """Three of four replicas have 3,000 rows that the fourth lacks, and only one has another 900 rows."""
+    """Rows that three replicas hold are streamed from all three in equal shares."""
     common = dict.fromkeys(range(3000), (1, 1))
     single = common | dict.fromkeys(range(5000, 5900), (1, 1))
     replicas: list[Replica] = [{}, common, common, single]

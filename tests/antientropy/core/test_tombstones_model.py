@@ -22,17 +22,17 @@ from hypothesis import strategies as st
 
 from antientropy.core.tombstones import PurgeMode
 
-CHOICE = st.integers(0, 2**32 - 1)
+STEP_CHOICES = st.integers(0, 2**32 - 1)
 
 
 @settings(deadline=None, max_examples=150)
-@given(choices=st.lists(CHOICE, max_size=120), delay=st.integers(0, 4))
+@given(choices=st.lists(STEP_CHOICES, max_size=120), delay=st.integers(0, 4))
 def test_no_deleted_row_returns_and_no_live_row_is_lost(choices: list[int], delay: int) -> None:
     Model(Rules(), delay=delay).run(choices)
 
 
 @settings(deadline=None, max_examples=60)
-@given(choices=st.lists(CHOICE, max_size=120))
+@given(choices=st.lists(STEP_CHOICES, max_size=120))
 def test_no_deleted_row_returns_and_no_live_row_is_lost_with_time_based_purging(choices: list[int]) -> None:
     Model(Rules(), mode=PurgeMode.TIME).run(choices)
 
@@ -57,27 +57,27 @@ def test_random_histories_are_safe_and_cover_the_important_events(mode: PurgeMod
         assert event_counts[event] > 10, event_counts
 
 
-class OnlyUnknownKeysAreFenced(Rules):
+class FenceOnlyUnknownKeysBug(Rules):
     """A planted bug: a late tombstone for a stored row is accepted, and then purged immediately."""
 
     def accepts(self, replica: Replica, key: str, row: RowState) -> bool:
         return key in replica.rows or super().accepts(replica, key, row)
 
 
-class NothingIsFenced(Rules):
+class MissingFenceBug(Rules):
     """A planted bug: late writes are accepted even though their tombstone may have been purged."""
 
     def accepts(self, replica: Replica, key: str, row: RowState) -> bool:
         return True
 
 
-class StaleReplicasAreAccepted(Rules):
+class MissingStaleCheckBug(Rules):
     """A planted bug: replicas that missed repairs, such as restored backups, are not rejected."""
 
     rejects_stale_replicas = False
 
 
-class LatePushesAreApplied(Rules):
+class LatePushBug(Rules):
     """A planted bug: a push is applied even if its session has ended."""
 
     pushes_need_their_session = False
@@ -85,10 +85,10 @@ class LatePushesAreApplied(Rules):
 
 @pytest.mark.parametrize(
     ("bug", "first_seed"),
-    [(OnlyUnknownKeysAreFenced, 74), (NothingIsFenced, 74), (StaleReplicasAreAccepted, 268), (LatePushesAreApplied, 8)],
+    [(FenceOnlyUnknownKeysBug, 74), (MissingFenceBug, 74), (MissingStaleCheckBug, 268), (LatePushBug, 8)],
 )
 def test_random_histories_find_planted_bugs(bug: type[Rules], first_seed: int) -> None:
-    """`first_seed` exposed the bug when this test was written. Later seeds are tried in case the model has changed."""
+    """Random histories expose each planted bug. The search starts at `first_seed`, which is known to expose it."""
     with pytest.raises((DeletedRowReturnedError, LiveRowLostError)):
         run_random_histories(bug(), seeds=range(first_seed, first_seed + 1_500))
 
@@ -158,19 +158,19 @@ def crash_during_purge(model: Model) -> None:
     model.check()
 
 
-class SnapshotPrecedesFence(Rules):
+class SnapshotBeforeFenceBug(Rules):
     """A planted bug: the write fence is raised after the snapshot is opened."""
 
     fence_before_snapshot = False
 
 
-class EqualPeersCountAsRepaired(Rules):
+class EarlyConfirmationBug(Rules):
     """A planted bug: a replica that equals the coordinator counts as repaired, although both may lack rows."""
 
     confirms_all_at_once = False
 
 
-class PurgePrecedesWatermark(Rules):
+class PurgeBeforeWatermarkBug(Rules):
     """A planted bug: tombstones are purged before the purge watermark is recorded."""
 
     records_before_purge = False
@@ -179,9 +179,9 @@ class PurgePrecedesWatermark(Rules):
 @pytest.mark.parametrize(
     ("bug", "history", "names"),
     [
-        (SnapshotPrecedesFence, delete_between_snapshot_and_fence, "AB"),
-        (EqualPeersCountAsRepaired, update_coordinator_after_peer_matched, "ABC"),
-        (PurgePrecedesWatermark, crash_during_purge, "AB"),
+        (SnapshotBeforeFenceBug, delete_between_snapshot_and_fence, "AB"),
+        (EarlyConfirmationBug, update_coordinator_after_peer_matched, "ABC"),
+        (PurgeBeforeWatermarkBug, crash_during_purge, "AB"),
     ],
 )
 def test_handwritten_histories_find_rare_bugs(bug: type[Rules], history: Callable[[Model], None], names: str) -> None:

@@ -151,8 +151,8 @@ async def test_invalid_chunk_aborts_stream_and_is_not_applied(peers: PeerNetwork
 
 async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(number) for number in range(2_000)])
-    malformed: list[str] = []
-    server = new_server(calls_max=100, on_malformed=malformed.append)
+    malformed_reports: list[str] = []
+    server = new_server(calls_max=100, on_malformed=malformed_reports.append)
     register(server, remote.service)
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
@@ -186,7 +186,7 @@ async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetw
             await client.send_rows(endpoint, np.arange(20_000, dtype=np.uint64))
         assert (await client.compare(remote.root())).equal
         assert remote.service.session_count == 0
-        assert malformed == []
+        assert malformed_reports == []
     finally:
         await transport.close()
         await server.stop(0)

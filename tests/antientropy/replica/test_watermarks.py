@@ -1,4 +1,4 @@
-"""Tests each rule by which a replica changes its durable watermarks, and the check for a stale replica."""
+"""Tests for updating a replica's durable watermarks and for detecting stale replicas."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_store_with_a_fence_is_not_new(store: MemoryRowStore, watermarks: Waterm
 
 
 @pytest.mark.parametrize(("version", "version_max", "expected"), [(100, 499, 100), (100, 500, 500), (0, 499, 500)])
-def test_creation_is_recorded_again_only_if_it_lies_in_the_future(
+def test_creation_version_is_rewritten_only_if_it_is_in_the_future(
     store: MemoryRowStore, watermarks: WatermarkStore, version: int, version_max: int, expected: int
 ) -> None:
     watermarks.initialize(500, 600)

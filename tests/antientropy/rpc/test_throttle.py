@@ -112,7 +112,7 @@ def test_metrics_count_bytes_and_wait_time() -> None:
 
 @pytest.mark.parametrize("coordinator", [0, 1])
 def test_throttled_transfer_does_not_time_out(coordinator: int) -> None:
-    """One of three replicas has all the rows, and each chunk takes about 30 seconds to send."""
+    """A transfer neither fails nor is rerouted when the throttle delays each chunk by about 30 seconds."""
 
     async def scenario() -> None:
         stores = [MemoryRowStore() for _ in range(3)]
@@ -161,7 +161,7 @@ async def test_diff_traffic_is_throttled_on_both_sides() -> None:
 
 
 async def test_low_limit_on_participant_does_not_time_out_diff() -> None:
-    """Locate responses are large, and the coordinator cannot distinguish a throttled peer from an unresponsive one."""
+    """The repair completes even if the participant's throttle delays its large Locate responses."""
     stores = [MemoryRowStore(), MemoryRowStore()]
     for store in stores:
         store.apply(make_rows(60_000))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -89,22 +90,22 @@ class Harness:
     connection: PeerConnection
     transport: PeerTransport
     network: MemoryNetwork | None
-    malformed: list[str]
+    malformed_reports: list[str]
     channel: grpc.aio.Channel | None = None
 
 
 @pytest.fixture(params=["grpc", "memory"])
 async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     echo = EchoHandler()
-    malformed: list[str] = []
+    malformed_reports: list[str] = []
     if request.param == "memory":
         network = MemoryNetwork()
         serve(network, REMOTE, echo)
         transport = MemoryTransport(network, LOCAL)
-        yield Harness(echo, transport.connect(REMOTE), transport, network, malformed)
+        yield Harness(echo, transport.connect(REMOTE), transport, network, malformed_reports)
         await network.close()
         return
-    server = new_server(calls_max=100, on_malformed=malformed.append)
+    server = new_server(calls_max=100, on_malformed=malformed_reports.append)
     register(server, echo)
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
@@ -112,7 +113,9 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     try:
         connection = grpc_transport.connect(endpoint)
         assert connection.endpoint == endpoint
-        yield Harness(echo, connection, grpc_transport, None, malformed, await grpc_transport._channels.get(endpoint))
+        yield Harness(
+            echo, connection, grpc_transport, None, malformed_reports, await grpc_transport._channels.get(endpoint)
+        )
     finally:
         await grpc_transport.close()
         await server.stop(0)
@@ -226,6 +229,19 @@ async def test_idle_stream_ends_at_message_timeout(harness: Harness) -> None:
     await wait_until(lambda: harness.echo.cancel_count == 2)
 
 
+async def test_failure_of_an_abandoned_call_is_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    harness.echo.should_hang = True
+    call_task = asyncio.create_task(harness.connection.unary("Heartbeat", pb.HeartbeatRequest(session=1), 1.0))
+    await wait_until(lambda: bool(harness.echo.sessions))
+    call_task.cancel()
+    await asyncio.wait([call_task])
+    del call_task
+    await wait_until(lambda: harness.echo.cancel_count == 1)
+    await wait_until(lambda: not any("_wrap_awaitable" in repr(task) for task in asyncio.all_tasks()))
+    gc.collect()
+    assert "never retrieved" not in caplog.text
+
+
 async def test_closing_a_stream_cancels_the_call(harness: Harness) -> None:
     harness.echo.should_hang = True
     stream = harness.connection.response_stream("Fetch", pb.FetchRequest(tokens=b"token"), 60, 60)
@@ -273,7 +289,7 @@ async def test_unreachable_peer_raises_unavailable(harness: Harness) -> None:
 
 
 async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The default gRPC backoff grows to two minutes, during which a recovered replica would stay unreachable."""
+    """The channel disables the HTTP proxy and caps gRPC's reconnect backoff, which defaults to two minutes."""
     options: dict[str, int] = {}
 
     def fake_channel(_target: str, **kwargs: Sequence[tuple[str, int]]) -> None:
@@ -309,7 +325,7 @@ async def test_malformed_request_is_rejected_and_reported_for_every_method(harne
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await response
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert harness.malformed == [f"/{SERVICE_NAME}/{name}" for name in METHODS]
+    assert harness.malformed_reports == [f"/{SERVICE_NAME}/{name}" for name in METHODS]
     assert not harness.echo.sessions
 
 

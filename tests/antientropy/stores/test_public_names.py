@@ -11,15 +11,15 @@ from antientropy.stores import memory
 
 def test_memory_store_uses_only_exported_names() -> None:
     nodes = list(ast.walk(ast.parse(inspect.getsource(memory))))
-    imported = {
+    imported_names = {
         alias.asname or alias.name.partition(".")[0]
         for node in nodes
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in node.names
         if (getattr(node, "module", None) or alias.name).startswith(("antientropy", "peerkit"))
     }
-    used = {name: getattr(memory, name) for name in imported}
-    modules = {name: used.pop(name) for name in imported if inspect.ismodule(used[name])}
+    used = {name: getattr(memory, name) for name in imported_names}
+    modules = {name: used.pop(name) for name in imported_names if inspect.ismodule(used[name])}
     for node in nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in modules:
             used[node.attr] = getattr(modules[node.value.id], node.attr)

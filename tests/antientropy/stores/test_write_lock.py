@@ -49,7 +49,7 @@ def test_rows_are_written_in_short_transactions(store: LmdbRowStore, transaction
 
 
 def test_application_and_repair_writes_alternate() -> None:
-    """Both threads write continuously. An unfair lock would keep going to the same thread."""
+    """Neither of two continuously writing threads is starved of the write lock."""
     lock, order, stop_event = FairWriteLock(threading.RLock()), [], threading.Event()
 
     def write(name: str) -> None:

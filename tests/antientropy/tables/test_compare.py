@@ -197,7 +197,7 @@ def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDataba
 
 
 def test_concurrent_writes_cause_no_false_differences(new_database: NewDatabase) -> None:
-    """Both sides read the same table while another thread keeps updating it."""
+    """A table compares equal to itself while another thread keeps updating it."""
     url = new_database("postgresql", *NUMBERS_TABLE)
     stop = threading.Event()
 
@@ -216,7 +216,7 @@ def test_concurrent_writes_cause_no_false_differences(new_database: NewDatabase)
 
 
 def test_interrupted_reads_are_split_in_half(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Simulate long reads being canceled by a recovery conflict on a standby, or by a statement timeout."""
+    """A read that is canceled by a recovery conflict or a statement timeout is retried as two smaller reads."""
     table = "create table t (id integer primary key, n int)"
     first = new_database("sqlite", table, f"insert into t values {', '.join(f'({n}, 1)' for n in range(1000))}")
     second = new_database("sqlite", table, "insert into t values (7, 2), (999, 1)")

@@ -113,7 +113,7 @@ def test_rows_blocked_by_foreign_keys_are_skipped_and_reported(new_database: New
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_self_referencing_rows_are_repaired_across_batches(new_database: NewDatabase, kind: str) -> None:
-    """Each row references the previous one, in a chain that is longer than one batch."""
+    """A chain of rows that reference each other is repaired even if it is longer than one batch."""
     schema = "create table t (id integer primary key, parent integer, foreign key (parent) references t(id))"
     rows = ", ".join(f"({number}, {number - 1})" for number in range(2, ROWS_PER_BATCH + 100))
     a, b = (new_database(kind, schema, "insert into t values (1, null)") for _ in range(2))
@@ -179,7 +179,7 @@ def test_triggers_that_cannot_be_disabled_are_rejected(new_database: NewDatabase
 
 
 def test_sharded_table_is_rejected(new_database: NewDatabase) -> None:
-    """The test simulates Citus by creating only its catalog of distributed tables."""
+    """A Citus distributed table is rejected. The test simulates Citus by creating only its catalog."""
     schema = (
         "create table t (id int primary key)",
         "create table pg_dist_partition as select 't'::regclass logicalrelid",
@@ -524,7 +524,7 @@ ROWS = st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=8, uni
 def test_every_difference_is_repaired_or_counted_as_remaining(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source_rows: Rows, target_rows: Rows, parents: random.Random | None
 ) -> None:
-    """Each row has a unique value and may reference another row. Batches are kept small."""
+    """Despite unique and foreign key constraints, each differing row is repaired or counted as remaining."""
     monkeypatch.setattr(sync, "ROWS_PER_BATCH", 2)
     # Run the queries sequentially, because thread overhead would dominate the test time.
     monkeypatch.setattr(

@@ -9,7 +9,7 @@ from gossiper_tools.kvstore.batches import Batcher
 
 
 def test_clients_that_resubmit_immediately_share_each_batch() -> None:
-    """The clients resubmit at slightly different times, but must not split into two alternating groups."""
+    """Clients that resubmit at slightly different times stay in one batch instead of splitting into two."""
     sizes: list[int] = []
 
     async def serve(requests: list[int]) -> list[int]:

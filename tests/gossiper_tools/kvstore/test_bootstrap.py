@@ -1,4 +1,4 @@
-"""Tests that a node that has lost rows rejects reads until it has repaired with enough other replicas."""
+"""Tests that a node with missing rows rejects reads until it has repaired with enough other replicas."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ def make_placement(*alive: str, nodes: str = "abc", replication_factor: int = 3,
 
 
 class ScriptedRepairs:
-    """A fake repair service whose repairs end with the next of ``outcomes``: the skipped nodes, or an error.
+    """A fake repair service with scripted results.
 
-    The last outcome repeats. Nodes that are down are always skipped.
+    Each repair consumes one entry of ``outcomes``, which is either the nodes to skip or an error. The last entry
+    repeats. Nodes that are down are always skipped.
     """
 
     def __init__(self, *outcomes: tuple[str, ...] | Exception, seconds: float = 1.0) -> None:
@@ -79,7 +80,7 @@ def measure_bootstrap_seconds(repairs: ScriptedRepairs, *placements: Placement) 
 
 
 ONE_DOWN, ALL_UP = make_placement("b"), make_placement("b", "c")
-TIMEOUT = BOOTSTRAP_TIMEOUT_SECONDS
+TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
 
 
 @pytest.mark.parametrize(
@@ -90,15 +91,21 @@ TIMEOUT = BOOTSTRAP_TIMEOUT_SECONDS
         pytest.param(
             ScriptedRepairs(RepairRunningError("another one"), ("c",), (LOCAL,), ()), [ALL_UP], 3, 30, id="retries"
         ),
-        pytest.param(ScriptedRepairs(()), [ONE_DOWN], TIMEOUT, 1.3 * TIMEOUT, id="times out if a node stays down"),
         pytest.param(
-            ScriptedRepairs(("c",)), [ALL_UP], TIMEOUT, 1.5 * TIMEOUT, id="times out if a node is always skipped"
+            ScriptedRepairs(()), [ONE_DOWN], TIMEOUT_SECONDS, 1.3 * TIMEOUT_SECONDS, id="times out if a node stays down"
         ),
         pytest.param(
-            ScriptedRepairs((), seconds=TIMEOUT + 50),
+            ScriptedRepairs(("c",)),
+            [ALL_UP],
+            TIMEOUT_SECONDS,
+            1.5 * TIMEOUT_SECONDS,
+            id="times out if a node is always skipped",
+        ),
+        pytest.param(
+            ScriptedRepairs((), seconds=TIMEOUT_SECONDS + 50),
             [ONE_DOWN] * 7 + [ALL_UP],
-            TIMEOUT,
-            4 * TIMEOUT,
+            TIMEOUT_SECONDS,
+            4 * TIMEOUT_SECONDS,
             id="long repairs",
         ),
         pytest.param(

@@ -162,7 +162,7 @@ async def test_concurrent_writes_are_batched(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("ahead_seconds", [0.01, 5.0, 86_400.0])
 async def test_write_supersedes_all_previously_acknowledged_writes(cluster: Cluster, ahead_seconds: float) -> None:
-    """This holds regardless of clock skew, even if the coordinator's own replica missed the earlier writes."""
+    """A new write wins regardless of clock skew, even if the coordinator's replica missed the earlier writes."""
     for endpoint in (TWO, THREE):
         cluster.store(endpoint).apply([Row(b"city", version_at(NOW + ahead_seconds), b"Rome")])
     await cluster.coordinator.write([Mutation(b"river", b"Po"), Mutation(b"city", deleted=True)])
@@ -291,7 +291,7 @@ async def test_read_queries_a_majority_and_a_spare_replica_if_one_is_slow_or_fai
 
 
 async def test_quorum_reads_are_monotonic(cluster: Cluster) -> None:
-    """A failed write has left its row on only one replica."""
+    """Once a quorum read returns a row that a failed write left on one replica, later reads return it too."""
     old, new = Row(b"city", 1, b"old"), Row(b"city", 2, b"new")
     for endpoint in ALL:
         cluster.store(endpoint).apply([new if endpoint == TWO else old])
@@ -366,13 +366,13 @@ def test_a_quorum_scan_is_the_merge_of_its_replicas(
             cluster.store(endpoint).apply(
                 [Row(row.key + b"%d" % (n % 5), row.version, row.value, row.deleted) for n, row in enumerate(content)]
             )
-        merged = MemoryRowStore()
+        merged_store = MemoryRowStore()
         for endpoint in (ONE, TWO):  # the first two of three are the majority
-            merged.apply(cluster.store(endpoint).scan())
+            merged_store.apply(cluster.store(endpoint).scan())
         scanned_rows = await cluster.scan_all(rows_max=rows_max, include_tombstones=include_tombstones)
         expected = [
             row
-            for row in merged.scan()
+            for row in merged_store.scan()
             if (include_tombstones or not row.deleted)
             # A tombstone that only some replicas hold is treated as absent.
             and (not row.deleted or all(cluster.store(endpoint).get(row.key) for endpoint in (ONE, TWO)))

@@ -91,7 +91,7 @@ def test_every_read_quorum_intersects_every_write_quorum(count: int) -> None:
             assert placement.awaiting_rows.isdisjoint(candidates)
 
 
-def test_version_directly_follows_the_newest_one_of_a_majority() -> None:
+def test_write_version_is_one_above_the_highest_in_a_majority() -> None:
     async def scenario() -> None:
         coordinator, (_, second, _) = make_cluster()
         second.store.apply([Row(b"b", 41, b"old")])
@@ -142,7 +142,7 @@ def test_operation_fails_at_its_deadline(operation: str, slow_method: str, secon
     run(scenario())
 
 
-def test_read_repair_is_marked_as_such_and_a_write_is_not() -> None:
+def test_only_read_repair_writes_are_flagged_as_repairs() -> None:
     async def scenario() -> None:
         coordinator, (local, second, _) = make_cluster()
         local.store.apply([Row(b"key", 1, b"value")])
@@ -176,7 +176,7 @@ def test_close_waits_for_a_read_that_has_not_started() -> None:
         ((UnreachableError, UnreachableError), ReplicaFailureError),
     ],
 )
-def test_error_keeps_its_class_only_if_all_replicas_agree_on_an_actionable_one(
+def test_actionable_error_class_is_kept_only_if_all_replicas_agree(
     errors: tuple[type[Exception], ...], expected: type[Exception]
 ) -> None:
     async def scenario() -> None:

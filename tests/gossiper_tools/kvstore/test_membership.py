@@ -15,7 +15,7 @@ from antientropy.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView
 from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.testing import MemoryCluster, run
-from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, primary_ranges, token_for_host
+from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, compute_primary_ranges, token_for_host
 
 A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 
@@ -36,15 +36,15 @@ def assert_full_coverage(ranges: tuple[ReplicatedRange, ...]) -> None:
     )
 )
 def test_ranges_cover_every_token_once_regardless_of_input_order(tokens: list[tuple[int, str]]) -> None:
-    ranges = primary_ranges(tokens, (A, B, C))
+    ranges = compute_primary_ranges(tokens, (A, B, C))
     assert_full_coverage(ranges)
-    assert ranges == primary_ranges(reversed(tokens), (A, B, C))
+    assert ranges == compute_primary_ranges(reversed(tokens), (A, B, C))
     assert {part.primary for part in ranges} <= {endpoint for _, endpoint in tokens}
     assert all(part.replicas == (A, B, C) and part.is_complete for part in ranges)
 
 
 def test_ranges_before_the_first_and_after_the_last_token_belong_to_the_first_node() -> None:
-    ranges = primary_ranges([(100, A), (300, B), (200, C)], (A, B, C))
+    ranges = compute_primary_ranges([(100, A), (300, B), (200, C)], (A, B, C))
     assert [(part.token_range, part.primary) for part in ranges] == [
         (TokenRange(0, 100), A),
         (TokenRange(101, 200), C),
@@ -54,7 +54,7 @@ def test_ranges_before_the_first_and_after_the_last_token_belong_to_the_first_no
 
 
 def test_there_are_no_ranges_without_replicas() -> None:
-    assert primary_ranges([], ()) == ()
+    assert compute_primary_ranges([], ()) == ()
 
 
 def make_membership(gossiper: AsyncGossiper, replication_factor: int = 2) -> ClusterMembership:
@@ -119,7 +119,7 @@ def test_ranges_are_incomplete_while_a_persisted_peer_is_absent() -> None:
 
 
 def test_unconfirmed_members_do_not_count_towards_majorities() -> None:
-    """A single forged message could otherwise add replicas that do not exist."""
+    """Unconfirmed members are not replicas, so a forged message cannot change the size of a majority."""
     values = {"SCHEMA": VersionedValue(16, SCHEMA_VERSION)}
     real, forged, unknown = (
         EndpointView(endpoint, 5, 1, version, 1000, Liveness.DOWN, states, confirmed)

@@ -25,8 +25,8 @@ from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import LocalNode
 
-MONITORING = Path(__file__).resolve().parents[3] / "docs" / "monitoring"
-SECONDS_MAX = 60.0
+MONITORING_DIRECTORY = Path(__file__).resolve().parents[3] / "docs" / "monitoring"
+TIMEOUT_SECONDS = 60.0
 
 
 def find_expressions(document: Any) -> Iterable[str]:
@@ -38,13 +38,13 @@ def find_expressions(document: Any) -> Iterable[str]:
 
 
 def fetch(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=SECONDS_MAX) as response:
+    with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response:
         return str(response.read().decode())
 
 
 async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Path) -> None:
-    panels = list(find_expressions(json.loads((MONITORING / "dashboard.json").read_text())))
-    rules = list(find_expressions(yaml.safe_load((MONITORING / "alerts.yml").read_text())))
+    panels = list(find_expressions(json.loads((MONITORING_DIRECTORY / "dashboard.json").read_text())))
+    rules = list(find_expressions(yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())))
     ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
     settings: dict[str, Any] = {
         **ephemeral_ports,
@@ -64,7 +64,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
             required_series = set(re.findall(r"\b[a-z]+_[a-z_]+\b(?!\()(?=[\[{ )]|$)", " ".join((*panels, *rules))))
             assert len(required_series) > 10
             samples: set[str] = set()
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 while not required_series <= samples:  # Scheduled repairs start once the second node is known.
                     await asyncio.sleep(0.1)
                     text = await asyncio.to_thread(fetch, f"http://{pages[0]}/metrics")
@@ -79,7 +79,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
 
 
 async def _write_forever(address: str) -> None:
-    async with AsyncKeyValueClient(address, timeout_seconds=SECONDS_MAX) as client:
+    async with AsyncKeyValueClient(address, timeout_seconds=TIMEOUT_SECONDS) as client:
         while True:
             await client.put(b"city", b"Paris")
             await asyncio.sleep(0.5)
@@ -91,7 +91,7 @@ def _scrape(directory: Path, pages: list[str], panels: list[str]) -> None:
         yaml.safe_dump(
             {
                 "global": {"scrape_interval": "500ms", "scrape_timeout": "500ms", "evaluation_interval": "500ms"},
-                "rule_files": [str(MONITORING / "alerts.yml")],
+                "rule_files": [str(MONITORING_DIRECTORY / "alerts.yml")],
                 "scrape_configs": [{"job_name": "kvstore", "static_configs": [{"targets": pages}]}],
             }
         )
@@ -104,7 +104,7 @@ def _scrape(directory: Path, pages: list[str], panels: list[str]) -> None:
     )
     try:
         pending_panels = set(panels)
-        deadline = time.monotonic() + SECONDS_MAX
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         health: set[str] = set()
         while pending_panels or health != {"ok"}:
             assert time.monotonic() < deadline, (pending_panels, health)
@@ -120,7 +120,7 @@ def _scrape(directory: Path, pages: list[str], panels: list[str]) -> None:
                 continue
     finally:
         process.send_signal(signal.SIGTERM)
-        process.wait(SECONDS_MAX)
+        process.wait(TIMEOUT_SECONDS)
 
 
 class FakeNode:

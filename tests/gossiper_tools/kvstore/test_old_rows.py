@@ -79,8 +79,8 @@ def test_clean_shutdown_writes_a_final_checkpoint() -> None:
     run_scenario(scenario)
 
 
-def test_node_that_replaces_another_on_a_later_start_still_bootstraps() -> None:
-    """The operator forgot --replace on the first start, and the node's clock was temporarily ahead."""
+def test_node_bootstraps_if_replace_is_given_on_a_later_start() -> None:
+    """A node bootstraps even if --replace is given only on its second start and its clock was ahead."""
 
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -98,7 +98,7 @@ def test_node_that_replaces_another_on_a_later_start_still_bootstraps() -> None:
 
 
 def test_minority_partition_cannot_replace_or_remove_nodes() -> None:
-    """Otherwise both sides would have a majority, and each would accept writes that the other never sees."""
+    """A minority cannot change the replica set, because both sides of the partition could then accept writes."""
 
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -116,12 +116,12 @@ def test_minority_partition_cannot_replace_or_remove_nodes() -> None:
 
 
 def test_node_with_an_empty_disk_can_replace_itself() -> None:
-    """Its peers contact it at the old address immediately, before any heartbeat has advanced."""
+    """A node can replace itself even though its peers contact its address before any heartbeat has advanced."""
 
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
         await nodes.machines[3].crash()
-        nodes.machines[3].renew()
+        nodes.machines[3].reset_as_new_node()
         await nodes.start(3, replace=nodes.machines[3].endpoint)
 
     run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""Tests of replica calls over real gRPC: validation, rejection, and that a rejected request changes nothing."""
+"""Tests of replica calls over real gRPC, including that invalid requests are rejected without side effects."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_rows_round_trip(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("is_local", [False, True])
-async def test_pages_cover_everything_once_in_order(peer: Peer, is_local: bool) -> None:
+async def test_pages_return_every_row_once_in_order(peer: Peer, is_local: bool) -> None:
     replica = peer.local if is_local else peer.remote
     await replica.apply_rows(ROWS, is_read_repair=False)
     rows: list[Row] = []

@@ -37,7 +37,7 @@ Eventually = Callable[..., None]
 
 
 def test_nodes_do_not_leak_memory() -> None:
-    """This is a short run. ``make soak`` sends a million requests."""
+    """Memory use stays constant during a short soak test. ``make soak`` runs the full version."""
     command = [sys.executable, "-m", "tests.support.memory_soak", "--calls", "2500"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -120,7 +120,7 @@ def test_the_code_in_the_documentation_runs(shared_node: NodeProcess) -> None:
 def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
     cluster_factory: ClusterFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
-    """The steps share one scenario, because starting a cluster takes seconds."""
+    """One cluster survives each kind of fault in turn. The steps share it because startup takes seconds."""
     one, two, three = cluster_factory(3, repair_period_seconds=0)
     with one.client() as client:
         client.write([Mutation(b"key%03d" % number, b"old") for number in range(300)])
@@ -190,17 +190,17 @@ with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None)
 
 def test_kill_during_writes_loses_no_acknowledged_write(node_factory: NodeFactory) -> None:
     node = node_factory()
-    acknowledged: set[bytes] = set()
+    acknowledged_keys: set[bytes] = set()
     command = [sys.executable, "-c", WRITER_SCRIPT, node.clients, str(node.client_tls or "")]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         for line in writer.stdout:
-            acknowledged.add(line.strip())
-            if len(acknowledged) == 100:
+            acknowledged_keys.add(line.strip())
+            if len(acknowledged_keys) == 100:
                 node.kill()
-    assert len(acknowledged) >= 100
+    assert len(acknowledged_keys) >= 100
     node.start()
-    assert acknowledged <= {row.key for row in scan_local_rows(node)}
+    assert acknowledged_keys <= {row.key for row in scan_local_rows(node)}
     # A paused process receives both signals when it resumes, so the second arrives during the shutdown.
     node.pause()
     node.signal(signal.SIGTERM)

@@ -73,7 +73,7 @@ async def test_queued_writes_share_one_transaction(store: GatedStore) -> None:
     store.gate.set()
     await asyncio.gather(first, *others)
     assert [len(commit) for commit in store.commits] == [1, 49]
-    assert replica.commits == 2
+    assert replica.commit_count == 2
     await replica.close()
 
 
@@ -87,7 +87,7 @@ async def test_a_failed_transaction_fails_its_writes_and_the_next_one_works(stor
     assert ["no space left" in str(result) for result in results] == [True, True]
     assert all(isinstance(result, StorageError) for result in results)
     assert results[0] is not results[1]
-    assert replica.failures >= 1
+    assert replica.failure_count >= 1
     store.fault = None
     await replica.apply_rows([make_row(3)])
     assert store.get(b"key3") == make_row(3)
@@ -140,7 +140,7 @@ async def test_full_store_rejects_writes_and_still_serves_reads(
 
 
 async def test_watermarks_are_reported_as_versions_and_reject_older_writes(store: GatedStore) -> None:
-    """A repair with a fast clock can leave a watermark in the future. Writes with higher versions still succeed."""
+    """A watermark in the future rejects older writes, but writes with higher versions still succeed."""
     replica = await create_replica(store)
     store.purge(np.full(256, 5, np.uint64), 0)
     assert await replica.read_versions([b"key1", b"key9"]) == [5, 5]
@@ -156,7 +156,7 @@ async def test_watermarks_are_reported_as_versions_and_reject_older_writes(store
         min(row.version for row in rows) < 5 for rows in writes
     ], "the other writes in the batch must succeed"
     assert await replica.read_versions([b"key1", b"key9"]) == [5, 10]
-    assert replica.failures == 0
+    assert replica.failure_count == 0
     with pytest.raises(TooOldError):
         await replica.apply_rows([make_row(0)], is_read_repair=True)
     store.write_metadata("fence", np.full(256, 100, ">u8").tobytes())

@@ -52,7 +52,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
         a = await nodes.start("a", tls=tls / "a", replication_factor=2)
         b = await nodes.start("b", tls=tls / "b", replication_factor=2, seeds=(nodes.get_address("a"),))
         await nodes.wait_until_alive(a, b)
-        async with AsyncKeyValueClient(a.addresses.clients, tls=tls / "web") as client:
+        async with AsyncKeyValueClient(a.addresses.clients, tls=str(tls / "web")) as client:
             await client.put(b"city", b"Paris")  # acknowledged by both nodes
             assert (await client.get(b"city")) is not None
         for wrong_tls, keyword in (None, "--tls"), (tls / "b", "PERMISSION_DENIED"):

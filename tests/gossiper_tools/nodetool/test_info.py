@@ -26,9 +26,7 @@ def make_summary(*repaired_at: float | None) -> ReplicaSummary:
         ((), "(not fully repaired yet)"),
     ],
 )
-def test_last_repair_is_that_of_the_least_recently_repaired_range(
-    repaired_at: tuple[float | None, ...], text: str
-) -> None:
+def test_last_repair_shows_the_least_recently_repaired_range(repaired_at: tuple[float | None, ...], text: str) -> None:
     assert make_summary(*repaired_at).format_lines() == [
         "Rows                   : 1,000",
         "Tombstones             : 100",

@@ -234,7 +234,9 @@ FLOWS = (
     FlowPreview("127.0.0.1:7002", "127.0.0.1:7000", 0, 0, 0, ()),
 )
 PREVIEW = make_update("Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics(rows_moved=0), previews=FLOWS)
-IN_SYNC = make_update("Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics(rows_differing=0, pairs_equal=3))
+IN_SYNC_UPDATE = make_update(
+    "Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics(rows_differing=0, pairs_equal=3)
+)
 
 
 async def test_preview_shows_rows_bytes_tombstones_and_keys_for_each_direction(repair: Run) -> None:
@@ -281,7 +283,7 @@ async def test_preview_as_json(repair: Run) -> None:
 
 async def test_previews_and_validations_with_nothing_to_stream(repair: Run) -> None:
     conflict_update = make_update("Previewed", RepairState.COMPLETED, 1.0, totals=make_statistics())
-    async with serve_node(FakeRepairService(updates=[IN_SYNC])) as port:
+    async with serve_node(FakeRepairService(updates=[IN_SYNC_UPDATE])) as port:
         preview = await repair(port, "--preview", "--exit-code")
         validation = await repair(port, "--validate", "--exit-code")
     async with serve_node(FakeRepairService(updates=[conflict_update])) as port:
@@ -357,7 +359,7 @@ async def test_node_failure_during_a_repair_points_to_the_history(repair: Run, e
     assert "outcome" not in before_start.err
 
 
-async def test_unknown_state_from_a_newer_node_is_shown_but_is_not_an_outcome(repair: Run) -> None:
+async def test_unknown_state_from_a_newer_node_is_shown_but_not_treated_as_final(repair: Run) -> None:
     class NewerRepairAdmin(UnimplementedRepairAdmin):
         async def Repair(self, request: Any, context: Any) -> AsyncIterator[admin_pb2.RepairUpdate]:  # noqa: N802
             state: Any = 77
@@ -381,7 +383,7 @@ async def test_repair_is_cancelled_when_the_node_stops_responding(repair: Run) -
     result.assert_error(5, f"127.0.0.1:{port}", "responding", "47249135", "repair_admin history")
 
 
-async def test_repair_without_updates_is_awaited_while_the_node_responds(repair: Run) -> None:
+async def test_command_keeps_waiting_without_updates_while_the_node_responds(repair: Run) -> None:
     service = FakeRepairService(updates=[STARTING], should_block=True)
     gossip = FakeGossip(on_second_request=service.resume_event.set)
     async with serve_node(service, gossip) as port:

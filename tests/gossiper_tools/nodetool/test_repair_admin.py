@@ -416,7 +416,7 @@ async def test_schedule_is_shown_paused_and_resumed(run: Run) -> None:
     }
 
 
-async def test_schedule_with_no_ranges_and_with_many(run: Run) -> None:
+async def test_schedule_is_shown_for_zero_or_many_ranges(run: Run) -> None:
     scheduler = FakeScheduler(tuple(ScheduledRange("kv", node_range(2, n), None, NOW + 60 * n) for n in range(30)))
     async with serve_repair_admin(FakeRepairService(), FakeScheduler()) as port:
         empty_listing = await run(port, "schedule")

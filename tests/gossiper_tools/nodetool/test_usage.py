@@ -65,7 +65,7 @@ PAGES = [
     page for group in (nodetool, kvstore, gossiper, antientropy) for page in iter_help_pages(group, str(group.name))
 ]
 #: The commands whose output is help text, a log or an interactive demo.
-WITHOUT_JSON = {"nodetool help", "kvstore serve", "kvstore demo"}
+COMMANDS_WITHOUT_JSON = {"nodetool help", "kvstore serve", "kvstore demo"}
 
 
 def test_every_command_supports_json_output() -> None:
@@ -73,7 +73,7 @@ def test_every_command_supports_json_output() -> None:
     without_output_option = {
         name for name, command in commands.items() if "--output" not in str([p.opts for p in command.params])
     }
-    assert without_output_option == WITHOUT_JSON
+    assert without_output_option == COMMANDS_WITHOUT_JSON
 
 
 @pytest.mark.parametrize(("name", "context"), PAGES)
