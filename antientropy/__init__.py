@@ -129,7 +129,7 @@ __all__ = [
 ]
 
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
-_NAMES = {
+_NAMES_BY_MODULE = {
     ".admin": "RepairAdmin",
     ".models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "RepairInfo RepairState",
@@ -152,14 +152,14 @@ _NAMES = {
     ".rpc.throttle": "Throttle",
     "peerkit.rpc.channels": "new_server",
 }
-_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+_MODULES_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
 
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = import_module(_MODULES.get(name, ".errors"), __name__)
+    module = import_module(_MODULES_BY_NAME.get(name, ".errors"), __name__)
     return globals().setdefault(name, getattr(module, name))
 
 

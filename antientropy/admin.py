@@ -412,7 +412,7 @@ def _validate_names(names: Sequence[str], label: str, count_max: int) -> tuple[s
 
 
 def encode_report(message: MessageT, report: object) -> MessageT:
-    """Copy the fields of a report into the message fields of the same name. Fields that are None stay unset."""
+    """Copy the fields of ``report`` into ``message`` by name, skipping None values, and return ``message``."""
     return fill_message(message, report, _ENUM_NUMBERS)
 
 

@@ -27,8 +27,8 @@ class RepairConfig:
 
     Args:
         rpc_timeout_seconds: The deadline for a call, and for each message of a stream. If it is too short, a peer that
-            is computing a large tree or waiting for its disk is treated as failed. If it is too long, a stalled peer
-            delays a repair by that long, once.
+            is computing a large tree or waiting for its disk is treated as failed. If it is too long, repairs are slow
+            to detect a stalled peer.
         sessions_max: The maximum number of snapshots held open for peers at the same time. Each takes 3 MB, or 28 MB if
             the store has more than two million rows.
         passes_max: The maximum number of times that rows are streamed and compared again. Rows that still differ after
@@ -51,8 +51,8 @@ class RepairConfig:
         propagation_delay_seconds: The time after which a write is assumed to have left every queue. A repair covers
             the writes that are at least this much older than its start.
         vouch_step_seconds: The granularity of the version that a repair covers. Repairs that start within the same step
-            cover the same version. If it is too short, each of several repairs in quick succession rewrites the store's
-            watermarks. If it is too long, tombstones are kept that much longer.
+            cover the same version. If it is too short, frequent repairs each rewrite the store's watermarks. If it is
+            too long, tombstones are kept longer than necessary.
         purge: The rule that decides when tombstones are removed permanently.
         gc_grace_seconds: The age at which tombstones are purged with ``PurgeMode.TIME``. The default is ten days, as in
             Cassandra. It must exceed the propagation delay plus the time between two repairs. Otherwise, replicas that
@@ -63,11 +63,11 @@ class RepairConfig:
         pass_rows_max: The maximum number of differing rows that are found and streamed before the replicas are compared
             again. If it is too low, comparisons are wasted. If it is too high, snapshots stay open for a long time and
             hold on to the disk space of rows that have since changed.
-        pass_bytes_max: The same limit in bytes, estimated from the average row size.
+        pass_bytes_max: The maximum number of bytes streamed in one pass, estimated from the average row size.
         scrub_period_seconds: The period over which all rows and the index are reread and verified, at an even pace, or
             0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If it
             is too short, the disk is always busy. If it is too long, corruption is detected late.
-        repair_seconds_max: The deadline for a whole repair. A repair that is this slow is superseded by the next one.
+        repair_seconds_max: The timeout for an entire repair. A repair that exceeds it fails.
         tls: The directory that contains this node's certificate, or None to use plaintext.
         tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.
 

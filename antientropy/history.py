@@ -27,7 +27,7 @@ from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import PeerMessageError
-from antientropy.limits import HISTORY_REPAIRS_MAX, HISTORY_LINES_MAX, REPAIRED_RANGES_MAX
+from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
 from antientropy.membership import Membership, ReplicatedRange
 from antientropy.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
 from antientropy.rpc import codec
@@ -37,7 +37,7 @@ from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-FILE_NAME: Final = "repairs.jsonl"
+HISTORY_FILE_NAME: Final = "repairs.jsonl"
 #: The timeout for fetching a peer's history. It is short because an operator is waiting. Slower peers are skipped.
 FETCH_TIMEOUT_SECONDS: Final = 2.0
 
@@ -50,7 +50,7 @@ class RepairedRange:
     replicas: tuple[str, ...]
     """The sorted endpoints of the participants. The entry is valid only for this exact set of replicas."""
     session: int
-    """The session ID. The next repair of the range sends it to the replicas to confirm that the session completed."""
+    """The session ID, which the next repair of the range sends to the replicas as confirmation of completion."""
     acknowledged_version: int
     """The repaired watermark that every replica has durably recorded. Older tombstones may be purged."""
     repaired_at: float
@@ -70,11 +70,11 @@ class RepairHistory:
     """
 
     def __init__(self, data_dir: Path | None) -> None:
-        self._path = None if data_dir is None else data_dir / FILE_NAME
+        self._path = None if data_dir is None else data_dir / HISTORY_FILE_NAME
         self._repairs: deque[RepairInfo] = deque(maxlen=HISTORY_REPAIRS_MAX)
         self._ranges: dict[str, list[RepairedRange]] = {}
         self._line_count = 0
-        self._is_failing = False
+        self._has_io_error = False
 
     def load(self) -> None:
         """Load the history file, skipping corrupt lines, and compact it. This method blocks."""
@@ -86,14 +86,14 @@ class RepairHistory:
         except OSError as error:
             self._log_io_error(error)
             return
-        corrupt_count = 0
+        corrupt_line_count = 0
         for line in text.splitlines():
             try:
                 self._load_entry(json.loads(line))
             except (ValueError, TypeError, KeyError):
-                corrupt_count += 1
-        if corrupt_count:
-            logger.warning("skipped %d corrupt lines in the repair history %s", corrupt_count, self._path)
+                corrupt_line_count += 1
+        if corrupt_line_count:
+            logger.warning("skipped %d corrupt lines in the repair history %s", corrupt_line_count, self._path)
         self._rewrite()
 
     @property
@@ -102,7 +102,7 @@ class RepairHistory:
         return list(reversed(self._repairs))
 
     def ranges(self, keyspace: str) -> Sequence[RepairedRange]:
-        """Return the last complete repair of each range. The ranges are disjoint and in ascending order."""
+        """Return the last complete repair of each range in ``keyspace``, as disjoint entries in token order."""
         return self._ranges.get(keyspace, [])
 
     def add_repair(self, repair: RepairInfo) -> None:
@@ -146,7 +146,7 @@ class RepairHistory:
         except OSError as error:
             self._log_io_error(error)
         else:
-            self._is_failing = False
+            self._has_io_error = False
 
     def _rewrite(self) -> None:
         """Compact the file by rewriting it with only the current entries."""
@@ -167,13 +167,13 @@ class RepairHistory:
         yield from map(_format_repair, self._repairs)
 
     def _log_io_error(self, error: OSError) -> None:
-        if not self._is_failing:
+        if not self._has_io_error:
             logger.warning(
                 "cannot access the repair history %s: %s; repairs continue but are not saved",
                 self._path,
                 error.strerror,
             )
-        self._is_failing = True
+        self._has_io_error = True
 
 
 def _format_line(entry: dict[str, Any]) -> str:
@@ -216,47 +216,50 @@ def summarize_ranges(
     local_ranges: Sequence[ReplicatedRange],
     repaired_ranges: Iterable[RepairedRange],
     purge_watermarks: NDArray[np.uint64],
-    unreachable: frozenset[str] = frozenset(),
+    unreachable_peers: frozenset[str] = frozenset(),
 ) -> list[RangeSummary]:
-    """Return when each local range was last repaired with its current set of replicas.
+    """Return a summary of each local range, including when it was last repaired with its current replicas.
 
     Args:
         keyspace: The keyspace of the ranges.
         local_ranges: The ranges that this node holds.
         repaired_ranges: The history entries of all replicas, which may overlap.
         purge_watermarks: The local purge watermark of each bucket, with shape (256,).
-        unreachable: The replicas whose history could not be fetched.
+        unreachable_peers: The replicas whose history could not be fetched.
     """
-    latest_first = sorted(repaired_ranges, key=lambda entry: -entry.repaired_at)
-    return [_summarize_range(keyspace, entry, latest_first, purge_watermarks, unreachable) for entry in local_ranges]
+    entries_newest_first = sorted(repaired_ranges, key=lambda entry: -entry.repaired_at)
+    return [
+        _summarize_range(keyspace, entry, entries_newest_first, purge_watermarks, unreachable_peers)
+        for entry in local_ranges
+    ]
 
 
 def _summarize_range(
     keyspace: str,
     local_range: ReplicatedRange,
-    latest_first: Sequence[RepairedRange],
+    entries_newest_first: Sequence[RepairedRange],
     purge_watermarks: NDArray[np.uint64],
-    unreachable: frozenset[str],
+    unreachable_peers: frozenset[str],
 ) -> RangeSummary:
     replicas = tuple(sorted(local_range.replicas))
-    uncovered, oldest_entry = [local_range.token_range], None
-    for entry in latest_first:
-        still_uncovered = [remainder for part in uncovered for remainder in subtract(part, [entry.token_range])]
-        if entry.replicas == replicas and still_uncovered != uncovered:
-            uncovered, oldest_entry = still_uncovered, entry
-        if not uncovered:
+    uncovered_ranges, oldest_entry = [local_range.token_range], None
+    for entry in entries_newest_first:
+        remaining_ranges = [remainder for part in uncovered_ranges for remainder in subtract(part, [entry.token_range])]
+        if entry.replicas == replicas and remaining_ranges != uncovered_ranges:
+            uncovered_ranges, oldest_entry = remaining_ranges, entry
+        if not uncovered_ranges:
             break
     return RangeSummary(
         keyspace=keyspace,
         token_range=local_range.token_range,
-        repaired_at=None if uncovered or oldest_entry is None else oldest_entry.repaired_at,
+        repaired_at=None if uncovered_ranges or oldest_entry is None else oldest_entry.repaired_at,
         purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
-        differences_last=0 if uncovered or oldest_entry is None else oldest_entry.differences,
-        not_asked=tuple(sorted(unreachable.intersection(local_range.replicas))),
+        differences_last=0 if uncovered_ranges or oldest_entry is None else oldest_entry.differences,
+        not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
     )
 
 
-def build_recall_response(repaired_ranges: Iterable[RepairedRange]) -> pb.RecallResponse:
+def build_history_response(repaired_ranges: Iterable[RepairedRange]) -> pb.RecallResponse:
     """Build the response to a peer's request for this node's history."""
     response = pb.RecallResponse()
     for entry in list(repaired_ranges)[:REPAIRED_RANGES_MAX]:
@@ -280,9 +283,9 @@ async def fetch_peer_histories(
     Returns:
         The history entries, and the endpoints of the replicas that are down or did not respond.
     """
-    ring = membership.ranges(keyspace)
-    replicas = {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in ring}
-    peers = {endpoint for part in ring for endpoint in part.replicas} - {membership.local_endpoint}
+    local_ranges = membership.ranges(keyspace)
+    replicas = {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in local_ranges}
+    peers = {endpoint for part in local_ranges for endpoint in part.replicas} - {membership.local_endpoint}
     live_peers = sorted(endpoint for endpoint in peers if membership.is_alive(endpoint))
     results = await asyncio.gather(
         *[_fetch_history(transport, endpoint, keyspace, replicas) for endpoint in live_peers]
@@ -301,14 +304,14 @@ async def _fetch_history(
             "Recall", pb.RecallRequest(keyspace=keyspace), FETCH_TIMEOUT_SECONDS
         )
         return (
-            None if not isinstance(response, pb.RecallResponse) else _parse_recall_response(response, replicas_by_hash)
+            None if not isinstance(response, pb.RecallResponse) else _parse_history_response(response, replicas_by_hash)
         )
     except (CallError, PeerMessageError) as error:
         logger.debug("failed to fetch the repair history from %s for keyspace %s: %s", endpoint, keyspace, error)
         return None
 
 
-def _parse_recall_response(
+def _parse_history_response(
     response: pb.RecallResponse, replicas_by_hash: dict[int, tuple[str, ...]]
 ) -> list[RepairedRange]:
     if len(response.ranges) > REPAIRED_RANGES_MAX:

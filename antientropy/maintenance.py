@@ -74,8 +74,8 @@ class Maintenance:
         self._executor = executor
         self._metrics = metrics
         self._get_purgeable_ranges = get_purgeable_ranges
-        self._logged_version = 0
-        """The highest watermark that has been logged as being ahead of the clock."""
+        self._last_logged_version = 0
+        """The highest future watermark logged so far, which prevents duplicate log messages."""
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -133,7 +133,7 @@ class Maintenance:
     # --- watermarks and tombstones ---
 
     async def _reconcile_watermarks(self, keyspace: str) -> None:
-        """Initialize the watermarks of an empty store, and roll back a write fence set while the clock was ahead."""
+        """Initialize the watermarks of an empty store, and roll back any write fence that is in the future."""
         watermark_store, config, now = self._peer_service.watermarks[keyspace], self._config, self._clock()
         if config.version_at is None:
             return
@@ -143,12 +143,12 @@ class Maintenance:
         await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
         watermarks = await in_thread(self._executor, watermark_store.read)
         highest_version = max(int(watermarks.repaired.max()), int(watermarks.purge_watermarks.max()))
-        if config.version_time is not None and highest_version > max(self._logged_version, version_max):
-            self._logged_version = highest_version
+        if config.version_time is not None and highest_version > max(self._last_logged_version, version_max):
+            self._last_logged_version = highest_version
             logger.error(
                 "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until "
-                "then. If the clock is behind, correct it. If it was ahead, "
-                "move the local rows aside, restart and repair",
+                "then. If the clock is behind, correct it. If it was previously ahead, "
+                "move the local rows aside, restart the node and run a repair",
                 keyspace,
                 config.version_time(highest_version) - now,
             )
@@ -163,15 +163,15 @@ class Maintenance:
             StoreError: The store failed. Tombstones removed before the failure stay removed.
         """
         await self._reconcile_watermarks(keyspace)
-        removed_count, batch_count = 0, PURGE_ROWS_PER_SLICE_MAX
+        removed_count, batch_size = 0, PURGE_ROWS_PER_SLICE_MAX
         while (
-            batch_count >= PURGE_ROWS_PER_SLICE_MAX
+            batch_size >= PURGE_ROWS_PER_SLICE_MAX
             and (repaired_ranges := self._get_purgeable_ranges(keyspace)) is not None
         ):
-            batch_count = await in_thread(
+            batch_size = await in_thread(
                 self._executor, self._purge_batch, keyspace, self._compute_purge_limits(keyspace, repaired_ranges)
             )
-            removed_count += batch_count
+            removed_count += batch_size
         return removed_count
 
     def _purge_batch(self, keyspace: str, purge_limits: tombstones.Versions) -> int:
@@ -189,7 +189,7 @@ class Maintenance:
         return removed_count
 
     def _compute_purge_limits(self, keyspace: str, repaired_ranges: Sequence[RepairedRange]) -> tombstones.Versions:
-        """Return, for each bucket, the version below which tombstones may be purged."""
+        """Return the per-bucket versions below which tombstones may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
             return tombstones.compute_time_based_watermarks(
@@ -238,7 +238,7 @@ class Maintenance:
 
 
 #: The name of the metadata entry that holds the next bucket to scrub.
-_POSITION_KEY: Final = "scrub"
+_SCRUB_POSITION_KEY: Final = "scrub"
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ class BucketScrubReport:
     rows_read: int
     rows_damaged: int
     has_drifted: bool
-    """Whether the index did not match the rows. If so, a rebuild has been started."""
+    """Whether the index was inconsistent with the rows, in which case a rebuild has been started."""
 
 
 def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
@@ -261,16 +261,16 @@ def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
     Raises:
         StoreError: The bucket could not be read. The next call continues with the following bucket.
     """
-    position = replica.store.read_metadata(_POSITION_KEY)
+    position = replica.store.read_metadata(_SCRUB_POSITION_KEY)
     bucket = 0 if position is None else int.from_bytes(position, "big") % BUCKETS
     try:
         return scrub_bucket(replica, bucket)
     finally:
-        replica.store.write_metadata(_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
+        replica.store.write_metadata(_SCRUB_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
 
 
 def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
-    """Verify the rows of a bucket, quarantine corrupt ones, and check the index against them. This function blocks.
+    """Verify the rows and the index of one bucket, and quarantine any corrupt rows. This function blocks.
 
     Returns:
         The result for the bucket.

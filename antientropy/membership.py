@@ -1,4 +1,4 @@
-"""The view of the cluster that repair needs, and the selection of ranges and replicas for a repair."""
+"""The membership interface that repair depends on, and the selection of ranges and replicas for a repair."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Membership(Protocol):
             keyspace: The name of the keyspace.
 
         Returns:
-            Disjoint ranges in ascending order. A different result than before is treated as a change of the ring.
+            Disjoint ranges in ascending order. Any change in the result is treated as a ring change.
         """
         ...
 
@@ -182,8 +182,7 @@ class SelectedRange:
 def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:
     """Return the ranges and peers that ``options`` selects.
 
-    Adjacent ranges with the same replicas are merged, so that they need one round trip in total instead of one for each
-    token of the ring.
+    Adjacent ranges with the same replicas are merged, so that they can be validated in a single round trip.
 
     Raises:
         RepairRequestError: The options select no local range, too many replicas, or a range, peer or data center that
@@ -284,7 +283,7 @@ def _select_peers(
 
 
 def describe_ring_change(selection: SelectedRange, keyspace: str, membership: Membership) -> str:
-    """Return how the ring has changed for a range since it was selected, or an empty string if it has not changed."""
+    """Describe any ring change that affects ``selection``, or return an empty string if there is none."""
     local_ranges = membership.ranges(keyspace)
     if any(
         local_range.token_range.intersection(selection.token_range) is not None

@@ -51,7 +51,7 @@ class RepairOptions:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether these options keep the repair from counting toward tombstone purging, even if all replicas join."""
+        """Whether these options exclude the repair from counting toward tombstone purging."""
         return self.force or self.mode is not RepairMode.REPAIR
 
 
@@ -86,8 +86,8 @@ class RepairStatistics:
     Attributes:
         rows_differing: The number of rows that were not identical on all participating replicas.
         rows_moved: The number of row copies that were streamed.
-        rows_optimal: The number of streamed copies that changed the receiving replica, which is the minimum that had to
-            be streamed.
+        rows_optimal: The number of streamed copies that changed the receiving replica. This is the lower bound for
+            ``rows_moved``.
         rows_conflicting: The number of rows that had the same version but different content on two replicas.
         find_bytes: The bytes sent and received, excluding the keys and values of rows.
         move_bytes: The bytes of keys and values that were streamed.
@@ -144,12 +144,11 @@ class RepairUpdate:
         state: The state of the repair.
         progress: The fraction of the work that is done, from 0 to 1.
         statistics: A copy of the counters at the time of the update.
-        rows_to_move: The number of rows known so far to need streaming, including the ``statistics.rows_moved`` rows
-            that have already been streamed.
+        rows_to_move: The total number of rows to stream, as known so far. It includes ``statistics.rows_moved``.
         previews: The rows that would be streamed in each direction. Only the last update of a preview has these.
         skipped: The replicas that may still be out of sync, as a mapping from endpoint to reason. Only the last update
             of a partial or failed repair has these.
-        trace: Whether the message is only reported because ``RepairOptions.trace`` is set.
+        trace: Whether the message is trace output (see ``RepairOptions.trace``).
     """
 
     repair_id: str

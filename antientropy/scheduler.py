@@ -1,4 +1,4 @@
-"""Repairs the primary ranges of a node periodically, on the schedule that :mod:`antientropy.core.schedule` computes."""
+"""The scheduler that periodically repairs a node's primary ranges, using :mod:`antientropy.core.schedule`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from peerkit.metrics import Sample
 
 logger = get_logger(__name__)
 
-#: The timeout for refreshing the schedule. A store may be busy or unavailable, and then the last status is reported.
-REFRESH_SECONDS_MAX: Final = 2.0
+#: The timeout for refreshing the schedule. If a store is too busy to respond in time, the last known status is used.
+REFRESH_TIMEOUT_SECONDS: Final = 2.0
 
 
 class RepairScheduler:
@@ -38,8 +38,8 @@ class RepairScheduler:
         service: The service that runs the repairs.
         settings: The repair period, time windows and retry delays.
         membership: The same membership that the service uses.
-        metrics: The metrics to update, usually ``service.metrics``. If None, a separate instance is used.
-        random: The source of the jitter that keeps nodes that start together from repairing at the same time.
+        metrics: The metrics to update, usually ``service.metrics``. If None, a new instance is created.
+        random: The source of jitter, which staggers the repairs of nodes that start at the same time.
         clock: A function that returns the current time in seconds since the epoch.
         utc_offset: A function that maps a time to the UTC offset of local time in seconds, for the time windows. If
             None, the system time zone is used.
@@ -99,7 +99,7 @@ class RepairScheduler:
         self._task = asyncio.create_task(self._run(), name="antientropy scheduler")
 
     async def stop(self) -> None:
-        """Stop the scheduler and cancel the repair in progress. This is idempotent, and a restart is possible."""
+        """Stop the scheduler and cancel any running repair. This is idempotent, and the scheduler can be restarted."""
         task, self._task = self._task, None
         if task is not None:
             self._unregister_gauges()
@@ -107,7 +107,7 @@ class RepairScheduler:
             await asyncio.gather(task, return_exceptions=True)
 
     def pause(self) -> None:
-        """Start no new repairs until :meth:`resume` is called or the node restarts. A running repair continues."""
+        """Suspend scheduling until :meth:`resume` is called or the node restarts. A running repair continues."""
         self._is_paused = True
 
     def resume(self) -> None:
@@ -120,7 +120,7 @@ class RepairScheduler:
         if not self.is_running:
             return
         try:
-            async with asyncio.timeout(REFRESH_SECONDS_MAX):
+            async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
                 await self._update_schedule()
         except Exception as error:  # noqa: BLE001 - the main loop hits the same error and reports it
             logger.debug("failed to refresh the repair schedule, so its last known status is reported: %r", error)
@@ -132,14 +132,14 @@ class RepairScheduler:
             The status as of the last periodic check or :meth:`refresh`, with the ranges ordered by due time.
         """
         now = self._clock()
-        offset = self._utc_offset(now)
+        utc_offset_seconds = self._utc_offset(now)
         active_keys = {(planned_range.keyspace, planned_range.token_range) for planned_range in self._active_ranges}
         ranges = [
             ScheduledRange(
                 keyspace=planned_range.keyspace,
                 token_range=planned_range.token_range,
                 repaired_at=planned_range.repaired_at,
-                due_at=self._schedule.due_at(planned_range, offset),
+                due_at=self._schedule.due_at(planned_range, utc_offset_seconds),
                 repair_id=self._repair_id if (planned_range.keyspace, planned_range.token_range) in active_keys else "",
                 stalled=self._schedule.is_stalled(planned_range, now),
                 failures=planned_range.failures,
@@ -152,8 +152,8 @@ class RepairScheduler:
             paused=self._is_paused,
             period_seconds=self._settings.period_seconds,
             windows=self._settings.windows,
-            in_window=self._schedule.is_in_window(now, offset),
-            ranges=tuple(sorted(ranges, key=lambda part: (part.due_at, part.keyspace, part.token_range))),
+            in_window=self._schedule.is_in_window(now, utc_offset_seconds),
+            ranges=tuple(sorted(ranges, key=lambda entry: (entry.due_at, entry.keyspace, entry.token_range))),
             stopped=not self.is_running,
         )
 
@@ -170,21 +170,23 @@ class RepairScheduler:
             Copies of the summaries with ``due_at`` and ``stalled`` filled in.
         """
         now = self._clock()
-        offset = self._utc_offset(now)
-        planned_ranges = {(part.keyspace, part.token_range): part for part in self._schedule.ranges}
-        results = []
+        utc_offset_seconds = self._utc_offset(now)
+        planned_ranges = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
+        annotated_summaries = []
         for summary in summaries:
             primary_range = planned_ranges.get((summary.keyspace, summary.token_range))
             if primary_range is not None:
                 due_at, is_stalled = (
-                    self._schedule.due_at(primary_range, offset),
+                    self._schedule.due_at(primary_range, utc_offset_seconds),
                     self._schedule.is_stalled(primary_range, now),
                 )
-                results.append(replace(summary, due_at=due_at, stalled=is_stalled))
+                annotated_summaries.append(replace(summary, due_at=due_at, stalled=is_stalled))
                 continue
-            age = 0.0 if summary.repaired_at is None else now - summary.repaired_at
-            results.append(replace(summary, stalled=self.is_running and age > self._settings.period_seconds))
-        return results
+            age_seconds = 0.0 if summary.repaired_at is None else now - summary.repaired_at
+            annotated_summaries.append(
+                replace(summary, stalled=self.is_running and age_seconds > self._settings.period_seconds)
+            )
+        return annotated_summaries
 
     # --- main loop ---
 

@@ -1,7 +1,7 @@
 """The repair service of a node, which serves its stores to peers and coordinates repairs on request.
 
-All that the service knows about the cluster comes from a :class:`~antientropy.membership.Membership`: which replicas
-hold each range, and which of them are alive.
+The service learns about the cluster only through a :class:`~antientropy.membership.Membership`, which reports the
+replicas of each range and whether they are alive.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class RepairService:
         await self._maintenance.start()
 
     async def stop(self) -> None:
-        """Cancel all repairs, and close all sessions and channels. This is idempotent. A restart is not possible."""
+        """Cancel all repairs and close all sessions and channels. This is idempotent and cannot be undone."""
         self._is_started = False
         for repair_id, task in list(self._tasks.items()):
             self._repairs[repair_id].cancel_reason = "this node was stopped"
@@ -197,7 +197,7 @@ class RepairService:
         return self.peer_service.session_count
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
-        """Describe this node's replica of a keyspace. If its index has not been built yet, this waits for it.
+        """Describe this node's replica of a keyspace, waiting for its index to be built if necessary.
 
         Args:
             keyspace: The name of the keyspace.
@@ -258,15 +258,15 @@ class RepairService:
             StoreError: The watermarks of the store cannot be read.
         """
         self._get_replica(keyspace)
-        repaired_ranges, unreachable = list(self._history.ranges(keyspace)), frozenset[str]()
+        repaired_ranges, unreachable_peers = list(self._history.ranges(keyspace)), frozenset[str]()
         if ask_peers:
-            peer_entries, unreachable = await fetch_peer_histories(self._transport, self._membership, keyspace)
+            peer_entries, unreachable_peers = await fetch_peer_histories(self._transport, self._membership, keyspace)
             repaired_ranges += peer_entries
         purge_watermarks = (
             await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)
         ).purge_watermarks
         return summarize_ranges(
-            keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable
+            keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable_peers
         )
 
     # --- repairs ---
@@ -359,7 +359,7 @@ class RepairService:
         return repair
 
     async def _wait_for_overlapping_repairs(self, keyspace: str, ranges: Sequence[SelectedRange]) -> None:
-        """Wait until no repair on this node overlaps ``ranges``. The wait is short if few rows differ.
+        """Wait until no running repair on this node overlaps ``ranges``.
 
         Raises:
             RepairRunningError: An overlapping repair did not finish in time.
@@ -405,7 +405,7 @@ class RepairService:
         return replica
 
     def _get_purgeable_ranges(self, keyspace: str) -> Sequence[RepairedRange] | None:
-        """Return the repaired ranges, or None while a session is open here, because purging changes root hashes."""
+        """Return the repaired ranges of ``keyspace``, or None if a running repair prevents purging."""
         has_open_session = bool(self.peer_service.session_count) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )

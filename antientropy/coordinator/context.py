@@ -38,7 +38,7 @@ class RepairContext:
     membership: Membership
     transport: PeerTransport
     leases: PeerService
-    """The service that grants leases. The coordinator's leases share a table with those that peers hold here."""
+    """The local peer service, which holds the leases of both this coordinator and remote coordinators."""
     executor: Executor
     throttle: ThrottleFunction
     random: Random
@@ -57,7 +57,7 @@ class RepairContext:
 
     @property
     def average_row_bytes(self) -> int:
-        """The average size of a row in the local store, which is at least 1."""
+        """The average size in bytes of a row in the local store, or 1 if the store is empty."""
         store = self.replica.store
         return max(1, store.stored_bytes // max(1, store.row_count))
 

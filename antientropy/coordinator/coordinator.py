@@ -28,8 +28,8 @@ from antientropy.models import RepairInfo, RepairState
 from antientropy.replica.watermarks import compute_repair_version
 
 #: The base of the exponential, randomized backoff while another repair holds a range.
-_BACKOFF_SECONDS: Final = 0.5
-#: The upper limit of that backoff.
+_BACKOFF_BASE_SECONDS: Final = 0.5
+#: The maximum backoff while another repair holds a range.
 _BACKOFF_SECONDS_MAX: Final = 8.0
 _DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
 _UNKNOWN_REPLICAS_NOTE: Final = (
@@ -57,14 +57,14 @@ class RepairCoordinator:
         self._skipped_ranges: dict[TokenRange, str] = {}
         """The ranges that may still be out of sync, with the reason for each."""
         self._participating_peers: set[str] = set()
-        self._repair_version = compute_repair_version(context.config, self.progress.started_at)
-        """The version up to which this repair counts if it completes, or 0 if versions are not timestamps."""
+        self._repaired_version = compute_repair_version(context.config, self.progress.started_at)
+        """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
         self.cancel_reason = ""
         """The reason for a cancellation. Set it before cancelling the task that runs the repair."""
 
     @property
     def info(self) -> RepairInfo:
-        """A report of the current state of the repair."""
+        """A snapshot of the repair's current state."""
         context, progress = self.context, self.progress
         return RepairInfo(
             repair_id=context.repair_id,
@@ -88,7 +88,7 @@ class RepairCoordinator:
         )
 
     async def run(self) -> None:
-        """Run the repair, and report and record its outcome however it ends.
+        """Run the repair. Its outcome is always reported and recorded in the history, even after an error.
 
         Raises:
             asyncio.CancelledError: The repair was cancelled.
@@ -154,9 +154,9 @@ class RepairCoordinator:
             self._failed_peers[endpoint] = reason
             self.progress.report(f"Repair with {endpoint} failed: {reason}")
         self._participating_peers.update(result.peers)
-        if not result.end.complete:
+        if not result.final_step.complete:
             self._skip_range(selection, "too many rows differ to fix in one repair; run the repair again")
-        elif result.end.remaining is not None and context.options.mode is RepairMode.REPAIR:
+        elif result.final_step.remaining is not None and context.options.mode is RepairMode.REPAIR:
             self.progress.report_detail(
                 f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
             )
@@ -168,15 +168,15 @@ class RepairCoordinator:
     ) -> SessionResult | None:
         """Run a session for one range, waiting first for any other repair that holds the range.
 
-        A peer that still reports a conflicting lease after ``lease_wait_seconds`` is skipped, whether or not the
-        report is true, so that it cannot block the other replicas.
+        A peer that still reports a conflicting lease after ``lease_wait_seconds`` is skipped, so that a faulty peer
+        cannot block the repair of the other replicas.
 
         Returns:
             The result of the session, or None if the range did not become available in time.
         """
         context, loop = self.context, asyncio.get_running_loop()
         deadline = loop.time() + context.config.lease_wait_seconds
-        backoff_seconds = _BACKOFF_SECONDS
+        backoff_seconds = _BACKOFF_BASE_SECONDS
         while peers:
             watermarks = self._build_watermarks(selection, peers)
             try:
@@ -199,7 +199,7 @@ class RepairCoordinator:
                     self.progress.report(f"{error.endpoint} {self._failed_peers[error.endpoint]}")
                     peers = tuple(peer for peer in peers if peer != error.endpoint)
                     continue
-                if backoff_seconds == _BACKOFF_SECONDS:
+                if backoff_seconds == _BACKOFF_BASE_SECONDS:
                     self.progress.report(f"Waiting: {error}")
             # The delay is random so that one of two conflicting repairs gets through.
             backoff_seconds = min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
@@ -213,10 +213,10 @@ class RepairCoordinator:
     # --- tombstone purging ---
 
     def _build_watermarks(self, selection: SelectedRange, peers: Collection[str]) -> SessionWatermarks:
-        """Return the watermarks to send to the peers of a range, which are empty if the session will not count."""
+        """Return the watermarks to send to ``peers``. They are empty unless the session covers all replicas."""
         context = self.context
         is_restricted = context.options.is_restricted or not selection.is_complete
-        if not self._repair_version or not tombstones.counts_as_repaired(
+        if not self._repaired_version or not tombstones.counts_as_repaired(
             selection.replicas, {context.local_endpoint, *peers}, restricted=is_restricted
         ):
             return SessionWatermarks()
@@ -227,12 +227,12 @@ class RepairCoordinator:
             if entry.replicas == replicas and entry.token_range.intersection(selection.token_range) is not None
         ]
         gaps = subtract(selection.token_range, [entry.token_range for entry in previous_repairs])
-        sessions = {entry.session for entry in previous_repairs}
+        session_ids = {entry.session for entry in previous_repairs}
         return SessionWatermarks(
-            repaired_version=self._repair_version,
+            repaired_version=self._repaired_version,
             replicas=replicas,
             # A request can confirm only one session. If there were several, they count once a session covers them all.
-            confirmed_session=sessions.pop() if len(sessions) == 1 else 0,
+            confirmed_session=session_ids.pop() if len(session_ids) == 1 else 0,
             purge_version=0
             if gaps or not previous_repairs
             else min(entry.acknowledged_version for entry in previous_repairs),
@@ -245,21 +245,21 @@ class RepairCoordinator:
             context.options.is_restricted
             or not selection.is_complete
             or not set(selection.replicas) <= {context.local_endpoint, *result.peers}
-            or not result.end.is_settled(self._repair_version)
+            or not result.final_step.is_settled(self._repaired_version)
             or describe_ring_change(selection, context.keyspace, context.membership)
         ):
             return
-        if self._repair_version:
+        if self._repaired_version:
             local_ranges = [local_range.token_range for local_range in context.membership.ranges(context.keyspace)]
             await context.run_in_thread(
-                context.watermarks.confirm, result.session, local_ranges, result.purge_watermarks
+                context.watermarks.confirm, result.session_id, local_ranges, result.purge_watermarks
             )
         self._history.add_range(
             context.keyspace,
             RepairedRange(
                 token_range=selection.token_range,
                 replicas=tuple(sorted(selection.replicas)),
-                session=result.session,
+                session=result.session_id,
                 acknowledged_version=result.acknowledged_version,
                 repaired_at=self.progress.started_at,
                 differences=result.differences,
@@ -269,7 +269,7 @@ class RepairCoordinator:
     # --- outcome ---
 
     def _summarize_outcome(self) -> tuple[RepairState, str]:
-        """Record the skipped replicas, and return the final state and a summary with the totals or the next steps."""
+        """Record the skipped replicas, and return the final state of the repair and a summary message."""
         context = self.context
         skipped_replicas = self._failed_peers | {
             endpoint: self._skipped_ranges[selection.token_range]
@@ -298,8 +298,8 @@ class RepairCoordinator:
             )
         notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
         notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
-        text = f"{operation} completed successfully: {self._format_totals()}"
-        return RepairState.COMPLETED, f"{text} ({'; '.join(notes)})" if notes else text
+        summary = f"{operation} completed successfully: {self._format_totals()}"
+        return RepairState.COMPLETED, f"{summary} ({'; '.join(notes)})" if notes else summary
 
     def _format_totals(self) -> str:
         statistics = self.progress.statistics

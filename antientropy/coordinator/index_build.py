@@ -1,4 +1,4 @@
-"""Waits for builds of the coordinator's own index, and reports their progress."""
+"""Helpers that wait for the local index to be built and report the progress of the build."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def wait_for_index(replica: Replica, progress: RepairProgress) -> None:
 
 
 async def rebuild_index(replica: Replica, epoch: int, progress: RepairProgress) -> None:
-    """Rebuild the index of ``replica`` for a hash epoch, which reads all of its rows.
+    """Rebuild the index of ``replica`` for hash epoch ``epoch``. This scans all rows.
 
     Raises:
         StoreError: The store cannot be read.

@@ -50,11 +50,11 @@ class RepairProgress:
         self._skipped_replicas: dict[str, str] = {}
         self._broken_links: set[tuple[str, str]] = set()
         self._fraction_span = (0.0, 0.0)
-        """The fraction of the work that is done before and after the current streaming pass."""
-        self._rows_moved_before_pass = 0
-        self._rows_to_move = 0
+        """The overall progress at the start and at the end of the current streaming pass."""
+        self._rows_streamed_before_pass = 0
+        self._rows_to_stream = 0
         """The number of rows that will have been streamed when the current pass finishes."""
-        self._detail_count = 0
+        self._detail_line_count = 0
         self._updates: deque[RepairUpdate] = deque(maxlen=UPDATES_QUEUED_MAX)
         self._update_event = asyncio.Event()
         self._is_closed = False
@@ -73,15 +73,17 @@ class RepairProgress:
 
     @property
     def detail(self) -> str:
-        """The reason why the repair finished without completing, or an empty string."""
+        """The reason why the repair did not complete, or an empty string if it completed or is still running."""
         return self._detail
 
     @property
     def fraction_done(self) -> float:
         """The fraction of the work that is done, from 0 to 1."""
         start, end = self._fraction_span
-        pass_rows = self._rows_to_move - self._rows_moved_before_pass
-        pass_fraction = (self._statistics.rows_moved - self._rows_moved_before_pass) / pass_rows if pass_rows else 0.0
+        pass_rows = self._rows_to_stream - self._rows_streamed_before_pass
+        pass_fraction = (
+            (self._statistics.rows_moved - self._rows_streamed_before_pass) / pass_rows if pass_rows else 0.0
+        )
         return start + (end - start) * min(max(pass_fraction, 0.0), 1.0)
 
     @property
@@ -113,10 +115,10 @@ class RepairProgress:
         self._publish("")
 
     def start_streaming_pass(self, row_count: int, end_fraction: float) -> None:
-        """Start a pass that streams ``row_count`` rows and thereby advances the progress to ``end_fraction``."""
+        """Start a streaming pass of ``row_count`` rows, during which the progress advances to ``end_fraction``."""
         self._fraction_span = self.fraction_done, end_fraction
-        self._rows_moved_before_pass = self._statistics.rows_moved
-        self._rows_to_move = self._rows_moved_before_pass + row_count
+        self._rows_streamed_before_pass = self._statistics.rows_moved
+        self._rows_to_stream = self._rows_streamed_before_pass + row_count
         self._publish("")
 
     def add_broken_link(self, source: str, target: str) -> None:
@@ -147,49 +149,49 @@ class RepairProgress:
     # --- statistics ---
 
     def add_differences(self, *, rows_differing: int, rows_conflicting: int) -> None:
-        """Count newly found differing rows, and those among them that have conflicting content."""
+        """Add to the counts of differing rows and of rows with the same version but different content."""
         self._statistics.rows_differing += rows_differing
         self._statistics.rows_conflicting += rows_conflicting
 
     def add_strategies(self, strategies: Iterable[Strategy]) -> None:
-        """Count the strategies that one search for differences used."""
+        """Increment the usage count of each of ``strategies``."""
         counts = self._statistics.strategies
         for strategy in strategies:
             counts[strategy.value] = counts.get(strategy.value, 0) + 1
 
-    def add_rows_moved(self, row_count: int) -> None:
-        """Count streamed rows. A negative count retracts rows that are not known to have arrived."""
+    def add_rows_streamed(self, row_count: int) -> None:
+        """Add to the count of streamed rows. ``row_count`` is negative to subtract unacknowledged rows."""
         self._statistics.rows_moved += row_count
         self._publish("")
 
     def add_rows_applied(self, row_count: int) -> None:
-        """Count streamed rows that changed the receiving replica."""
+        """Add to the count of streamed rows that changed the receiving replica."""
         self._statistics.rows_optimal += row_count
 
     def add_session_totals(self, *, pairs_compared: int, pairs_equal: int, round_trips: int) -> None:
-        """Add the totals of a finished session."""
+        """Add the totals of a finished session to the statistics."""
         self._statistics.pairs_compared += pairs_compared
         self._statistics.pairs_equal += pairs_equal
         self._statistics.round_trips += round_trips
 
     def add_preview(self, source: str, target: str, sums: RowSums) -> None:
-        """Count rows that a repair would stream from ``source`` to ``target``."""
+        """Add ``sums`` to the preview of the rows to stream from ``source`` to ``target``."""
         self._previews[source, target] = self._previews.get((source, target), RowSums()).plus(sums)
 
     # --- updates ---
 
     def report(self, message: str, *, trace: bool = False) -> None:
-        """Log a message and publish it as an update. With ``trace``, it is marked as trace output."""
+        """Log a message and publish it as an update, marked as trace output if ``trace`` is True."""
         logger.log(logging.DEBUG if trace else logging.INFO, "repair %s: %s", self._repair_id, message)
         self._publish(message, trace=trace)
 
     def report_detail(self, message: str) -> None:
         """Report a single step. Unless tracing is on, only the first ``DETAIL_LINES_MAX`` steps are reported."""
-        self._detail_count += 1
-        if self._is_tracing or self._detail_count <= DETAIL_LINES_MAX:
+        self._detail_line_count += 1
+        if self._is_tracing or self._detail_line_count <= DETAIL_LINES_MAX:
             self.report(message)
-        elif self._detail_count == DETAIL_LINES_MAX + 1:
-            self.report("Too many steps to list: only totals are shown from now on; use --trace to see every step")
+        elif self._detail_line_count == DETAIL_LINES_MAX + 1:
+            self.report("Too many steps to list, so further steps are omitted; use --trace to see all of them")
 
     def report_call(self, call: CallTrace) -> None:
         """Report a request to a peer if tracing is on."""
@@ -223,7 +225,7 @@ class RepairProgress:
                 state=self._state,
                 progress=self.fraction_done,
                 statistics=self.statistics,
-                rows_to_move=self._rows_to_move,
+                rows_to_move=self._rows_to_stream,
                 previews=self._build_previews() if self._state.is_final else (),
                 skipped=dict(self._skipped_replicas) if self._state.is_final else {},
                 trace=trace,

@@ -53,7 +53,7 @@ from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
 #: The interval between polls of a replica that is not ready, for example because it is building its index.
 _NOT_READY_POLL_SECONDS: Final = 0.2
-#: The fraction of a range's work that counts as done once its rows are streamed. The rest is the final comparison.
+#: The share of a range's progress that is assigned to streaming. The rest is assigned to the final comparison.
 _STREAMING_FRACTION: Final = 0.95
 _SALT_BITS: Final = 32
 
@@ -68,7 +68,7 @@ class SessionWatermarks:
     repaired_version: int = 0
     """The version up to which the range counts as repaired if this session completes."""
     confirmed_session: int = 0
-    """The ID of an earlier session for this range that completed."""
+    """The ID of an earlier, completed session for this range."""
     purge_version: int = 0
     """The repaired watermark that every replica has recorded. Older tombstones may be purged."""
     replicas: tuple[str, ...] = ()
@@ -79,11 +79,11 @@ class SessionWatermarks:
 class SessionResult:
     """The outcome of one repair session."""
 
-    end: Finish
+    final_step: Finish
     peers: tuple[str, ...]
     """The peers that participated until the end."""
     failures: Mapping[str, str]
-    session: int
+    session_id: int
     """The ID of the session."""
     differences: int
     """The number of differing rows that were found."""
@@ -95,7 +95,7 @@ class SessionResult:
 
 @dataclass(slots=True)
 class _ReadinessWait:
-    """The peers that are not ready, when their status last changed, and when the wait was last reported."""
+    """The state of a wait for peers that are not ready yet."""
 
     reported_at: float = 0.0
     changed_at: float = 0.0
@@ -111,7 +111,7 @@ class RepairSession:
         token_range: The range to repair.
         peers: The endpoints of the participating peers.
         watermarks: The tombstone watermarks to send to the peers.
-        fraction_span: The fraction of the whole repair that is done before and after this session.
+        fraction_span: The overall progress of the repair at the start and at the end of this session.
     """
 
     def __init__(
@@ -206,18 +206,18 @@ class RepairSession:
             await self._close_sessions()
 
     async def _run_steps(self) -> SessionResult:
-        counted_differing = counted_conflicting = 0
+        previous_rows_differing = previous_rows_conflicting = 0
         while True:
             step = self._state_machine.next_step(self._context.clock())
             rows_differing, rows_conflicting = self._state_machine.rows_differing, self._state_machine.rows_conflicting
             self._progress.add_differences(
-                rows_differing=rows_differing - counted_differing,
-                rows_conflicting=rows_conflicting - counted_conflicting,
+                rows_differing=rows_differing - previous_rows_differing,
+                rows_conflicting=rows_conflicting - previous_rows_conflicting,
             )
-            counted_differing, counted_conflicting = rows_differing, rows_conflicting
+            previous_rows_differing, previous_rows_conflicting = rows_differing, rows_conflicting
             if not isinstance(step, Finish):
                 await self._execute_step(step)
-            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure(step.remaining):
+            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure_transfers(step.remaining):
                 return await self._build_result(step)
 
     async def _execute_step(self, step: Step) -> None:
@@ -227,7 +227,7 @@ class RepairSession:
             case Compare(peers):
                 await self._compare(peers)
             case Locate(peers, with_digests):
-                await self._locate(peers, with_digests=with_digests)
+                await self._find_differences(peers, with_digests=with_digests)
             case Stream(plan, complete_to):
                 await self._stream_rows(plan, complete_to)
             case Wait(seconds):
@@ -236,7 +236,7 @@ class RepairSession:
                 self._progress.report(f"{reason}: rebuilding the index with a new hash seed")
                 await rebuild_index(self._context.replica, self._context.replica.epoch + 1, self._progress)
 
-    async def _build_result(self, end: Finish) -> SessionResult:
+    async def _build_result(self, final_step: Finish) -> SessionResult:
         state_machine = self._state_machine
         self._progress.add_session_totals(
             pairs_compared=len(state_machine.active_peers),
@@ -245,10 +245,10 @@ class RepairSession:
             round_trips=max((client.request_count for client in self._clients.values()), default=0),
         )
         return SessionResult(
-            end=end,
+            final_step=final_step,
             peers=tuple(state_machine.active_peers),
             failures=state_machine.failures,
-            session=self._session_id,
+            session_id=self._session_id,
             differences=state_machine.rows_differing,
             acknowledged_version=await self._get_acknowledged_version(),
             purge_watermarks=self._purge_watermarks,
@@ -272,7 +272,7 @@ class RepairSession:
         self._root = await context.run_in_thread(context.replica.root, self._range, self._purge_watermarks)
         self._epoch = context.replica.epoch
         self._compare_results.clear()
-        await self._run_for_each_peer(peers, self._compare_with)
+        await self._run_for_each_peer(peers, self._compare_with_peer)
         newer_epochs = {
             endpoint: result.epoch for endpoint, result in self._compare_results.items() if result.epoch > self._epoch
         }
@@ -289,7 +289,7 @@ class RepairSession:
                         f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
                     )
 
-    async def _compare_with(self, client: PeerClient) -> None:
+    async def _compare_with_peer(self, client: PeerClient) -> None:
         result = await client.compare(
             self._root,
             self._purge_watermarks,
@@ -315,7 +315,7 @@ class RepairSession:
         self._compare_results[client.endpoint] = result
 
     def _raise_write_fence(self) -> None:
-        """Raise the local write fence, then read the local purge watermarks. Do this before reading any rows."""
+        """Raise the local write fence and load the purge watermarks. This must happen before any rows are read."""
         watermark_store = self._context.watermarks
         if self._watermarks.repaired_version:
             watermark_store.raise_fence(self._session_id, self._range, self._watermarks.repaired_version)
@@ -325,7 +325,7 @@ class RepairSession:
             )
 
     async def _wait_for_unready_peers(self) -> bool:
-        """Sleep briefly and return True if any peer is not ready. Peers that make no progress for too long fail."""
+        """Sleep briefly and return True if any peer is not ready. Peers that stall too long are marked as failed."""
         reasons = {
             endpoint: reason
             for endpoint, result in self._compare_results.items()
@@ -357,7 +357,7 @@ class RepairSession:
         """Adopt the highest purge watermarks that the peers reported.
 
         Replicas purge only what all of them have repaired. If a minority of peers claims to have purged more, those
-        peers fail, because their watermarks would get the majority rejected as stale.
+        peers are marked as failed, because their watermarks would cause the majority to be rejected as stale.
 
         Returns:
             True if any watermark rose, in which case the range must be validated again.
@@ -391,7 +391,7 @@ class RepairSession:
 
     # --- finding differences ---
 
-    async def _locate(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
+    async def _find_differences(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
         context = self._context
         if self._snapshot is None:
             open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
@@ -413,7 +413,7 @@ class RepairSession:
 
         async def locate(client: PeerClient) -> None:
             try:
-                result = await self._locate_with(client, snapshot, with_digests=with_digests)
+                result = await self._diff_with_peer(client, snapshot, with_digests=with_digests)
             except PeerMessageError as error:
                 raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
             self._state_machine.record_diff(client.endpoint, result)
@@ -424,7 +424,7 @@ class RepairSession:
 
         await self._run_for_each_peer(peers, locate)
 
-    async def _locate_with(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> DiffResult:
+    async def _diff_with_peer(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> DiffResult:
         context, result = self._context, self._compare_results[client.endpoint]
         salt = context.random.getrandbits(_SALT_BITS)
 
@@ -435,7 +435,7 @@ class RepairSession:
                 strategy=context.options.strategy,
                 with_digests=with_digests,
                 salt=salt,
-                rows_max=self._rows_max,
+                rows_max=self._pass_rows_max,
             )
 
         async with self._snapshot_lock:
@@ -463,7 +463,7 @@ class RepairSession:
         )
 
     @property
-    def _rows_max(self) -> int:
+    def _pass_rows_max(self) -> int:
         """The maximum number of differing rows to find in one pass.
 
         A normal repair is also limited in bytes. Previews and pulls use the hard limit, because they leave differences
@@ -474,14 +474,14 @@ class RepairSession:
             return DIFFERENCE_ROWS_MAX
         return max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
 
-    async def _measure(self, plan: RepairPlan | None) -> bool:
-        """Count the rows that a plan would stream. Return False if a peer failed and the comparison must restart."""
+    async def _measure_transfers(self, plan: RepairPlan | None) -> bool:
+        """Add the size of each transfer to the preview. Return False if a peer failed and validation must restart."""
         context = self._context
         if plan is None or self._snapshot is None:
             return True
         snapshot = self._snapshot
         live_peers = self._state_machine.active_peers
-        flows: dict[tuple[str, str], RowSums] = {}
+        sums_by_flow: dict[tuple[str, str], RowSums] = {}
         try:
             for transfer in plan.transfers:
                 sums = RowSums()
@@ -492,12 +492,12 @@ class RepairSession:
                     else:
                         sums = sums.plus(await context.run_in_thread(_measure_local_rows, snapshot, page))
                 endpoints = [context.local_endpoint, *live_peers]
-                flows[endpoints[transfer.source], endpoints[transfer.target]] = sums
+                sums_by_flow[endpoints[transfer.source], endpoints[transfer.target]] = sums
         except PeerError as error:
             self._state_machine.mark_failed(error.endpoint, error.detail)
             self._state_machine.restart()
             return False
-        for (source, target), sums in flows.items():
+        for (source, target), sums in sums_by_flow.items():
             self._progress.add_preview(source, target, sums)
         return True
 
@@ -517,7 +517,7 @@ class RepairSession:
         self._state_machine.record_streamed(all_delivered=await sync_task.run(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
-        """Open a session on a peer that is in sync with this node, because it accepts rows only within a session."""
+        """Open a session on a peer that is already in sync with this node, so that it can receive rows."""
         result = await client.compare(
             self._root,
             self._purge_watermarks,
@@ -533,7 +533,7 @@ class RepairSession:
     async def _run_for_each_peer(
         self, peers: Iterable[str], step: Callable[[PeerClient], Coroutine[Any, Any, None]]
     ) -> None:
-        """Run a step for each peer concurrently. A peer error affects only that peer, and other errors propagate."""
+        """Run ``step`` for all ``peers`` concurrently. Peer errors are recorded in the state machine, not raised."""
 
         async def run_step(client: PeerClient) -> None:
             try:

@@ -1,7 +1,7 @@
 """Streams the rows of a repair plan between replicas.
 
 This node fetches the rows that it lacks, and every other replica receives its missing rows from a replica that has
-them. All transfers of a plan run concurrently. Each is split into pages, so that little work is lost with a connection.
+them. All transfers of a plan run concurrently. Each is split into pages, so that a lost connection wastes little work.
 When a page finishes, its rows are durable on the receiver.
 """
 
@@ -40,8 +40,8 @@ class SyncTask:
         progress: The progress of the repair, which counts the streamed rows.
         state_machine: The state machine of the session, which is notified when a peer fails.
         clients: The clients for replicas 1, 2, ... of the plan. Replica 0 is this node.
-        open_session: A function that opens a session on a peer that is in sync with this node, so that the peer can
-            receive rows from a third replica.
+        open_session: A function that opens a session on a peer. A peer that is in sync with this node has no session
+            yet, and needs one to receive rows from a third replica.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class SyncTask:
         self._state_machine = state_machine
         self._clients = clients
         self._open_session = open_session
-        self._page_rows = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // context.average_row_bytes))
+        self._rows_per_page = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // context.average_row_bytes))
 
     async def run(self, plan: RepairPlan) -> bool:
         """Run all transfers of ``plan`` and wait for them to finish.
@@ -85,10 +85,12 @@ class SyncTask:
     async def _run_transfer(self, transfer: Transfer) -> bool:
         source = self._clients[transfer.source - 1] if transfer.source else None
         target = self._clients[transfer.target - 1] if transfer.target else None
-        for start in range(0, len(transfer.tokens), self._page_rows):
-            page = transfer.tokens[start : start + self._page_rows]
+        for start in range(0, len(transfer.tokens), self._rows_per_page):
+            page = transfer.tokens[start : start + self._rows_per_page]
             if not (
-                self._is_usable(source) and self._is_usable(target) and await self._stream_page(source, target, page)
+                self._is_available(source)
+                and self._is_available(target)
+                and await self._stream_page(source, target, page)
             ):
                 return False
         local_endpoint = self._context.local_endpoint
@@ -99,18 +101,18 @@ class SyncTask:
         )
         return True
 
-    def _is_usable(self, client: PeerClient | None) -> bool:
+    def _is_available(self, client: PeerClient | None) -> bool:
         return client is None or self._state_machine.is_participating(client.endpoint)
 
     async def _stream_page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
-        """Stream the rows at ``tokens`` and return whether that succeeded. A client of None stands for this node."""
+        """Stream the rows at ``tokens`` and return True on success. A source or target of None means this node."""
         if source is None and target is not None:
             return await self._try_step(target, self._push(target, tokens))
         if source is not None and target is None:
             return await self._try_step(source, self._fetch(source, tokens))
         if source is None or target is None:
             raise ValueError("invalid transfer: this node is both the source and the target")
-        return await self._send(source, target, tokens)
+        return await self._send_between_peers(source, target, tokens)
 
     async def _fetch(self, source: PeerClient, tokens: Tokens) -> None:
         batch: list[Row] = []
@@ -131,7 +133,7 @@ class SyncTask:
         except RowRejectedError as error:
             raise PeerError(source.endpoint, f"sent rows that the local store rejected: {error}") from None
         self._progress.add_rows_applied(rows_applied)
-        self._progress.add_rows_moved(len(rows))
+        self._progress.add_rows_streamed(len(rows))
 
     async def _push(self, target: PeerClient, tokens: Tokens) -> None:
         readers: list[RowReader] = []
@@ -158,7 +160,7 @@ class SyncTask:
             for reader in readers:
                 await close_in_thread(self._context.executor, reader.close)
 
-    async def _send(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
+    async def _send_between_peers(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
         """Ask ``source`` to stream rows directly to ``target``, and return whether that succeeded."""
         try:
             with _InFlightCounter(self._progress) as counter:
@@ -178,26 +180,26 @@ class SyncTask:
         return False
 
     async def _sync_colliding_tokens(self, plan: RepairPlan) -> bool:
-        """Synchronize tokens shared by several keys: fetch their rows from differing peers, then push them to all."""
-        is_success = True
+        """Sync the rows whose keys share a token, by fetching them from the peers and pushing them to every peer."""
+        all_succeeded = True
         for index, client in enumerate(self._clients, start=1):
-            is_success &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)
+            all_succeeded &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)
         if self._context.options.mode is not RepairMode.PULL:
             for client in self._clients:
-                is_success &= await self._stream_in_pages(client, plan.colliding_tokens, self._push)
-        return is_success
+                all_succeeded &= await self._stream_in_pages(client, plan.colliding_tokens, self._push)
+        return all_succeeded
 
     async def _stream_in_pages(
         self, client: PeerClient, tokens: Tokens, stream_page: Callable[[PeerClient, Tokens], Coroutine[Any, Any, None]]
     ) -> bool:
-        for start in range(0, len(tokens), self._page_rows):
-            page = tokens[start : start + self._page_rows]
-            if not (self._is_usable(client) and await self._try_step(client, stream_page(client, page))):
+        for start in range(0, len(tokens), self._rows_per_page):
+            page = tokens[start : start + self._rows_per_page]
+            if not (self._is_available(client) and await self._try_step(client, stream_page(client, page))):
                 return False
         return True
 
     async def _try_step(self, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
-        """Run a step and return whether it succeeded. Peer errors go to the state machine, and others propagate."""
+        """Await ``step`` and return True on success. Peer errors are recorded in the state machine, not raised."""
         try:
             await step
         except SessionLostError as error:
@@ -210,7 +212,7 @@ class SyncTask:
 
 
 class _InFlightCounter:
-    """Counts the rows of a page as they are sent. On exit, it retracts those that were not acknowledged."""
+    """A context manager that counts rows as they are sent, and subtracts the unacknowledged ones on exit."""
 
     def __init__(self, progress: RepairProgress) -> None:
         self._progress = progress
@@ -221,7 +223,7 @@ class _InFlightCounter:
 
     def set_rows_sent(self, row_count: int) -> None:
         """Set the number of rows sent so far. The number decreases when a stream is retried."""
-        self._progress.add_rows_moved(row_count - self._rows_sent)
+        self._progress.add_rows_streamed(row_count - self._rows_sent)
         self._rows_sent = row_count
 
     def acknowledge(self, row_count: int, rows_applied: int) -> None:

@@ -34,7 +34,7 @@ from antientropy.core.diff.messages import LocateRequest
 from antientropy.core.rows import RowSums
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
-from antientropy.history import RepairedRange, build_recall_response
+from antientropy.history import RepairedRange, build_history_response
 from antientropy.membership import Membership
 from antientropy.models import RepairStatistics
 from antientropy.participant.sessions import (
@@ -42,8 +42,8 @@ from antientropy.participant.sessions import (
     LeaseTable,
     ParticipantSession,
     SessionRegistry,
-    session_lost_error,
-    shutdown_error,
+    make_session_lost_error,
+    make_shutdown_error,
 )
 from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
@@ -120,7 +120,7 @@ class RowHandlers:
         return response
 
     async def _wait_for_throttle(self, session: ParticipantSession, size_bytes: int) -> None:
-        """Wait until the throttle admits a message and the session's deferred bytes.
+        """Wait for the throttle to admit ``size_bytes`` plus the session's deferred bytes.
 
         Raises:
             CallError: The session was closed during the wait.
@@ -128,7 +128,7 @@ class RowHandlers:
         deferred_bytes, session.deferred_bytes = session.deferred_bytes, 0
         await self._registry.throttle(deferred_bytes + size_bytes)
         if session.is_closed:
-            raise session_lost_error()
+            raise make_session_lost_error()
 
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
         """Stream rows from the snapshot to another replica, yielding progress reports and finally the result."""
@@ -163,7 +163,7 @@ class RowHandlers:
             interval_seconds = min(_PROGRESS_INTERVAL_SECONDS, self._registry.config.rpc_timeout_seconds / 4)
             while not (await asyncio.wait({push_task}, timeout=interval_seconds))[0]:
                 if session.is_closed:
-                    raise session_lost_error()
+                    raise make_session_lost_error()
                 yield pb.SendResponse(rows_sent=sent_counts[-1])
             response = pb.SendResponse()
             try:
@@ -248,7 +248,7 @@ class PeerService:
         return self._registry.snapshot_count
 
     def get_purge_permissions(self, keyspace: str) -> list[tuple[TokenRange, int]]:
-        """Return the ranges in which coordinators have permitted a purge, each with its purge version."""
+        """Return the (token range, purge version) pairs that coordinators have authorized for ``keyspace``."""
         return list(self._registry.purge_permissions.get(keyspace, {}).items())
 
     # --- leases for sessions that this node coordinates ---
@@ -291,7 +291,7 @@ class PeerService:
                 case pb.MeasureRequest():
                     return await self._row_handlers.measure(request)
                 case pb.RecallRequest():
-                    return build_recall_response(self._get_repaired_ranges(request.keyspace))
+                    return build_history_response(self._get_repaired_ranges(request.keyspace))
                 case pb.HeartbeatRequest():
                     self._registry.get(request.session)
                     return pb.HeartbeatResponse()
@@ -329,7 +329,7 @@ class PeerService:
         """Log the errors of a handler and translate them into gRPC statuses. Reject all calls after shutdown."""
         try:
             if self._registry.is_stopped:
-                raise shutdown_error()
+                raise make_shutdown_error()
             yield
         except CallError as error:
             self._log_rejection(caller, error)
@@ -337,7 +337,7 @@ class PeerService:
         except PeerMessageError as error:
             raise self._log_rejection(caller, CallError(grpc.StatusCode.INVALID_ARGUMENT, str(error))) from error
         except StoreClosedError as error:
-            raise self._log_rejection(caller, session_lost_error()) from error
+            raise self._log_rejection(caller, make_session_lost_error()) from error
         except StoreFullError as error:
             raise self._log_rejection(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
         except StoreError as error:

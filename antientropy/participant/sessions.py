@@ -29,19 +29,19 @@ from antientropy.rpc.transport import CallError, PeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
-#: The number of random bits in a session ID. Two sessions that start in the same tick collide once in 2**27 times.
-_RANDOM_BITS: Final = 27
-#: The other bits count ticks of 2**5 = 32 ms since the epoch, which lasts until the year 2109.
-_TICK_BITS: Final = 5
+#: The number of random bits in a session ID. Two sessions started in the same tick collide with probability 2**-27.
+_SESSION_ID_RANDOM_BITS: Final = 27
+#: The log2 of the tick length in ms. The high bits of a session ID count 32 ms ticks and overflow in the year 2109.
+_TICK_SHIFT_BITS: Final = 5
 
 
 def new_session_id(now: float, random: Random) -> int:
-    """Return a 64-bit ID for a session that starts now, greater than the IDs of the same owner's earlier sessions.
+    """Return a new 64-bit session ID, made of the time ``now`` and random bits.
 
-    This ordering lets a restarted coordinator take over its own leases.
+    IDs increase over time, which lets a restarted coordinator take over its own leases.
     """
-    ticks = int(now * 1000) >> _TICK_BITS
-    return (ticks << _RANDOM_BITS | random.getrandbits(_RANDOM_BITS)) & (2**64 - 1)
+    ticks = int(now * 1000) >> _TICK_SHIFT_BITS
+    return (ticks << _SESSION_ID_RANDOM_BITS | random.getrandbits(_SESSION_ID_RANDOM_BITS)) & (2**64 - 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Lease:
     expires_at: float
     """The expiry time in seconds, on the clock that callers pass to the lease table."""
     renewable_until: float
-    """The time beyond which the lease cannot be renewed."""
+    """The latest time to which the lease can be extended."""
 
 
 class LeaseTable:
@@ -158,7 +158,7 @@ class ParticipantSession:
             CallError: The session has no snapshot.
         """  # noqa: DOC501 - the error factory returns a CallError
         if self.snapshot is None:
-            raise session_lost_error()
+            raise make_session_lost_error()
         return self.snapshot
 
 
@@ -186,19 +186,26 @@ class SessionRegistry:
     is_stopped: bool = False
 
     async def run_in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
-        """Return the result of a store operation, which runs in a worker thread.
+        """Run a store operation in a worker thread.
+
+        Returns:
+            The result of ``function``.
 
         Raises:
             CallError: The node is shutting down.
         """  # noqa: DOC501 - the error factory returns a CallError
         if self.is_stopped:
-            raise shutdown_error()
+            raise make_shutdown_error()
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
 
     def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
-        """Return whether this node holds every token of a range, and ``endpoint`` does too if it is given."""
-        local_ranges = [part for part in self.membership.ranges(keyspace) if not endpoint or endpoint in part.replicas]
-        return not subtract(token_range, [part.token_range for part in local_ranges])
+        """Return whether this node and, if given, ``endpoint`` both replicate all of ``token_range``."""
+        local_ranges = [
+            local_range
+            for local_range in self.membership.ranges(keyspace)
+            if not endpoint or endpoint in local_range.replicas
+        ]
+        return not subtract(token_range, [local_range.token_range for local_range in local_ranges])
 
     # --- sessions ---
 
@@ -208,7 +215,7 @@ class SessionRegistry:
         return sum(session.snapshot is not None for session in self.sessions.values())
 
     def open(self, keyspace: str, token_range: TokenRange, owner: str, session_id: int) -> ParticipantSession | Lease:
-        """Open a session, or return the conflicting lease. :meth:`close_expired` closes the sessions it supersedes."""
+        """Open and return a session, or return the conflicting lease if its range is already leased."""
         conflict = self.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=_now())
         if conflict is not None:
             return conflict
@@ -229,11 +236,11 @@ class SessionRegistry:
         """  # noqa: DOC501 - the error factory returns a CallError
         session = self.find(session_id)
         if session is None:
-            raise session_lost_error()
+            raise make_session_lost_error()
         return session
 
     async def close(self, session: ParticipantSession) -> None:
-        """Release a session's snapshot and lease, even if the caller is cancelled meanwhile. This is idempotent."""
+        """Close a session and release its snapshot and lease. This is idempotent and safe against cancellation."""
         if session.is_closed:
             return
         session.is_closed = True
@@ -265,7 +272,7 @@ class SessionRegistry:
                 await self.close(session)
 
 
-def session_lost_error() -> CallError:
+def make_session_lost_error() -> CallError:
     """Return the error for a request whose session is not open."""
     return CallError(
         grpc.StatusCode.ABORTED,
@@ -273,12 +280,12 @@ def session_lost_error() -> CallError:
     )
 
 
-def late_request_error() -> CallError:
-    """Return the error for a delayed request that a later request of its session has superseded."""
+def make_late_request_error() -> CallError:
+    """Return the error for a request that arrives after a newer request of the same session."""
     return CallError(grpc.StatusCode.ABORTED, "late request: the repair session has already handled a newer one")
 
 
-def shutdown_error() -> CallError:
+def make_shutdown_error() -> CallError:
     """Return the error for a request that arrives while the node is shutting down."""
     return CallError(grpc.StatusCode.UNAVAILABLE, "this node is shutting down")
 

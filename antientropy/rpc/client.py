@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 #: A function that waits until a message of the given size may be sent or stored. See ``Throttle.acquire``.
 ThrottleFunction = Callable[[int], Awaitable[None]]
 
-#: A callback that receives the number of rows sent so far in a transfer. The number decreases when a retry starts.
+#: A callback that receives the number of rows sent so far in a transfer. The count restarts on a retry.
 ProgressCallback = Callable[[int], None]
 
 _RETRYABLE_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
@@ -73,11 +73,11 @@ class _RetryableError(PeerError):
 
 
 async def no_throttle(_size_bytes: int) -> None:
-    """Return immediately. This stands in for the throttle when there is none."""
+    """Return immediately. This is the default throttle function, which imposes no limit."""
 
 
 class PeerClient:
-    """A client for one session with one peer, which covers one range of one keyspace.
+    """The RPC client for one peer in one repair session.
 
     Args:
         endpoint: The ``host:port`` of the peer.
@@ -131,7 +131,7 @@ class PeerClient:
         self._is_alive = is_alive
         self._throttle = throttle
         self._deferred_bytes = 0
-        """The bytes of responses that are charged to the next message, because their size was not known in advance."""
+        """The response bytes that have not been charged to the throttle yet. They are added to the next message."""
         self._trace = trace
         self._executor = executor
         self._is_open = False
@@ -141,7 +141,7 @@ class PeerClient:
 
     @property
     def is_session_open(self) -> bool:
-        """Whether the peer holds a lease, and usually also a snapshot, for this client."""
+        """Whether the session is open on the peer."""
         return self._is_open
 
     async def compare(
@@ -257,7 +257,7 @@ class PeerClient:
         return await in_thread(self._executor, self._decode_locate_response, response.body, request)
 
     def _decode_locate_response(self, body: bytes, request: LocateRequest) -> LocateReply:
-        """Decode and validate a response. This runs in a worker thread, because the response can be 1 MiB long."""
+        """Decode and validate a Locate response. This runs in a worker thread, because the body can reach 1 MiB."""
         with self._translate_errors():
             return LocateReply.decode(body, request)
 
@@ -332,12 +332,12 @@ class PeerClient:
         Returns:
             The numbers of rows sent and applied.
         """
-        most_rows_sent = attempt = 0
+        peak_rows_sent = attempt = 0
 
         def track_progress(count: int) -> None:
-            nonlocal most_rows_sent, attempt
-            if count > most_rows_sent:
-                most_rows_sent, attempt = count, 0
+            nonlocal peak_rows_sent, attempt
+            if count > peak_rows_sent:
+                peak_rows_sent, attempt = count, 0
             on_progress(count)
 
         while True:
@@ -365,25 +365,27 @@ class PeerClient:
                 rows_sent += chunk.row_count
                 row_bytes += chunk.row_bytes
                 find_bytes += request.ByteSize() - chunk.row_bytes
-                self._count_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
+                self._record_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
                 on_progress(rows_sent)
                 chunk = await in_thread(self._executor, next, chunks, None)
 
         try:
             with self._translate_errors():
                 # The deadline can be this long because a stalled stream is detected separately, below.
-                seconds = self._config.repair_seconds_max
-                push_call = self._connection.request_stream("Push", generate_requests(), seconds, seconds)
+                timeout_seconds = self._config.repair_seconds_max
+                push_call = self._connection.request_stream(
+                    "Push", generate_requests(), timeout_seconds, timeout_seconds
+                )
                 response = _expect_type(await self._wait_with_heartbeats(push_call, lambda: rows_sent), pb.PushResponse)
                 find_bytes += response.ByteSize()
-                self._count_bytes(response.ByteSize(), 0)
+                self._record_bytes(response.ByteSize(), 0)
                 if response.rows_received != rows_sent or response.rows_applied > rows_sent:
                     raise PeerMessageError(
                         f"invalid acknowledgment: {rows_sent} rows were sent, but the peer reports "
                         f"{response.rows_received} received and {response.rows_applied} applied"
                     )
         finally:
-            self._count_request("Push", started_at, find_bytes, row_bytes, attempt)
+            self._record_request("Push", started_at, find_bytes, row_bytes, attempt)
         return TransferResult(rows_sent, response.rows_applied, row_bytes)
 
     async def send_rows(
@@ -402,14 +404,14 @@ class PeerClient:
         """
         request = pb.SendRequest(session=self.session, target=target, tokens=codec.encode_tokens(tokens))
         response = pb.SendResponse()
-        most_rows_sent = attempt = 0
+        peak_rows_sent = attempt = 0
         while True:
             try:
                 async with aclosing(self._stream_responses("Send", request, attempt)) as messages:
                     async for message in messages:
                         response = _expect_type(message, pb.SendResponse)
-                        if response.rows_sent > most_rows_sent:
-                            most_rows_sent, attempt = response.rows_sent, 0
+                        if response.rows_sent > peak_rows_sent:
+                            peak_rows_sent, attempt = response.rows_sent, 0
                         on_progress(response.rows_sent)
                 break
             except _RetryableError as error:
@@ -432,11 +434,11 @@ class PeerClient:
             await self._call_unary("Heartbeat", pb.HeartbeatRequest(session=self.session), pb.HeartbeatResponse)
 
     def join_session(self) -> None:
-        """Treat the session as open, to stream rows to a replica on behalf of the coordinator that opened it."""
+        """Mark the session as open without contacting the peer, because the coordinator has already opened it."""
         self._is_open = True
 
     async def close_session(self) -> None:
-        """Release the snapshot and the lease on the peer, if any. The client can compare again afterward."""
+        """Close the session on the peer if it may be open. The client can be reused afterward."""
         if not self._needs_close:
             return
         self._is_open = self._needs_close = False
@@ -466,19 +468,19 @@ class PeerClient:
             except _RetryableError as error:
                 attempt = await self._back_off(error, attempt)
             finally:
-                self._count_bytes(find_bytes, 0)
-                self._count_request(method, started_at, find_bytes, 0, attempt)
+                self._record_bytes(find_bytes, 0)
+                self._record_request(method, started_at, find_bytes, 0, attempt)
 
     async def _stream_responses(self, method: str, request: Message, attempt: int) -> AsyncGenerator[Message, None]:
         """Send one request and yield its responses, adding their sizes to the statistics."""
         started_at = asyncio.get_running_loop().time()
         find_bytes, row_bytes = request.ByteSize(), 0
-        self._count_bytes(find_bytes, 0)
-        seconds = self._config.repair_seconds_max
+        self._record_bytes(find_bytes, 0)
+        timeout_seconds = self._config.repair_seconds_max
         # Send reports its progress periodically, so only Fetch needs heartbeats to tell a slow peer from a dead one.
         needs_heartbeats = method == "Fetch"
         stream = self._connection.response_stream(
-            method, request, seconds, seconds if needs_heartbeats else self._config.rpc_timeout_seconds
+            method, request, timeout_seconds, timeout_seconds if needs_heartbeats else self._config.rpc_timeout_seconds
         )
         try:
             with self._translate_errors():
@@ -490,27 +492,27 @@ class PeerClient:
                     payload_bytes = len(message.content) if isinstance(message, pb.RowColumns) else 0
                     row_bytes += payload_bytes
                     find_bytes += message.ByteSize() - payload_bytes
-                    self._count_bytes(message.ByteSize() - payload_bytes, payload_bytes)
+                    self._record_bytes(message.ByteSize() - payload_bytes, payload_bytes)
                     yield message
         finally:
             await stream.aclose()
-            self._count_request(method, started_at, find_bytes, row_bytes, attempt)
+            self._record_request(method, started_at, find_bytes, row_bytes, attempt)
 
-    def _count_bytes(self, find_bytes: int, row_bytes: int) -> None:
-        """Add bytes to the statistics immediately, so that a long stream shows progress."""
+    def _record_bytes(self, find_bytes: int, row_bytes: int) -> None:
+        """Add to the byte counters. Streams call this for every message, so that their progress is visible."""
         self._statistics.find_bytes += find_bytes
         self._statistics.move_bytes += row_bytes
 
-    def _count_request(self, method: str, started_at: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
+    def _record_request(self, method: str, started_at: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
         self.request_count += 1
         self._statistics.requests += 1
-        seconds = asyncio.get_running_loop().time() - started_at
-        self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, seconds, attempt + 1))
+        elapsed_seconds = asyncio.get_running_loop().time() - started_at
+        self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, elapsed_seconds, attempt + 1))
 
     async def _wait_with_heartbeats(
         self, step: Awaitable[Result], get_rows_sent: Callable[[], int] = lambda: 0
     ) -> Result:
-        """Wait for a step of a row stream, using heartbeats to distinguish a slow or throttled peer from a dead one.
+        """Await ``step`` while sending heartbeats, which distinguish a slow or throttled peer from a dead one.
 
         Args:
             step: The operation to wait for.
@@ -580,7 +582,7 @@ def _describe_call_error(error: CallError) -> str:
 
 
 def _expect_type(message: Message, response_type: type[Response]) -> Response:
-    """Narrow a response to the type that the transport parses for its method."""
+    """Return ``message`` narrowed to ``response_type``, or raise TypeError if it has another type."""
     if not isinstance(message, response_type):
         raise TypeError(f"expected a {response_type.__name__} from the transport, got {type(message).__name__}")
     return message

@@ -15,8 +15,8 @@ from typing import Final
 from antientropy.errors import RepairRequestError
 from antientropy.metrics import RepairMetrics
 
-#: The longest that a waiting caller sleeps before it checks whether the limit has changed.
-POLL_SECONDS: Final = 1.0
+#: The maximum time that a waiting caller sleeps before it checks whether the limit has changed.
+POLL_INTERVAL_SECONDS: Final = 1.0
 #: The allowed burst, in seconds of traffic at the limit. It compensates for timers that fire a millisecond late.
 BURST_SECONDS: Final = 0.1
 #: Waits shorter than this are floating-point rounding errors and are skipped.
@@ -58,7 +58,7 @@ class Throttle:
         self._metrics = RepairMetrics() if metrics is None else metrics
         self._lock = asyncio.Lock()
         self._backlog_bytes = 0.0
-        """The bytes that have been let through and that the elapsed time does not yet cover."""
+        """The level of the leaky bucket: the bytes that were admitted and have not drained yet."""
         self._updated_at = 0.0
 
     def set_limit(self, bytes_per_second: float | None) -> None:
@@ -74,7 +74,7 @@ class Throttle:
             raise RepairRequestError(
                 f"bytes_per_second must be a finite number greater than 0, got {bytes_per_second:g}"
             )
-        self._limit = bytes_per_second
+        self._bytes_per_second = bytes_per_second
 
     def status(self) -> ThrottleStatus:
         """Return the state of the throttle.
@@ -82,7 +82,7 @@ class Throttle:
         Returns:
             A status object with the current limit.
         """
-        return ThrottleStatus(self._limit)
+        return ThrottleStatus(self._bytes_per_second)
 
     async def acquire(self, size_bytes: int) -> None:
         """Wait until a message may be sent. Callers are served in FIFO order.
@@ -93,20 +93,20 @@ class Throttle:
         async with self._lock:
             started_at = self._now()
             while (wait_seconds := self._compute_wait_seconds()) > _WAIT_SECONDS_MIN:  # noqa: ASYNC110 - waits for time, not an event
-                await asyncio.sleep(min(wait_seconds, POLL_SECONDS))
+                await asyncio.sleep(min(wait_seconds, POLL_INTERVAL_SECONDS))
             self._backlog_bytes += size_bytes
         self._metrics.increment("antientropy_throttled_bytes_total", size_bytes)
         self._metrics.increment("antientropy_throttle_wait_seconds_total", self._now() - started_at)
 
     def _compute_wait_seconds(self) -> float:
-        """Credit the time since the last call, and return how much longer the next message must wait."""
+        """Drain the backlog by the time elapsed, and return how long the next message must still wait."""
         now = self._now()
-        elapsed, self._updated_at = now - self._updated_at, now
-        if self._limit is None:
+        elapsed_seconds, self._updated_at = now - self._updated_at, now
+        if self._bytes_per_second is None:
             self._backlog_bytes = 0.0
             return 0.0
-        self._backlog_bytes = max(0.0, self._backlog_bytes - elapsed * self._limit)
-        return self._backlog_bytes / self._limit - BURST_SECONDS
+        self._backlog_bytes = max(0.0, self._backlog_bytes - elapsed_seconds * self._bytes_per_second)
+        return self._backlog_bytes / self._bytes_per_second - BURST_SECONDS
 
     @staticmethod
     def _now() -> float:

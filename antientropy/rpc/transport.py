@@ -86,7 +86,7 @@ class CallError(AntiEntropyError):
 
 
 class PeerConnection(Protocol):
-    """A client connection to one peer. Every call finishes by its deadline, regardless of how the peer behaves."""
+    """A client connection to one peer. No call outlives its deadline, even if the peer misbehaves."""
 
     @property
     def endpoint(self) -> str:
@@ -128,7 +128,7 @@ class PeerConnection(Protocol):
 
 
 class PeerTransport(Protocol):
-    """A source of connections to the peers of a node."""
+    """A factory for connections to peers."""
 
     def connect(self, endpoint: str) -> PeerConnection:
         """Return a connection to the peer at ``endpoint``. It is established on the first call."""
