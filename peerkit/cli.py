@@ -27,13 +27,13 @@ EXIT_BROKEN_PIPE: Final = 141
 #: The version of the JSON output. Increment it when a key is renamed, removed or redefined, but not when one is added.
 SCHEMA_VERSION: Final = 1
 #: The minimum similarity (0 to 1) between an unknown command and the command that is suggested instead.
-_SIMILARITY_MIN: Final = 0.65
+_SUGGESTION_SIMILARITY_MIN: Final = 0.65
 #: The longest duration that an option accepts, because gRPC stores milliseconds in 32 bits.
-_SECONDS_MAX: Final = 1_000_000.0
+_DURATION_SECONDS_MAX: Final = 1_000_000.0
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-_FORMAT_HELP: Final = "The format to write. With json, each line is one JSON object."
+_FORMAT_HELP: Final = "Output format. With json, each line is one JSON object."
 output_option: Final = click.option(
     "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help=_FORMAT_HELP
 )
@@ -78,7 +78,7 @@ class _JsonLinesFormatter(logging.Formatter):
 
 
 def print_result(output: str, content: Mapping[str, Any], text: str = "") -> None:
-    """Print the result of a command: ``content`` if ``output`` is "json", otherwise ``text`` unless it is empty."""
+    """Print ``content`` as JSON if ``output`` is "json". Otherwise, print ``text`` if it is not empty."""
     if output == "json":
         click.echo(format_json_line(content))
     elif text:
@@ -116,9 +116,11 @@ def seconds(text: str) -> float:
         click.BadParameter: If ``text`` is not a positive number within the supported range.
     """
     with suppress(ValueError):
-        if 0 < float(text) <= _SECONDS_MAX:
+        if 0 < float(text) <= _DURATION_SECONDS_MAX:
             return float(text)
-    raise click.BadParameter(f"expected a number of seconds above 0 and at most {_SECONDS_MAX:.0f}, got {text!r}")
+    raise click.BadParameter(
+        f"expected a number of seconds above 0 and at most {_DURATION_SECONDS_MAX:.0f}, got {text!r}"
+    )
 
 
 def run_command(
@@ -153,24 +155,24 @@ def run_command(
         click.echo(error.format_message())
         return 0
     except click.UsageError as error:
-        return _fail(name, [_format_usage_error(name, error)], EXIT_USAGE)
+        return _report_failure(name, [_format_usage_error(name, error)], EXIT_USAGE)
     except (click.ClickException, *errors) as error:  # type: ignore[misc]  # mypy rejects the unpacked tuple
         problems: list[str] | None = getattr(error, "problems", None)
         if problems is not None:
-            return _fail(name, problems, EXIT_USAGE)
-        return _fail(name, [str(error)], getattr(error, "exit_status", EXIT_FAILURE))
+            return _report_failure(name, problems, EXIT_USAGE)
+        return _report_failure(name, [str(error)], getattr(error, "exit_status", EXIT_FAILURE))
     except (KeyboardInterrupt, click.Abort):
-        return _fail(name, ["interrupted"], EXIT_INTERRUPTED)
+        return _report_failure(name, ["interrupted"], EXIT_INTERRUPTED)
     except BrokenPipeError:
-        return _fail(name, [], EXIT_BROKEN_PIPE)
+        return _report_failure(name, [], EXIT_BROKEN_PIPE)
     except OSError as error:
         # An error without a file name comes from standard output, not from a file that the user specified.
         subject = error.filename or "cannot write the output"
-        return _fail(name, [f"{subject}: {error.strerror or error}"], EXIT_FAILURE)
+        return _report_failure(name, [f"{subject}: {error.strerror or error}"], EXIT_FAILURE)
     return result if isinstance(result, int) else 0
 
 
-def _fail(name: str, lines: Sequence[str], status: int) -> int:
+def _report_failure(name: str, lines: Sequence[str], status: int) -> int:
     """Report the error ``lines`` on standard error and return ``status``."""
     try:
         if sys.stdout is not None:
@@ -209,7 +211,7 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve a subcommand as Click does, but suggest the closest match if its name is unknown."""
         if args and self.get_command(ctx, args[0]) is None:
-            matches = difflib.get_close_matches(args[0], list(self.commands), n=1, cutoff=_SIMILARITY_MIN)
+            matches = difflib.get_close_matches(args[0], list(self.commands), n=1, cutoff=_SUGGESTION_SIMILARITY_MIN)
             hint = f"; did you mean {matches[0]!r}?" if matches and matches[0] not in self._never_suggested else "."
             raise click.UsageError(f"{args[0]!r} is not a command of {ctx.command_path}{hint}", ctx)
         return super().resolve_command(ctx, args)

@@ -29,7 +29,7 @@ CLIENT_TIMEOUT_SECONDS: Final = 10.0
 
 
 def _is_cross_site(environ: WSGIEnvironment, host: str) -> bool:
-    """Return True if a request may come from a page of another site. ``host`` is the address that we listen on."""
+    """Return True if the request may be a cross-site request. ``host`` is the server's listen address."""
     if environ.get("HTTP_SEC_FETCH_SITE", "none") not in {"none", "same-origin"}:
         return environ.get("HTTP_SEC_FETCH_MODE") != "navigate"  # Following a link to this server is allowed.
     requested_host = str(environ.get("HTTP_HOST", "")).lower()
@@ -68,7 +68,7 @@ SECURITY_HEADERS: Final = (
 
 
 class WebListener:
-    """An HTTP server that serves a WSGI application from its construction until :meth:`close`.
+    """An HTTP server for a WSGI application. It starts on construction and runs until :meth:`close` is called.
 
     Args:
         application: The WSGI application. It is called from several threads.
@@ -87,7 +87,7 @@ class WebListener:
             raise make_listen_error(address, error.errno) from error
         if not is_loopback(host):
             logger.warning("the status page at %s is reachable from other machines without a password", address)
-        self._server.set_app(_guard(application, host))
+        self._server.set_app(_add_request_guard(application, host))
         self.address: Final = f"{host}:{self._server.server_port}"
         """The ``host:port`` that the server is bound to."""
         threading.Thread(target=self._server.serve_forever, name="web", daemon=True).start()
@@ -98,7 +98,7 @@ class WebListener:
         self._server.server_close()
 
 
-def _guard(application: WSGIApplication, host: str) -> WSGIApplication:
+def _add_request_guard(application: WSGIApplication, host: str) -> WSGIApplication:
     """Wrap ``application`` so that it rejects cross-site requests and logs unhandled exceptions."""
 
     def serve(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -160,7 +160,7 @@ class _Handler(WSGIRequestHandler):
 
 
 class _ErrorLog(io.StringIO):
-    """A stream that logs the tracebacks of aborted responses at debug level. Usually the client disconnected."""
+    """A stream that logs tracebacks at debug level, since they are usually caused by a client disconnecting."""
 
     def write(self, text: str) -> int:
         logger.debug("%s", text.rstrip())

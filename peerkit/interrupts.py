@@ -1,4 +1,4 @@
-"""Makes Ctrl-C exit a command with a one-line message and status 130 at any time, even during imports.
+"""Handles Ctrl-C by exiting with a one-line message and status 130, even during imports.
 
 Imports take up most of the run time of a short command, and an interrupt there would print a traceback through
 third-party modules. A command's ``__main__`` therefore imports only this module, and :func:`run_quietly` imports the
@@ -38,7 +38,7 @@ def run_quietly(name: str, module: str) -> int:
         KeyboardInterrupt: Only if a custom SIGINT handler raises it. Otherwise an interrupt exits the process.
     """
 
-    def exit_interrupted(_number: int = SIGINT, _frame: FrameType | None = None) -> None:
+    def exit_interrupted(_signal_number: int = SIGINT, _frame: FrameType | None = None) -> None:
         os.write(2, f"{name}: interrupted\n".encode())
         os._exit(EXIT_INTERRUPTED)
 

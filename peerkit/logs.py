@@ -73,17 +73,17 @@ class LogLimiter:
         self._last_logged: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
 
     def acquire(self, key: Hashable) -> int | None:
-        """Return the number of lines suppressed since the last one for ``key``, or None to suppress this one too."""
+        """Return None if ``key`` is rate limited, or else the number of lines suppressed since it was last logged."""
         now = self._clock()
         logged_at, suppressed_count = self._last_logged.get(key, (None, 0))
         if logged_at is not None and now - logged_at < self._interval_seconds:
             self._last_logged[key] = (logged_at, suppressed_count + 1)
             return None
         if logged_at is None and len(self._last_logged) >= self._keys_max:
-            oldest = next(iter(self._last_logged))
-            if now - self._last_logged[oldest][0] < self._interval_seconds:
+            oldest_key = next(iter(self._last_logged))
+            if now - self._last_logged[oldest_key][0] < self._interval_seconds:
                 return None
-            del self._last_logged[oldest]
+            del self._last_logged[oldest_key]
         self._last_logged[key] = (now, 0)
         self._last_logged.move_to_end(key)
         return suppressed_count

@@ -76,8 +76,8 @@ def build(
     """
     hints = typing.get_type_hints(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}  # type: ignore[arg-type]
-    required = [name for name, field in fields.items() if _is_required(field)]
-    accepted: dict[str, Any] = {}
+    required_keys = [name for name, field in fields.items() if _is_required(field)]
+    valid_values: dict[str, Any] = {}
     problems: dict[str, str] = {}
     for key, value in values.items():
         if key not in fields:
@@ -86,29 +86,31 @@ def build(
         field_types = _get_field_types(hints[key])
         field_type = next((field_type for field_type in field_types if field_type.accepts(value)), None)
         if field_type is not None:
-            accepted[key] = field_type.convert(value, base_dir)
+            valid_values[key] = field_type.convert(value, base_dir)
         elif value is None and types.NoneType in typing.get_args(hints[key]):
-            accepted[key] = None
+            valid_values[key] = None
         else:
             problems[key] = f"must be {_describe_types(field_types)}, got {_format_value(value)}"
-    missing = [name for name in required if name not in values]
-    problems |= {name: f"is required and must be {_describe_types(_get_field_types(hints[name]))}" for name in missing}
-    lines = list(problems.items())
+    missing_keys = [name for name in required_keys if name not in values]
+    problems |= {
+        name: f"is required and must be {_describe_types(_get_field_types(hints[name]))}" for name in missing_keys
+    }
+    keyed_problems = list(problems.items())
     # Use empty placeholders for missing values, so that the class can validate the other values in the same pass.
-    placeholders = {name: _get_union_members(hints[name])[0]() for name in required if name not in accepted}
+    placeholders = {name: _get_union_members(hints[name])[0]() for name in required_keys if name not in valid_values}
     try:
-        instance = cls(**accepted, **placeholders)
+        instance = cls(**valid_values, **placeholders)
     except Exception as error:
         if not hasattr(error, "problems"):
             raise
         rejections = [problem.partition(": ") for problem in error.problems]
-        lines += [(key, problem) for key, _, problem in rejections if key not in problems]
+        keyed_problems += [(key, problem) for key, _, problem in rejections if key not in problems]
     else:
         if not problems:
             return instance
-    prefixes = {key: f"{source}: {key if key.isprintable() else repr(key)}" for key, _problem in lines}
+    prefixes = {key: f"{source}: {key if key.isprintable() else repr(key)}" for key, _problem in keyed_problems}
     prefixes |= origins or {}
-    raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in lines])
+    raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems])
 
 
 def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: str) -> _T:
@@ -140,8 +142,8 @@ def find_type_errors(settings: object) -> list[str]:
     problems: list[str] = []
     for key, hint in typing.get_type_hints(type(settings)).items():
         value, field_types = getattr(settings, key), _get_field_types(hint)
-        optional = types.NoneType in typing.get_args(hint)
-        if not (value is None and optional) and not any(field_type.accepts(value) for field_type in field_types):
+        is_optional = types.NoneType in typing.get_args(hint)
+        if not (value is None and is_optional) and not any(field_type.accepts(value) for field_type in field_types):
             problems.append(f"{key}: must be {_describe_types(field_types)}, got {_format_value(value)}")
     return problems
 
@@ -182,7 +184,7 @@ def _resolve_path(value: Any, base_dir: Path | None) -> Path:
 
 
 def _is_string(value: Any) -> bool:
-    """Return True if ``value`` is a string that encodes as UTF-8. A command-line argument may not."""
+    """Return True if ``value`` is a string that can be encoded as UTF-8, which rules out lone surrogates."""
     try:
         return isinstance(value, str) and value.encode() is not None
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""Creates OpenTelemetry spans if the process has configured it, in code or with ``opentelemetry-instrument``."""
+"""Creates tracing spans if OpenTelemetry is configured, either in code or with ``opentelemetry-instrument``."""
 
 from __future__ import annotations
 

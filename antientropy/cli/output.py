@@ -108,7 +108,7 @@ def _truncate(text: str, start: int, width: int) -> str:
 
 
 def _format_value(value: str | None) -> str:
-    """Escape control characters, and quote the empty string and the string "NULL" to distinguish them from NULL."""
+    """Format a value for display. Control characters are escaped, and the strings "" and "NULL" are quoted."""
     if value is None:
         return "NULL"
     text = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in value)

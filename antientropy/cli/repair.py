@@ -17,7 +17,7 @@ from antientropy.tables.sync import TableRepair, repair
 from peerkit.cli import format_json_line, output_option
 
 #: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
-_SQL_LINES_SHOWN: Final = 15
+_SQL_PREVIEW_LINES: Final = 15
 #: The JSON keys that differ from the corresponding attribute names of :class:`TableRepair`.
 _JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"}
 _EPILOG: Final = """\b
@@ -93,7 +93,7 @@ def repair_tables(
             with click.open_file(str(sql), "w") as sql_file:
                 shutil.copyfileobj(statements, sql_file)
         elif output == "text":
-            click.echo("".join(islice(statements, _SQL_LINES_SHOWN)), nl=False)
+            click.echo("".join(islice(statements, _SQL_PREVIEW_LINES)), nl=False)
             if hidden_count := sum(1 for _ in statements):
                 click.echo(f"... and {hidden_count:,} more lines; use --sql FILE to write all of them", err=True)
     if output == "json":

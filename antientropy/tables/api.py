@@ -1,4 +1,4 @@
-"""Provides :func:`compare`, its result types, and the helpers that it shares with repair and the CLI."""
+"""Provides :func:`compare`, its result types, and helpers shared with repair and the CLI."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 #: The default delay before differing rows are rechecked. It is longer than the lag of most replicas.
 DEFAULT_LAG_SECONDS: Final = 3.0
 _active_pairs: ContextVar[list[TablePair] | None] = ContextVar("pairs", default=None)
-"""The table pairs opened by the current async call, which are needed to cancel its queries."""
+"""The table pairs opened by the current async call, tracked so that their queries can be cancelled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ def open_databases(urls: tuple[str, str]) -> Iterator[tuple[Database, Database]]
 def create_table_pair(
     databases: tuple[Database, Database], table: str, *, columns: Sequence[str] = (), where: str | None = None
 ) -> TablePair:
-    """Describe ``table`` in both databases and return a pair that compares the requested columns and rows."""
+    """Read the schema of ``table`` from both databases and return a :class:`TablePair` for comparing it."""
     first, second = databases
     use_native_hash = bool(first.native_hash_id) and first.native_hash_id == second.native_hash_id
     tables = first.describe(table), second.describe(table)

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 #: The size of one row in a listing: an 8-byte digest and an 8-byte key.
 ELEMENT_BYTES: Final = 16
-#: How many times larger than the IBLT a listing must be for the IBLT to be used. A database takes three times as long
+#: The minimum ratio of listing size to IBLT size at which the IBLT is used. A database takes three times as long
 #: to build an IBLT as to list the rows.
 LISTING_SIZE_RATIO_MIN: Final = 8
 #: The target number of rows per listing. Long listings are split because receiving one needs four times its size in
@@ -55,7 +55,7 @@ THROTTLED_SCAN_SECONDS: Final = 0.5
 
 
 class TablePair:
-    """The same table in two databases. The databases are queried concurrently, each from its own thread.
+    """Two copies of a table in different databases, which are queried concurrently from separate threads.
 
     Attributes:
         counts: The number of rows scanned so far in each table.
@@ -65,10 +65,10 @@ class TablePair:
         self.databases: Final = databases
         self.selections: Final = selections
         self.counts = (0, 0)
-        self._cancelled = threading.Event()
+        self._cancel_event = threading.Event()
 
     def find_difference(self, throttle: float = 1.0) -> TableDifference:
-        """Return the current difference between the two tables by scanning both.
+        """Return the current difference between the two tables. This scans both of them.
 
         Args:
             throttle: The fraction of the time that the databases spend scanning. A value below 1 needs an integer key.
@@ -132,7 +132,7 @@ class TablePair:
         return self._drop_false_positives(TableDifference.union(stable_differences)), difference.keys
 
     def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, RowText | None, RowText | None]]:
-        """Yield the key and both tables' values for each of ``keys`` that still differs. A missing row is None."""
+        """Yield ``(key, first_row, second_row)`` for each row in ``keys`` that still differs. Missing rows are None."""
         for batch in batch_keys(self.selections[0], keys):
             first, second = self._run_on_both(partial(_fetch_rows_by_key, keys=batch))
             for key in batch.tolist():
@@ -147,21 +147,21 @@ class TablePair:
         """Return a pair with ``transform`` applied to both selections. It shares the connections and cancellation."""
         first, second = map(transform, self.selections)
         pair = TablePair(self.databases, (first, second))
-        pair._cancelled = self._cancelled
+        pair._cancel_event = self._cancel_event
         return pair
 
     def cancel(self) -> None:
         """Cancel the comparison from another thread. The running queries are aborted and the comparison raises."""
-        self._cancelled.set()
+        self._cancel_event.set()
         self._cancel_queries()
 
     def raise_if_cancelled(self) -> None:
         """Raise :class:`DatabaseError` if :meth:`cancel` has been called."""
-        if self._cancelled.is_set():
+        if self._cancel_event.is_set():
             raise DatabaseError("the operation was cancelled")
 
     def scan(self, layout: SegmentLayout) -> TableDifference:
-        """Return the difference within ``layout``. After one scan, only the segments that differ are read again."""
+        """Return the difference in the key range of ``layout``. Only differing segments are read more than once."""
         totals = self._run_on_both(lambda database, selection: database.scan(selection, layout))
         self.counts = (self.counts[0] + totals[0][0], self.counts[1] + totals[1][0])
         if totals[0] == totals[1]:
@@ -198,7 +198,7 @@ class TablePair:
         )
 
     def _drop_false_positives(self, difference: TableDifference) -> TableDifference:
-        """Remove the rows whose values are equal and only formatted differently."""
+        """Return ``difference`` without the rows that differ only in formatting."""
         if all(has_canonical_text(selection) for selection in self.selections):
             return difference
         changed_keys = difference.changed
@@ -207,12 +207,12 @@ class TablePair:
 
     def _diff_segments(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
         """Diff ``segments`` with an IBLT that grows until it decodes, or with a row listing if that is cheaper."""
-        rows, size = max(self.counts), choose_subtable_size(self._estimate_elements(layout, segments))
+        row_count, size = max(self.counts), choose_subtable_size(self._estimate_elements(layout, segments))
         while (
-            LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * rows
+            LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * row_count
             and size < 1 << CELL_INDEX_BITS
         ):
-            rows, difference = self._fetch_iblt_difference(layout, segments, size)
+            row_count, difference = self._fetch_iblt_difference(layout, segments, size)
             if (decoded := difference.decode()) is not None:
                 return TableDifference(*decoded)
             size = max(2 * size, choose_subtable_size(1.2 * difference.estimate_difference()))
@@ -245,12 +245,12 @@ class TablePair:
 
     def _fetch_iblt_difference(self, layout: SegmentLayout, segments: Sequence[int], size: int) -> tuple[int, Iblt]:
         """Return the larger of the two row counts in ``segments``, and the difference of the two IBLTs."""
-        (first_rows, first), (second_rows, second) = self._run_on_both(
+        (first_count, first), (second_count, second) = self._run_on_both(
             lambda database, selection: database.build_iblt(
                 selection, database.render_segment_filter(selection, layout, segments), size
             )
         )
-        return max(first_rows, second_rows), first.subtract(second)
+        return max(first_count, second_count), first.subtract(second)
 
     def _run_on_both(self, operation: Callable[[Database, Selection], T]) -> tuple[T, T]:
         """Run ``operation`` on both databases concurrently. A failure or Ctrl-C cancels the remaining queries."""
@@ -260,17 +260,18 @@ class TablePair:
                 pool.submit(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)
             ]
             try:
-                done, unfinished = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
-                while unfinished and not any(future.exception() for future in done):
+                done_futures, pending_futures = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
+                while pending_futures and not any(future.exception() for future in done_futures):
                     if any(database.is_blocking_others() for database in self.databases):
                         break  # The scan resumes with half the range, and the waiting sessions run in between.
-                    done, unfinished = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
+                    done_futures, pending_futures = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
             except BaseException:
                 self._cancel_queries()
                 raise
-            if unfinished:
+            if pending_futures:
                 self._cancel_queries()
-        for future in (*done, *unfinished):  # Raise the original failure, not the cancellation that it caused.
+        # Raise the original failure, not the cancellation that it caused.
+        for future in (*done_futures, *pending_futures):
             future.result()
         first, second = (future.result() for future in futures)
         return first, second
@@ -283,7 +284,7 @@ class TablePair:
         self._run_on_both(lambda database, _: database.refresh())
 
     def _pause(self, seconds: float) -> None:
-        self._cancelled.wait(seconds)
+        self._cancel_event.wait(seconds)
 
 
 def _fetch_rows_by_key(database: Database, selection: Selection, keys: U64) -> dict[int, RowText]:

@@ -1,4 +1,4 @@
-"""Decides which table wins for each row that differs. This module does no I/O."""
+"""Resolves conflicts by choosing the winning version of each differing row. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -64,9 +64,9 @@ class TableDifference:
 
     def accounts_for(self, first_totals: tuple[int, int], second_totals: tuple[int, int]) -> bool:
         """Return True if this difference fully explains the two tables' totals (row count and digest XOR)."""
-        (first_rows, first_xor), (second_rows, second_xor) = self.first.totals, self.second.totals
+        (first_count, first_xor), (second_count, second_xor) = self.first.totals, self.second.totals
         return (
-            first_totals[0] - first_rows == second_totals[0] - second_rows
+            first_totals[0] - first_count == second_totals[0] - second_count
             and first_totals[1] ^ first_xor == second_totals[1] ^ second_xor
         )
 
@@ -85,7 +85,7 @@ class TableDifference:
         return TableDifference(*(side.take(~is_in(side.keys, keys)) for side in (self.first, self.second)))
 
     def split_by_stability(self, current: TableDifference) -> tuple[TableDifference, TableDifference]:
-        """Return the rows of ``current`` that are unchanged since this difference was found, and those that changed.
+        """Return ``current`` split into stable rows and rows that changed after this difference was computed.
 
         A write that has not been replicated yet is not a real difference, but it looks like one if both checks see it
         in the same state. The pause between the two checks must therefore be longer than the replication lag.

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 U64 = NDArray[np.uint64]
 
-#: The layout of one cell as the databases pack it. The subtables follow each other.
+#: The binary layout of one cell, as packed by the databases. Subtables are stored consecutively.
 CELL_DTYPE: Final = np.dtype([("counts", ">u2"), ("digests", ">u8"), ("keys", ">u8"), ("checksums", ">u2")])
 #: The number of subtables. Each element is stored in one cell of each subtable.
 SUBTABLES: Final = 3
@@ -56,7 +56,7 @@ class Elements:
 
     @classmethod
     def concatenate(cls, chunks: Iterable[Elements]) -> Elements:
-        """Return the elements of all ``chunks`` in one set."""
+        """Concatenate ``chunks`` into a single set of elements."""
         parts = list(chunks) or [cls(np.empty(0, np.uint64), np.empty(0, np.uint64))]
         if len(parts) == 1:
             return parts[0]
@@ -64,7 +64,7 @@ class Elements:
 
     @classmethod
     def unpack(cls, packed: Iterable[bytes]) -> Elements:
-        """Decode big-endian (digest, key) pairs as PostgreSQL and MySQL pack them, and sort them by key."""
+        """Decode the big-endian (digest, key) pairs that PostgreSQL and MySQL return, and sort them by key."""
         pairs = (np.frombuffer(chunk, ">u8").reshape(-1, 2).T.astype(np.uint64) for chunk in packed)
         return cls.concatenate(cls(*columns) for columns in pairs).sort_by_key()
 
@@ -124,8 +124,8 @@ class Iblt:
     @classmethod
     def unpack(cls, data: bytes) -> Iblt:
         """Decode the cells that a database packed in the ``CELL_DTYPE`` layout."""
-        packed = np.frombuffer(data, CELL_DTYPE)
-        return cls(*(packed[name].astype(np.uint64) for name in CELL_DTYPE.names or ()))
+        packed_cells = np.frombuffer(data, CELL_DTYPE)
+        return cls(*(packed_cells[name].astype(np.uint64) for name in CELL_DTYPE.names or ()))
 
     @classmethod
     def from_elements(cls, elements: Elements, size: int) -> Iblt:
@@ -155,7 +155,7 @@ class Iblt:
         return max(count_difference, squared_deviations)
 
     def decode(self) -> tuple[Elements, Elements] | None:
-        """Return the elements found only in the first table and only in the second, or None if there are too many."""
+        """Return the elements unique to each of the two tables, or None if the IBLT is too full to decode."""
         remainder = Iblt(self.counts.copy(), self.digests.copy(), self.keys.copy(), self.checksums.copy())
         peeled_batches: list[tuple[Elements, U64]] = []
         peeled_count = 0

@@ -82,7 +82,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A column to compare, together with the kind that it is compared as."""
+    """A column to compare, and the :class:`Kind` used for the comparison."""
 
     column: Column
     kind: Kind

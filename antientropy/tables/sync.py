@@ -47,7 +47,7 @@ _KEY_COLLISION_REASON: Final = (
     " database with --source"
 )
 
-#: A function that returns the changes for both tables, and the reason for each row that it skips, by key.
+#: A function that returns the changes for both tables and a mapping from the key of each skipped row to the reason.
 _Planner = Callable[[TableDifference], tuple[ChangeSets, dict[int, str]]]
 
 
@@ -265,11 +265,11 @@ class _TableRepairer:
                 sql.write(f"-- in {writer.database.display_name}\n")
                 sql.writelines(f"{statement};\n" for statement in writer.get_session_settings())
 
-            def preview_batch(batch: Batch, expected: Elements, writer: Writer = writer) -> dict[int, str]:
-                skipped = writer.check(batch)
+            def preview_batch(batch: Batch, expected_rows: Elements, writer: Writer = writer) -> dict[int, str]:
+                skip_reasons = writer.check(batch)
                 if sql is not None:
-                    sql.writelines(writer.render_script(batch, expected, skipped))
-                return skipped
+                    sql.writelines(writer.render_script(batch, expected_rows, skip_reasons))
+                return skip_reasons
 
             # A dry run writes nothing, so references to rows of an earlier batch would seem to dangle. Use one batch.
             batch_size = None if writer.is_self_referencing else ROWS_PER_BATCH
@@ -282,7 +282,7 @@ class _TableRepairer:
         """Write and compare repeatedly until the tables are equal or a pass makes no progress."""
         difference, batch_size = self._find_difference(), ROWS_PER_BATCH
         while len(difference.keys):
-            differing_before, written_before = len(difference.keys), self._write_counts.total()
+            previous_difference_count, previous_write_count = len(difference.keys), self._write_counts.total()
             change_sets = self._plan_changes(difference)
             writers = [
                 self._get_writer(target) if len(changes.keys) else None for target, changes in enumerate(change_sets)
@@ -294,9 +294,9 @@ class _TableRepairer:
                         difference, target, self._build_batches(writer, target, changes, batch_size), writer.write
                     )
             self._writing_seconds += time.monotonic() - started_at
-            if self._write_counts.total() > written_before:
+            if self._write_counts.total() > previous_write_count:
                 difference = self._find_difference()
-            if batch_size == _ROWS_PER_RETRY_BATCH and len(difference.keys) >= differing_before:
+            if batch_size == _ROWS_PER_RETRY_BATCH and len(difference.keys) >= previous_difference_count:
                 break
             batch_size = _ROWS_PER_RETRY_BATCH
         return self._build_result(difference, difference.keys)
@@ -323,17 +323,19 @@ class _TableRepairer:
         write: Callable[[Batch, Elements], dict[int, str]],
     ) -> None:
         """Pass each batch to ``write``, and update the row counts and the skip reasons."""
-        expected = (difference.first, difference.second)[target]
-        expected = expected.sort_by_key()
+        expected_rows = (difference.first, difference.second)[target]
+        expected_rows = expected_rows.sort_by_key()
         for batch in batches:
             self._pair.raise_if_cancelled()
-            skipped = write(batch, expected)
-            self._skip_reasons |= skipped
-            written_keys = np.setdiff1d(batch.keys, np.array(list(skipped), np.uint64))
+            skip_reasons = write(batch, expected_rows)
+            self._skip_reasons |= skip_reasons
+            written_keys = np.setdiff1d(batch.keys, np.array(list(skip_reasons), np.uint64))
             if batch.is_deletion:
                 self._write_counts += Counter(deleted=len(written_keys))
             elif len(written_keys):
-                updated = int(is_in(written_keys, expected.slice_by_key(written_keys[0], written_keys[-1]).keys).sum())
+                updated = int(
+                    is_in(written_keys, expected_rows.slice_by_key(written_keys[0], written_keys[-1]).keys).sum()
+                )
                 self._write_counts += Counter(updated=updated, inserted=len(written_keys) - updated)
 
     def _build_batches(

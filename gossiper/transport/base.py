@@ -37,7 +37,7 @@ PRESERVED_REASONS: Final = frozenset({"too_large", "wrong_receiver"})
 
 
 class Handler(Protocol):
-    """The callback with which a node handles requests from its peers."""
+    """A callback that handles requests from peers."""
 
     def __call__(self, request: Request) -> Reply:
         """Return the reply to one request, without blocking.
@@ -90,7 +90,7 @@ class MessageCoder:
 
     def __init__(self, metrics: GossipMetrics) -> None:
         self._metrics = metrics
-        self._limiter = LogLimiter(_now)
+        self._log_limiter = LogLimiter(_get_loop_time)
 
     async def send(self, peer: str, request: Request, transmit: Callable[[str, bytes], Awaitable[bytes]]) -> Reply:
         """Encode ``request``, send it by calling ``transmit(kind, data)``, and decode the reply.
@@ -183,7 +183,7 @@ class MessageCoder:
 
     def _log(self, level: int, kind: str, peer: str, reason: str, detail: str) -> None:
         message = "message rejected peer=%s kind=%s reason=%s detail=%s"
-        self._limiter.log(logger, level, (peer, reason), message, peer, kind, reason, detail)
+        self._log_limiter.log(logger, level, (peer, reason), message, peer, kind, reason, detail)
 
 
 def _authenticate_sender(request: Request, caller: Identity) -> Request:
@@ -202,5 +202,5 @@ def _authenticate_sender(request: Request, caller: Identity) -> Request:
     return replace(request, sender=replace(sender, host_id=caller.name))
 
 
-def _now() -> float:
+def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()

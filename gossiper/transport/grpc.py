@@ -39,13 +39,13 @@ from peerkit.rpc.channels import (
 from peerkit.tls.credentials import NODE, Tls, get_caller_identity
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
-COMPRESSED_BYTES_MIN: Final = 512
+COMPRESSION_THRESHOLD_BYTES: Final = 512
 #: The maximum length of status details, which gRPC sends in HTTP/2 trailers that are limited to 8 KiB.
 _DETAIL_CHARACTERS_MAX: Final = 300
 
-_SERVICE: Final = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].full_name
+_SERVICE_NAME: Final = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].full_name
 #: The gRPC method for each kind of request.
-_METHODS: Final = {
+_METHOD_BY_KIND: Final = {
     "syn": "Exchange",
     "ack2": "Deliver",
     "echo_request": "Echo",
@@ -64,7 +64,7 @@ _SERVER_OPTIONS: Final = {
 }
 
 #: How often an incoming call checks whether a simulated network outage has ended.
-_CUT_OFF_POLL_SECONDS: Final = 0.25
+_OUTAGE_POLL_SECONDS: Final = 0.25
 
 #: The gRPC status for each rejection reason. All other reasons map to INVALID_ARGUMENT.
 _STATUS_BY_REASON: Final = {
@@ -152,9 +152,9 @@ class GrpcTransport:
             on_malformed=lambda _method: self._metrics.increment("gossiper_refused_total", reason="malformed"),
             **_SERVER_OPTIONS,
         )
-        methods = {method: self._make_method_handler(handler, kind) for kind, method in _METHODS.items()}
+        methods = {method: self._make_method_handler(handler, kind) for kind, method in _METHOD_BY_KIND.items()}
         try:
-            server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, methods),))
+            server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE_NAME, methods),))
             for service in self._services:
                 service(server)
             bound_endpoint = await self._bind(server)
@@ -262,7 +262,7 @@ class GrpcTransport:
             entry.active_calls -= 1
             if not entry.active_calls and self._peers.get(peer) is not entry:
                 await entry.channel.close()
-            await self._close_surplus()
+            await self._close_surplus_channels()
 
     async def _watch_connection(self, peer: str, entry: _PeerChannel) -> None:
         """Wait for the connection to close, and report it unless this node closed it."""
@@ -277,19 +277,19 @@ class GrpcTransport:
         if entry is None:
             channel = open_channel(peer, credentials)
             calls: dict[str, _Call] = {
-                kind: channel.unary_unary(f"/{_SERVICE}/{method}") for kind, method in _METHODS.items()
+                kind: channel.unary_unary(f"/{_SERVICE_NAME}/{method}") for kind, method in _METHOD_BY_KIND.items()
             }
             entry = self._peers[peer] = _PeerChannel(credentials, channel, calls)
             self._metrics.set("gossiper_channels", len(self._peers))
         self._peers.move_to_end(peer)
         return entry
 
-    async def _close_surplus(self) -> None:
+    async def _close_surplus_channels(self) -> None:
         """Close the least recently used idle channels that exceed the channel limit."""
-        surplus = len(self._peers) - self._channels_max
-        if surplus <= 0:
+        surplus_count = len(self._peers) - self._channels_max
+        if surplus_count <= 0:
             return
-        idle_peers = [peer for peer, entry in self._peers.items() if not entry.active_calls][:surplus]
+        idle_peers = [peer for peer, entry in self._peers.items() if not entry.active_calls][:surplus_count]
         surplus_channels = [self._peers.pop(peer).channel for peer in idle_peers]
         self._metrics.set("gossiper_channels", len(self._peers))
         for channel in surplus_channels:
@@ -302,7 +302,7 @@ class GrpcTransport:
 
         async def serve(data: bytes, context: _Context) -> bytes:
             while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
-                await asyncio.sleep(_CUT_OFF_POLL_SECONDS)
+                await asyncio.sleep(_OUTAGE_POLL_SECONDS)
             caller = get_caller_identity(context)
             peer = (
                 get_peer_host(context.peer()) if caller is None else f"{get_peer_host(context.peer())} ({caller.name})"
@@ -336,7 +336,7 @@ def _keep_poller_alive() -> None:
 
 
 def _choose_compression(data: bytes) -> grpc.Compression:
-    return grpc.Compression.Gzip if len(data) >= COMPRESSED_BYTES_MIN else grpc.Compression.NoCompression
+    return grpc.Compression.Gzip if len(data) >= COMPRESSION_THRESHOLD_BYTES else grpc.Compression.NoCompression
 
 
 def _get_status(error: PeerProtocolError) -> tuple[grpc.StatusCode, str]:

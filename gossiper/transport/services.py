@@ -27,7 +27,7 @@ _THREAD_SAFE_METHODS: Final = frozenset(
 
 
 class ApplicationServer:
-    """A stand-in for a gRPC server that has not been started, with the methods that generated code calls.
+    """A proxy for the node's gRPC server, to be passed to generated ``add_*Servicer_to_server`` functions.
 
     Args:
         server: The node's gRPC server.
@@ -48,7 +48,7 @@ class ApplicationServer:
         )
 
     def _wrap_method(self, method: Any) -> Any:
-        """Return a handler that exchanges raw bytes in the server's loop and runs ``method`` in the application's."""
+        """Wrap ``method`` so that it runs in the application's event loop while its I/O stays in the server's loop."""
 
         async def serve(request: Any, context: Any) -> bytes | None:
             relayed_context = _RelayedContext(
@@ -134,12 +134,12 @@ async def _handle_call(method: Any, data: Any, context: _RelayedContext) -> byte
     """Run the application's handler. Return the serialized response, or None if the responses were streamed."""
     parse, serialize = get_request_parser(method), method.response_serializer or bytes
 
-    async def requests() -> AsyncIterator[Any]:
+    async def iter_requests() -> AsyncIterator[Any]:
         while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
 
     handler = method.unary_unary or method.unary_stream or method.stream_unary or method.stream_stream
-    result = handler(requests() if method.request_streaming else parse(data), context)
+    result = handler(iter_requests() if method.request_streaming else parse(data), context)
     if not method.response_streaming:
         response: bytes = serialize(await result)
         return response

@@ -1,4 +1,4 @@
-"""Packs a column of small integers into few bits, using only vectorized operations.
+"""Compresses a column of small integers with Rice coding, using only vectorized operations.
 
 Each symbol is replaced by its frequency rank, where 0 is the most frequent, and each rank is stored as a Rice code. The
 low ``rice`` bits go into separate bit planes, and the remaining value is written in unary, as that many zeros and a
@@ -31,17 +31,17 @@ def pack(symbols: Symbols) -> tuple[bytes, int, bytes]:
     frequencies = counts[used_symbols]
     order = (-frequencies).argsort(kind="stable")
     alphabet = used_symbols[order].astype(np.uint8)
-    size = len(alphabet)
-    if size == 1:
+    alphabet_size = len(alphabet)
+    if alphabet_size == 1:
         return alphabet.tobytes(), 0, b""
-    costs = _CODE_BITS[:, :size].dot(frequencies[order]).tolist()
+    costs = _CODE_BITS[:, :alphabet_size].dot(frequencies[order]).tolist()
     total_bits = min(costs)
     rice = costs.index(total_bits)
-    if total_bits + 8 * size >= 8 * len(symbols):
+    if total_bits + 8 * alphabet_size >= 8 * len(symbols):
         return b"", 0, symbols.tobytes()
-    rank_of = np.empty(_SYMBOL_COUNT, dtype=np.int64)
-    rank_of[alphabet] = _RANKS[:size]
-    ranks = rank_of.take(symbols)
+    rank_by_symbol = np.empty(_SYMBOL_COUNT, dtype=np.int64)
+    rank_by_symbol[alphabet] = _RANKS[:alphabet_size]
+    ranks = rank_by_symbol.take(symbols)
     count = len(symbols)
     stream = np.zeros(total_bits, dtype=np.uint8)
     if rice:
@@ -67,10 +67,10 @@ def unpack(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
             raise ValueError(f"expected {count} raw bytes and rice=0, got {len(bits)} bytes and rice={rice}")
         return np.frombuffer(bits, dtype=np.uint8)
     symbols = np.frombuffer(alphabet, dtype=np.uint8)
-    size = len(symbols)
-    if len(set(alphabet)) != size:
+    alphabet_size = len(symbols)
+    if len(set(alphabet)) != alphabet_size:
         raise ValueError("the alphabet contains a symbol twice")
-    if size == 1:
+    if alphabet_size == 1:
         if rice or bits:
             raise ValueError("a column with an alphabet of one symbol must have no bits and rice=0")
         return np.repeat(symbols, count)
@@ -88,7 +88,7 @@ def unpack(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
         ranks <<= rice
         for plane in range(rice):
             ranks += stream[plane * count : (plane + 1) * count].astype(np.int64) << plane
-    if int(ranks.max()) >= size:
-        raise ValueError(f"rank {int(ranks.max())} is out of range for an alphabet of {size} symbols")
+    if int(ranks.max()) >= alphabet_size:
+        raise ValueError(f"rank {int(ranks.max())} is out of range for an alphabet of {alphabet_size} symbols")
     column: Symbols = symbols[ranks]
     return column

@@ -29,7 +29,7 @@ def quote(text: str) -> str:
 
 
 def check_number(name: str, value: int, reason: str = "invalid_field") -> int:
-    """Return ``value`` if it is in the range of the int64 columns, and reject the message otherwise."""
+    """Return ``value`` if it is in [0, ``limits.INTEGER_MAX``), and reject the message otherwise."""
     if not 0 <= value < limits.INTEGER_MAX:
         reject(reason, f"{name} is {value}, must be below 2**62")
     return value
@@ -54,12 +54,12 @@ def check_endpoint(text: str) -> str:
     if len(text) > ENDPOINT_LENGTH_MAX:
         reject("invalid_field", f"endpoint {quote(text)} is longer than {ENDPOINT_LENGTH_MAX} characters")
     try:
-        canonical = canonical_endpoint(text)
+        canonical_text = canonical_endpoint(text)
     except ValueError as error:
         reason = quote(str(error).rpartition(": ")[2])  # Drop the peer's string, which is quoted separately.
         raise PeerProtocolError("invalid_field", f"endpoint {quote(text)}: {reason}") from None
-    if canonical != text:
-        reject("invalid_field", f"endpoint {quote(text)} is not in canonical form, expected {quote(canonical)}")
-    if canonical.endswith(":0"):
+    if canonical_text != text:
+        reject("invalid_field", f"endpoint {quote(text)} is not in canonical form, expected {quote(canonical_text)}")
+    if canonical_text.endswith(":0"):
         reject("invalid_field", f"endpoint {quote(text)} must have a nonzero port")
-    return canonical
+    return canonical_text

@@ -1,4 +1,4 @@
-"""Encodes and decodes the core's messages as protobuf, and performs all validation that needs no local state.
+"""Encodes and decodes the core's messages as protobuf, and performs all stateless validation.
 
 Every decoded message satisfies these invariants:
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes compact digests and their replies, and performs all validation that needs no local state.
+"""Encodes, decodes and validates compact digests and their replies.
 
 Decoded values satisfy the invariants of ``CompactDigests`` and ``CompactAnswer`` in ``gossiper.core.messages``: columns
 have the expected lengths, indices are ascending and within the roster, and numbers are in [0, ``limits.INTEGER_MAX``).
@@ -105,8 +105,10 @@ def decode_compact_reply(wire: gossip_pb2.CompactAnswer, syn_digests: CompactDig
     index, versions = _decode_indexed_versions(wire.request_gaps, wire.request_versions, syn_digests.count)
     if len(wire.behind_heartbeats) > syn_digests.count:
         _reject(f"got {len(wire.behind_heartbeats)} behind_heartbeats for a roster of {syn_digests.count} entries")
-    behind = _decode_numbers("behind_heartbeats", wire.behind_heartbeats)
-    return CompactAnswer(symbols, _decode_escapes(symbols, wire.escapes), index, versions, behind, wire.differs)
+    behind_heartbeats = _decode_numbers("behind_heartbeats", wire.behind_heartbeats)
+    return CompactAnswer(
+        symbols, _decode_escapes(symbols, wire.escapes), index, versions, behind_heartbeats, wire.differs
+    )
 
 
 def _encode_gaps(index: Int64Column) -> list[int]:

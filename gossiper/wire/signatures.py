@@ -36,7 +36,7 @@ class StateSignatures:
         return get_certificate(self._tls)
 
     def sign(self, full_state: EndpointState) -> EndpointState:
-        """Return the full state with this node's signature added, and its certificate if that has changed."""
+        """Return a signed copy of ``full_state``, updating its certificate if necessary."""
         certificate, signature = sign(self._tls, _serialize_for_signing(full_state))
         values, version = dict(full_state.values), full_state.states_version
         if full_state.get(ApplicationState.CERTIFICATE) != certificate:
@@ -45,7 +45,7 @@ class StateSignatures:
         return replace(full_state, values=tuple(values.items()))
 
     def find_error(self, full_state: EndpointState) -> str:
-        """Return the reason why a full state is not properly signed, or "" if it is."""
+        """Verify the signature of ``full_state``. Return an error message, or "" if the signature is valid."""
         if self._tls.optional:
             return ""
         values = {key: value.value for key, value in full_state.values}

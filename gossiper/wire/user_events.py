@@ -1,4 +1,4 @@
-"""Encodes and decodes user events, queries and their replies, and performs all validation that needs no local state."""
+"""Encodes, decodes and validates user events, queries and query replies."""
 
 from __future__ import annotations
 
@@ -105,14 +105,14 @@ def decode_query_replies(peer: str, wire: Sequence[gossip_pb2.QueryAnswer]) -> t
     """Decode and validate the query replies that ``peer`` sent."""
     if len(wire) > limits.USER_EVENTS_PER_MESSAGE_MAX:
         reject("too_large", f"got {len(wire)} query replies, but the limit is {limits.USER_EVENTS_PER_MESSAGE_MAX}")
-    answers = []
+    replies = []
     for reply in wire:
         check_size("a query reply", len(reply.payload), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
         generation = check_number("generation of a query", reply.generation, "invalid_generation")
         lamport_time = check_number("lamport_time", reply.lamport_time)
         opinion = _decode_opinion(peer, reply.opinion) if reply.HasField("opinion") else None
-        answers.append(QueryAnswer(peer, reply.payload, generation, lamport_time, opinion))
-    return tuple(answers)
+        replies.append(QueryAnswer(peer, reply.payload, generation, lamport_time, opinion))
+    return tuple(replies)
 
 
 def _decode_opinion(peer: str, wire: gossip_pb2.Opinion) -> Opinion:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
 _Request = TypeVar("_Request", bound=Message)
 _Response = TypeVar("_Response", bound=Message)
 #: The interval at which a blocked call checks whether this node is still isolated.
-_CUT_OFF_POLL_SECONDS: Final = 0.1
+_OUTAGE_POLL_SECONDS: Final = 0.1
 
 
 class RemoteReplica:
@@ -55,7 +55,7 @@ class RemoteReplica:
         self._bytes_in_flight = 0
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return, for each key, the version that a new row must exceed to be stored."""
+        """Fetch the version of each key from the other node."""
         request = pb.ReadVersionsRequest(cluster_name=self._cluster_name, keys=keys)
         reply: pb.ReadVersionsResponse = await self._call("ReadVersions", request)
         if len(reply.versions) != len(keys):
@@ -63,7 +63,7 @@ class RemoteReplica:
         return reply.versions
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Return the rows for as many leading keys as fit in a response. A missing row is None."""
+        """Fetch the row (or None) for each key. If the response is full, only a prefix of the keys is covered."""
         request = pb.ReadRowsRequest(cluster_name=self._cluster_name, keys=keys)
         reply: pb.ReadRowsResponse = await self._call("ReadRows", request)
         return lookup_results_from_pb(keys, reply.rows)
@@ -101,7 +101,7 @@ def _rpc_handler(
     @wraps(method)
     async def handler(service: ReplicaService, request: _Request, context: _Context) -> _Response:
         while service.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
-            await asyncio.sleep(_CUT_OFF_POLL_SECONDS)
+            await asyncio.sleep(_OUTAGE_POLL_SECONDS)
         try:
             service.check_cluster(request.cluster_name)  # type: ignore[attr-defined]  # Every request has this field.
             return await method(service, request)
@@ -123,7 +123,7 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
         self._cluster_name = cluster_name
         self._replica: Replica = replica
         self.cut_off = False
-        """Whether to block all calls, which simulates a network partition for demonstrations."""
+        """Whether to block all calls. The local cluster uses this to simulate a network partition."""
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to ``server``."""
@@ -140,7 +140,7 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
 
     @_rpc_handler
     async def ReadVersions(self, request: pb.ReadVersionsRequest) -> pb.ReadVersionsResponse:  # noqa: N802 - generated name
-        """Return, for each key, the version that a new row must exceed."""
+        """Return the version of each requested key."""
         check_keys(request.keys)
         return pb.ReadVersionsResponse(versions=await self._replica.read_versions(request.keys))
 

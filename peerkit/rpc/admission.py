@@ -42,17 +42,17 @@ SLOW_READ_SECONDS: Final = 0.1
 #: The extra delay before aborting a read, in case the request has arrived while this process was stalled.
 _ABORT_GRACE_SECONDS: Final = 0.02
 #: The size up to which a request does not count against the byte budget.
-SMALL_BYTES_MAX: Final = 64 * 1024
+SMALL_REQUEST_BYTES_MAX: Final = 64 * 1024
 #: The total size of the large requests that one method handles concurrently. Further large requests wait.
-LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
+LARGE_REQUESTS_BUDGET_BYTES: Final = 8 * 1024 * 1024
 #: How long to reject large requests from a host's unverified connections after it sent a large malformed one.
 #: Validating such a request takes up to 0.1 s.
 PENALTY_SECONDS: Final = 1.0
 _PENALIZED_HOSTS_MAX: Final = 1_000
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
-_MALFORMED: Final = grpc.StatusCode.INVALID_ARGUMENT
-_TRY_AGAIN: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
+_MALFORMED_STATUS: Final = grpc.StatusCode.INVALID_ARGUMENT
+_RETRY_STATUS: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 #: A callback that receives the full name of a method, such as ``/antientropy.v1.RepairPeerService/Push``.
 OnMalformed = Callable[[str], None]
@@ -80,17 +80,17 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
     def __init__(self, calls_max: int, cluster: str, roles: Sequence[str], on_malformed: OnMalformed) -> None:
         self._calls_max = calls_max
-        self._calls: Counter[str] = Counter()
+        self._active_call_counts: Counter[str] = Counter()
         """The number of calls in progress for each service."""
         self._cluster = cluster
         self._roles = roles
         self._on_malformed = on_malformed
-        self._limiter = LogLimiter()
+        self._log_limiter = LogLimiter()
         self._penalized_until: dict[str, float] = {}
         """The monotonic time at which the penalty of each host ends."""
-        self._verified: dict[str, None] = {}
+        self._verified_connections: dict[str, None] = {}
         """The verified connections, oldest first."""
-        self._unverified_reads = _ReadLimiter(UNVERIFIED_READS_MAX)
+        self._unverified_read_limiter = _ReadLimiter(UNVERIFIED_READS_MAX)
         self._methods: dict[str, Any] = {}
         """The wrapped handler of each method that has been called."""
 
@@ -112,17 +112,17 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         parse = get_request_parser(method)
         verified_queue, unverified_queue = (
             _ReadQueue(_ReadLimiter(READS_MAX), budget),
-            _ReadQueue(self._unverified_reads, budget),
+            _ReadQueue(self._unverified_read_limiter, budget),
         )
 
         def finish_call(context: Any) -> None:
-            self._calls[service] -= 1
+            self._active_call_counts[service] -= 1
             budget.release(context)
 
         async def read(context: Any) -> Any:
             """Return the first request of a call, or EOF if its request stream is empty."""
-            is_unverified = context.peer() not in self._verified
-            abort = partial(self._reject, name, context, "timed out reading the request; try again", _TRY_AGAIN)
+            is_unverified = context.peer() not in self._verified_connections
+            abort = partial(self._reject, name, context, "timed out reading the request; try again", _RETRY_STATUS)
             data = await (unverified_queue if is_unverified else verified_queue).read(context, abort)
             if data is grpc.aio.EOF and not method.request_streaming:
                 await self._reject(name, context, "the request is missing or too large")
@@ -131,7 +131,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
                 and context in budget
                 and time.monotonic() < self._penalized_until.get(get_peer_host(context.peer()), 0.0)
             ):
-                await self._reject(name, context, "a recent request was malformed; retry in 1 s", _TRY_AGAIN)
+                await self._reject(name, context, "a recent request was malformed; retry in 1 s", _RETRY_STATUS)
             return data
 
         async def iter_requests(context: Any) -> AsyncIterator[Any]:
@@ -181,15 +181,15 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         )
 
     def _mark_verified(self, connection: str) -> None:
-        self._verified[connection] = None
-        if len(self._verified) > _VERIFIED_CONNECTIONS_MAX:
-            del self._verified[next(iter(self._verified))]
+        self._verified_connections[connection] = None
+        if len(self._verified_connections) > _VERIFIED_CONNECTIONS_MAX:
+            del self._verified_connections[next(iter(self._verified_connections))]
 
     async def _admit(self, service: str, context: Any) -> None:
         await self._authorize(context)
-        if self._calls[service] >= self._calls_max:
-            await context.abort(_TRY_AGAIN, f"too many concurrent calls (limit: {self._calls_max}); try again")
-        self._calls[service] += 1
+        if self._active_call_counts[service] >= self._calls_max:
+            await context.abort(_RETRY_STATUS, f"too many concurrent calls (limit: {self._calls_max}); try again")
+        self._active_call_counts[service] += 1
 
     async def _authorize(self, context: Any) -> None:
         """Abort the call if the caller has the wrong cluster or role. Calls without TLS are always allowed."""
@@ -199,18 +199,18 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         if caller is not None and caller.cluster == self._cluster and caller.role in self._roles:
             return
         caller_name = "a certificate without an identity" if caller is None else str(caller)
-        allowed = " or ".join(f"{format_identity_uri(self._cluster, role, '')}..." for role in self._roles)
-        self._limiter.log(
+        allowed_identities = " or ".join(f"{format_identity_uri(self._cluster, role, '')}..." for role in self._roles)
+        self._log_limiter.log(
             logger,
             logging.WARNING,
             caller_name,
             "rejected %s from %s: only %s may call",
             caller_name,
             context.peer(),
-            allowed,
+            allowed_identities,
         )
         await context.abort(
-            grpc.StatusCode.PERMISSION_DENIED, f"access denied for {caller_name}: only {allowed} may call"
+            grpc.StatusCode.PERMISSION_DENIED, f"access denied for {caller_name}: only {allowed_identities} may call"
         )
 
     async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large: bool) -> None:
@@ -220,8 +220,10 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             traceback.clear_frames(cause.__traceback__)
             cause = cause.__context__
         # Depending on the gRPC version, code() returns either the status or its numeric value.
-        if is_large and (isinstance(error, DecodeError) or context.code() in {_MALFORMED, _MALFORMED.value[0]}):
-            self._verified.pop(context.peer(), None)
+        if is_large and (
+            isinstance(error, DecodeError) or context.code() in {_MALFORMED_STATUS, _MALFORMED_STATUS.value[0]}
+        ):
+            self._verified_connections.pop(context.peer(), None)
             if len(self._penalized_until) >= _PENALIZED_HOSTS_MAX:
                 self._penalized_until.clear()
             self._penalized_until[get_peer_host(context.peer())] = time.monotonic() + PENALTY_SECONDS
@@ -230,16 +232,16 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         if isinstance(error, DecodeError):
             await self._reject(name, context, "the request is not a valid protobuf message for this method")
 
-    async def _reject(self, name: str, context: Any, reason: str, status: grpc.StatusCode = _MALFORMED) -> None:
+    async def _reject(self, name: str, context: Any, reason: str, status: grpc.StatusCode = _MALFORMED_STATUS) -> None:
         self._on_malformed(name)
-        self._limiter.log(
+        self._log_limiter.log(
             logger, logging.WARNING, name, "rejected a call to %s from %s: %s", name, context.peer(), reason
         )
         await context.abort(status, reason)
 
 
 class _ReadQueue:
-    """A queue in which the verified or the unverified calls of one method wait for a read slot and for byte budget."""
+    """A queue of calls waiting for a read slot and byte budget. Each method has a verified and an unverified queue."""
 
     def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget) -> None:
         self._limiter = limiter
@@ -251,13 +253,13 @@ class _ReadQueue:
         """Return the first request of a call, or EOF. If the request is large, wait until it fits the byte budget."""
         async with self._slots:
             data = await self._limiter.read(context, abort)
-            if data is not grpc.aio.EOF and len(data) > SMALL_BYTES_MAX:
+            if data is not grpc.aio.EOF and len(data) > SMALL_REQUEST_BYTES_MAX:
                 await self._budget.reserve(context, len(data))
             return data
 
 
 class _ReadLimiter:
-    """A limit on concurrent reads that aborts slow reads while other calls are waiting."""
+    """A concurrency limiter for reads. It aborts slow reads while other calls are waiting."""
 
     def __init__(self, reads_max: int) -> None:
         self.reads_max = reads_max
@@ -310,19 +312,19 @@ class _ByteBudget:
     def __init__(self) -> None:
         self._reserved_bytes: dict[Any, int] = {}
         """The size of each admitted request, keyed by the call's context."""
-        self._released = asyncio.Event()
+        self._release_event = asyncio.Event()
 
     def __contains__(self, context: Any) -> bool:
         return context in self._reserved_bytes
 
     async def reserve(self, context: Any, size_bytes: int) -> None:
         """Wait until ``size_bytes`` fit in the budget, and reserve them for the call."""
-        while self._reserved_bytes and sum(self._reserved_bytes.values()) + size_bytes > LARGE_BYTES_MAX:
-            self._released.clear()
-            await self._released.wait()
+        while self._reserved_bytes and sum(self._reserved_bytes.values()) + size_bytes > LARGE_REQUESTS_BUDGET_BYTES:
+            self._release_event.clear()
+            await self._release_event.wait()
         self._reserved_bytes[context] = size_bytes
 
     def release(self, context: Any) -> None:
         """Release the call's reservation, if it has one."""
         if self._reserved_bytes.pop(context, 0):
-            self._released.set()
+            self._release_event.set()

@@ -1,4 +1,4 @@
-"""Creates gRPC channels and servers that are tuned for peers that restart, and converts reports to protobuf messages.
+"""Creates gRPC channels and servers tuned for fast reconnection, and converts reports to protobuf messages.
 
 The options override gRPC defaults that are harmful here. By default, gRPC waits up to 120 s before reconnecting, takes
 minutes to detect a dead connection, uses the HTTP proxy from the environment, and lets two processes share a port.
@@ -76,14 +76,14 @@ CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
 )
 #: The maximum time for which calls may continue on an old connection after the certificate has changed.
 OLD_CHANNEL_GRACE_SECONDS: Final = 3_600.0
-#: The divisor of the process's file descriptor limit that gives the connection limit of one listener.
-_FILES_PER_CONNECTION: Final = 4
+#: The connection limit of a listener is the process's file descriptor limit divided by this number.
+_FILE_LIMIT_DIVISOR: Final = 4
 #: The maximum number of connections to one listener. Each uses about 20 kB.
 _CONNECTIONS_MAX: Final = 16_384
 
 #: The event loop iterations to run after stopping a server. grpcio 1.85 needs two: for the handler and for its task.
 _LOOP_ITERATIONS_AFTER_STOP: Final = 4
-#: The bind errors for an address that this machine lacks. They are ignored if the host name has another usable address.
+#: The bind errors for an address that is not local. They are ignored if the host name has another usable address.
 _ADDRESS_UNAVAILABLE_ERRNOS: Final = {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
 _ADVICE_BY_ERRNO: Final = {
     errno.EADDRINUSE: "; stop the process that uses it, or choose another port",
@@ -183,7 +183,7 @@ def new_server(
     on_malformed: OnMalformed = lambda _method: None,
     **options: int,
 ) -> grpc.aio.Server:
-    """Create a gRPC server with admission control and with options that suit a cluster node.
+    """Create a gRPC server with admission control and the default options for a cluster node.
 
     The server is neither bound to a port nor started. Call this function inside a running event loop.
 
@@ -201,7 +201,7 @@ def new_server(
     """
     # Limit connections, so that a flood on one listener cannot use up the file descriptors that the others need.
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    connections_max = min(files_max // _FILES_PER_CONNECTION, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
+    connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
     return grpc.aio.server(
         interceptors=[
@@ -339,7 +339,7 @@ async def _resolve_host(host: str, port: int) -> list[str]:
 
 
 def _try_to_bind(address: str, port: int) -> None:
-    """Bind a plain socket briefly. Unlike gRPC, it reports the cause of a failure."""
+    """Test whether the address can be bound, using a plain socket because gRPC hides the cause of a failure."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((address, port))

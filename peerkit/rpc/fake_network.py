@@ -1,4 +1,4 @@
-"""Provides an in-memory network with fault injection, which carries bytes between endpoints in one process."""
+"""Provides an in-memory network with fault injection for connecting endpoints within one process."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ class MemoryNetwork:
         """The link of each call in progress, keyed by the function that fails the call."""
         self._handler_tasks: dict[asyncio.Task[bytes], str] = {}
         """The endpoint of each task that is handling a request."""
-        self._powered_off: set[str] = set()
+        self._powered_off_endpoints: set[str] = set()
         """The endpoints whose hosts are powered off."""
 
     # -- faults ------------------------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ class MemoryNetwork:
             stream: The handler for streaming calls. It receives the method name, an async generator of requests and the
                 source endpoint, and yields the responses.
         """
-        self._powered_off.discard(endpoint)
+        self._powered_off_endpoints.discard(endpoint)
         self._servers.setdefault(endpoint, {})[service] = _Server(call, stream, contextvars.copy_context())
 
     def is_serving(self, endpoint: str, service: str) -> bool:
@@ -218,7 +218,7 @@ class MemoryNetwork:
         """
         self._servers.pop(endpoint, None)
         self._deferred_actions.pop(endpoint, None)
-        (self._powered_off.add if host else self._powered_off.discard)(endpoint)
+        (self._powered_off_endpoints.add if host else self._powered_off_endpoints.discard)(endpoint)
         for fail, (source, target) in list(self._calls.items()):
             if source == endpoint or (target == endpoint and not host):
                 fail(ConnectionResetError(f"{endpoint}: connection reset"))
@@ -251,7 +251,7 @@ class MemoryNetwork:
             Exception: Any exception that the handler raises.
         """
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        fail = partial(_fail, response)
+        fail = partial(_fail_future, response)
         self._calls[fail] = (source, target)
         request = Crossing(source, target, service, method, True, 0, data)
         try:
@@ -301,15 +301,15 @@ class MemoryNetwork:
     def _handle_request(self, request: Crossing, future: asyncio.Future[bytes]) -> None:
         """Run the handler for a request that has arrived, and send its response back."""
         server = self._servers.get(request.destination, {}).get(request.service)
-        if server is None and request.destination in self._powered_off:
+        if server is None and request.destination in self._powered_off_endpoints:
             return
         if server is None:
-            _fail(future, ConnectionRefusedError(f"{request.destination}: connection refused"))
+            _fail_future(future, ConnectionRefusedError(f"{request.destination}: connection refused"))
             return
         try:
             response = server.context.run(server.call, request.method, request.data, request.origin)
         except Exception as error:  # noqa: BLE001 - forwarded to the caller
-            _fail(future, error)
+            _fail_future(future, error)
             return
         if isinstance(response, bytes):
             self._send_response(request, future, response)
@@ -327,9 +327,9 @@ class MemoryNetwork:
     ) -> None:
         del self._handler_tasks[handler_task]
         if handler_task.cancelled():
-            _fail(future, ConnectionResetError(f"{request.destination}: connection reset"))
+            _fail_future(future, ConnectionResetError(f"{request.destination}: connection reset"))
         elif (error := handler_task.exception()) is not None:
-            _fail(future, error)
+            _fail_future(future, error)
         else:
             self._send_response(request, future, handler_task.result())
 
@@ -435,6 +435,6 @@ def _make_resolver(future: asyncio.Future[bytes], data: bytes) -> Callable[[], N
     return deliver
 
 
-def _fail(future: asyncio.Future[bytes], error: BaseException) -> None:
+def _fail_future(future: asyncio.Future[bytes], error: BaseException) -> None:
     if not future.done():
         future.set_exception(error)

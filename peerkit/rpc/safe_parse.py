@@ -18,7 +18,7 @@ FIELDS_MAX: Final = 1 << 17
 #: A packed list of numbers counts as one extra field per this many bytes, because each byte may expand to eight.
 _PACKED_BYTES_PER_FIELD: Final = 16
 #: The size below which a message is parsed without counting its fields.
-_COUNTED_BYTES_MIN: Final = 64 * 1024
+_FIELD_COUNT_THRESHOLD_BYTES: Final = 64 * 1024
 
 _M = TypeVar("_M", bound=Message)
 
@@ -29,7 +29,7 @@ def parse(message_type: type[_M], data: bytes) -> _M:
     Raises:
         DecodeError: If ``data`` is not a valid message of that type, or has too many fields.
     """
-    if len(data) >= _COUNTED_BYTES_MIN and count_fields(message_type.DESCRIPTOR, data) > FIELDS_MAX:
+    if len(data) >= _FIELD_COUNT_THRESHOLD_BYTES and count_fields(message_type.DESCRIPTOR, data) > FIELDS_MAX:
         raise DecodeError(f"the message has more than {FIELDS_MAX} fields")
     return message_type.FromString(data)
 
@@ -47,10 +47,10 @@ def count_fields(descriptor: Any, data: bytes) -> int:
     ``FIELDS_MAX`` or at the first corrupt field, so the run time is bounded.
     """
     count = 0
-    pending = [(descriptor, 0, len(data))]
+    pending_messages = [(descriptor, 0, len(data))]
     try:
-        while pending and count <= FIELDS_MAX:
-            message_type, offset, end = pending.pop()
+        while pending_messages and count <= FIELDS_MAX:
+            message_type, offset, end = pending_messages.pop()
             nested_types, packed_tags = _classify_tags(message_type)
             while offset < end and count <= FIELDS_MAX:
                 tag, offset = _read_varint(data, offset)
@@ -60,7 +60,7 @@ def count_fields(descriptor: Any, data: bytes) -> int:
                     size, offset = _read_varint(data, offset)
                     size = max(0, min(size, end - offset))
                     if tag in nested_types and size:
-                        pending.append((nested_types[tag], offset, offset + size))
+                        pending_messages.append((nested_types[tag], offset, offset + size))
                     elif tag in packed_tags:
                         count += size // _PACKED_BYTES_PER_FIELD
                     offset += size
@@ -94,8 +94,10 @@ def _classify_tags(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
     fields = {field.number << 3 | 2: field for field in descriptor.fields}
     nested_types = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
     packed_tags = {tag for tag, field in fields.items() if field.is_packed}
-    return {tag: message_type for tag, message_type in nested_types.items() if _can_grow(message_type)}, packed_tags
+    return {
+        tag: message_type for tag, message_type in nested_types.items() if _has_nested_or_repeated_fields(message_type)
+    }, packed_tags
 
 
-def _can_grow(descriptor: Any) -> bool:
+def _has_nested_or_repeated_fields(descriptor: Any) -> bool:
     return any(field.message_type is not None or field.is_repeated for field in descriptor.fields)

@@ -1,4 +1,4 @@
-"""Provides Unix sockets that connect the processes of one user, and that operators identify by a port number.
+"""Provides per-user Unix sockets that are addressed by port number.
 
 For example, a node of user 1000 that listens on the bare port 7199 uses ``/tmp/gossiper-1000/admin:7199``. No other
 user can open that directory, so no password is needed.

@@ -43,7 +43,7 @@ _CLOCK_SKEW_ALLOWANCE: Final = dt.timedelta(hours=1)
 
 
 def create_ca(directory: Path, cluster: str, *, renew: bool = False) -> None:
-    """Create ``ca.crt`` and ``ca.key``. With ``renew``, ``ca.crt`` keeps the old CA certificates after the new one.
+    """Create ``ca.crt`` and ``ca.key``. If ``renew`` is True, the old CA certificates are kept in ``ca.crt``.
 
     Raises:
         TlsError: If a CA already exists and ``renew`` is False, or if the directory is not writable.

@@ -43,7 +43,7 @@ _RELOAD_INTERVAL_SECONDS: Final = 1.0
 _DIAGNOSIS_TIMEOUT_SECONDS: Final = 1.0
 #: How long the diagnosis of an endpoint is cached.
 _DIAGNOSIS_TTL_SECONDS: Final = 10.0
-_DIAGNOSES_MAX: Final = 1_000
+_DIAGNOSIS_CACHE_SIZE: Final = 1_000
 
 PEER_USES_PLAINTEXT: Final = "the peer uses plaintext, not TLS; set the tls option on that node too"
 #: The OpenSSL error reasons that indicate a plaintext peer.
@@ -150,7 +150,7 @@ class Tls:
         return self.current_files().expires_at - time.time()
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return the channel credentials. A different object means that the files changed, so reopen the channel."""
+        """Return the current channel credentials. A new object is returned after the files have been reloaded."""
         return self.current_files().channel
 
     async def credentials_for(self, endpoint: str) -> grpc.ChannelCredentials | None:
@@ -191,14 +191,14 @@ class Tls:
     def _diagnose(self, endpoint: str) -> str:
         diagnosed_at, diagnosis = self._diagnoses.get(endpoint, (-math.inf, ""))
         if time.monotonic() - diagnosed_at > _DIAGNOSIS_TTL_SECONDS:
-            if len(self._diagnoses) >= _DIAGNOSES_MAX:
+            if len(self._diagnoses) >= _DIAGNOSIS_CACHE_SIZE:
                 self._diagnoses.clear()
             diagnosis = _diagnose(endpoint, self.current_files().context)
             self._diagnoses[endpoint] = (time.monotonic(), diagnosis)
         return diagnosis
 
     def current_files(self) -> TlsFiles:
-        """Return the files in use, after reloading them if a check is due and they have changed."""
+        """Return the current TLS files, checking for changes on disk at most once per second."""
         if time.monotonic() >= self._next_check_at and self._lock.acquire(blocking=False):
             try:
                 self._reload_if_changed()
@@ -233,7 +233,7 @@ class Tls:
 
 @cache
 def get_shared_tls(directory: Path, optional: bool) -> Tls:
-    """Return the :class:`Tls` for ``directory``, which all users in this process share.
+    """Return the process-wide :class:`Tls` instance for ``directory``.
 
     Raises:
         TlsError: If the files are missing or invalid.
@@ -255,7 +255,7 @@ def _stat_files(directory: Path) -> list[tuple[int, int, int]]:
 
 
 def _load_files(directory: Path) -> TlsFiles:
-    """Return the TLS files in ``directory``, after verifying them as a peer would.
+    """Return the TLS files in ``directory`` after checking that peers would accept them.
 
     Raises:
         TlsError: If a file is missing or invalid, or if a peer would reject the certificate.
@@ -309,7 +309,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
 
 
 def _verify_as_peer(directory: Path) -> dict[str, Any]:
-    """Return the certificate as a peer would decode it, by performing a handshake in memory.
+    """Return the decoded certificate after verifying it with an in-memory TLS handshake.
 
     Raises:
         TlsError: If a file is invalid.
@@ -325,9 +325,9 @@ def _verify_as_peer(directory: Path) -> dict[str, Any]:
         client_context.wrap_bio(to_client, to_server),
         server_context.wrap_bio(to_server, to_client, server_side=True),
     )
-    for end in (client, server, client, server):
+    for ssl_object in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
-            end.do_handshake()
+            ssl_object.do_handshake()
     return server.getpeercert() or {}
 
 

@@ -18,7 +18,7 @@ import grpc.aio
 #: The first byte of a TLS handshake. No plaintext gRPC connection starts with it.
 _TLS_HANDSHAKE_BYTE: Final = b"\x16"
 _FIRST_BYTE_TIMEOUT_SECONDS: Final = 3.0
-_READ_BYTES: Final = 65_536
+_READ_CHUNK_BYTES: Final = 65_536
 
 
 class DualPortProxy:
@@ -89,6 +89,6 @@ class DualPortProxy:
 
 
 async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while data := await reader.read(_READ_BYTES):
+    while data := await reader.read(_READ_CHUNK_BYTES):
         writer.write(data)
         await writer.drain()

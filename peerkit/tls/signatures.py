@@ -65,9 +65,9 @@ def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) ->
     """
     files = tls.current_files()
     identity, key, expires_at = _verify_certificate(certificate, files.contents[CA_FILE])
-    expired_seconds = time.time() - expires_at
-    if expired_seconds > EXPIRY_GRACE_SECONDS:
-        raise SignatureError(f"the certificate of {identity} expired {expired_seconds / 86_400:.0f} days ago")
+    seconds_since_expiry = time.time() - expires_at
+    if seconds_since_expiry > EXPIRY_GRACE_SECONDS:
+        raise SignatureError(f"the certificate of {identity} expired {seconds_since_expiry / 86_400:.0f} days ago")
     try:
         key.verify(base64.b64decode(signature, validate=True), data, *_get_signing_arguments(key))
     except (InvalidSignature, ValueError):
@@ -78,7 +78,7 @@ def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) ->
 
 
 def sign_order(tls: Tls, order: str, generation_max: int) -> str:
-    """Sign an operator's order, so that members can forward it.
+    """Sign an operator's order to remove a node, so that members can verify and forward it.
 
     Args:
         tls: The operator's credentials.
@@ -126,8 +126,8 @@ def _get_signing_arguments(key: object) -> tuple[Any, ...]:
 def _load_key_pair(files: TlsFiles) -> tuple[str, Any]:
     """Return the base64 certificate and the private key in ``files``."""
     certificate = x509.load_pem_x509_certificate(files.contents[CERTIFICATE_FILE])
-    encoded = base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode()
-    return encoded, serialization.load_pem_private_key(files.contents[KEY_FILE], None)
+    encoded_certificate = base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode()
+    return encoded_certificate, serialization.load_pem_private_key(files.contents[KEY_FILE], None)
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)

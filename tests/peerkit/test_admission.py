@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.rpc.admission import LARGE_BYTES_MAX, UNVERIFIED_READS_MAX
+from peerkit.rpc.admission import LARGE_REQUESTS_BUDGET_BYTES, UNVERIFIED_READS_MAX
 from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.health import add_health_and_reflection
 
@@ -131,7 +131,7 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
 
 
 async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: Harness) -> None:
-    """Open more idle calls than the server's limit, and check that another service still responds."""
+    """A service still responds while another service has more idle calls than the server's limit."""
 
     async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
@@ -158,7 +158,7 @@ async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: H
 async def test_sender_of_large_invalid_messages_is_throttled_without_blocking_others(
     harness: Harness, payload: bytes, expected_error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The sender is penalized because reading a large message costs the node far more than it costs to send."""
+    """Only the offending sender is throttled. A large message costs far more to read than to send."""
     monkeypatch.setattr("peerkit.rpc.admission.PENALTY_SECONDS", 60.0)
     async with open_channel(harness.address) as channel:
         compare: Any = harness.channel.unary_unary(COMPARE)
@@ -194,12 +194,12 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
 
 
 async def test_large_messages_are_queued_without_blocking_small_ones(harness: Harness) -> None:
-    """Without the byte budget, the server would hold 96 MB of requests at the same time."""
+    """Small messages are handled while large ones wait for the byte budget, instead of occupying 96 MB together."""
     harness.peer.can_respond.clear()
     large_request = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
     compare: Any = harness.channel.unary_unary(COMPARE)
     calls = [asyncio.ensure_future(compare(large_request, timeout=60)) for _ in range(24)]
-    admitted_count = LARGE_BYTES_MAX // len(large_request)
+    admitted_count = LARGE_REQUESTS_BUDGET_BYTES // len(large_request)
     while len(harness.peer.requests) < admitted_count:
         await asyncio.sleep(0.01)
     close: Any = harness.channel.unary_unary("/antientropy.v1.RepairPeerService/Close")

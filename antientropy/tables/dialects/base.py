@@ -1,4 +1,4 @@
-"""Defines the interface that a comparison needs from a database, and opens a database by URL.
+"""Defines the :class:`Database` interface that each SQL dialect implements, and opens databases by URL.
 
 Each dialect module (``postgresql``, ``mysql``, ``sqlite``) provides ``connect``, which returns a :class:`Database`, and
 ``create_writer``, which returns a :class:`~antientropy.tables.dialects.writer.Writer`. To support another database,
@@ -130,7 +130,7 @@ class Database(ABC):
     def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
         """Return the digest and key of each selected row that matches ``condition``."""
 
-        # --- Operations shared by all dialects ---
+    # --- Operations shared by all dialects ---
 
     def quote(self, name: str) -> str:
         """Return a table or column name as a quoted SQL identifier."""
@@ -152,7 +152,7 @@ class Database(ABC):
         return self.render_concat(*parts[:-1])
 
     def render_delimited_text(self, field: Field) -> str:
-        """Return SQL for the text of a field in a form that cannot run into the adjacent columns.
+        """Return SQL for the text of a field, encoded so that column boundaries are unambiguous.
 
         Free-form text is prefixed with its length, and long values are replaced by their SHA-256.
         """
@@ -240,7 +240,7 @@ class Database(ABC):
         return f"{name} in ({', '.join(map(str, integers.tolist()))})"
 
     def to_sql_integers(self, digests: U64) -> list[int]:
-        """Convert digests to the integers that this database computes, which are signed by default."""
+        """Convert digests to this database's integer representation, which is signed by default."""
         signed_values: list[int] = digests.view(np.int64).tolist()
         return signed_values
 

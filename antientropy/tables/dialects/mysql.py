@@ -192,31 +192,35 @@ class _Mysql(Database):
                 select {self.render_segment_index(selection, layout)} part, count(*) n,
                     bit_xor({self.render_digest(selection.fields, selection)}) h
                 from {selection.table.name}{where} group by 1) r on part = place""")
-        ((warnings, rows, digest_xor),) = self.execute("select @@warning_count, @antientropy_rows, @antientropy_total")
-        if warnings:
-            ((hashed_rows,),) = self.execute(f"select count(h) from ({self.build_elements_query(selection)}) r")
-            if rows != hashed_rows:
+        ((warning_count, row_count, digest_xor),) = self.execute(
+            "select @@warning_count, @antientropy_rows, @antientropy_total"
+        )
+        if warning_count:
+            ((hashed_row_count,),) = self.execute(f"select count(h) from ({self.build_elements_query(selection)}) r")
+            if row_count != hashed_row_count:
                 raise TableRejectedError(
-                    f"{selection.table.name}: {rows - hashed_rows} rows are longer than max_allowed_packet on"
+                    f"{selection.table.name}: {row_count - hashed_row_count} rows are longer than max_allowed_packet on"
                     f" {self.display_name}; increase that setting, or select fewer columns with --columns"
                 )
-        return int(rows), int(digest_xor)
+        return int(row_count), int(digest_xor)
 
     def fetch_segment_digests(self) -> bytes:
         ((digests,),) = self.execute("select @antientropy_digests")
         return bytes(digests)
 
     def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
-        """Return the row count and the IBLT, which the server packs in chunks of 4,096 cells that fit into a packet."""
-        packed = _render_packed_concat([("n & 65535", 2), ("h", 8), ("k", 8), ("(g >> 24) & 65535", 2)])
+        """Return the row count and the IBLT. Cells are fetched in chunks of 4,096 to stay within the packet limit."""
+        packed_sql = _render_packed_concat([("n & 65535", 2), ("h", 8), ("k", 8), ("(g >> 24) & 65535", 2)])
         chunks = self.execute(f"""
-            select coalesce(sum(n), 0), {packed} from {_render_index_series(SUBTABLES * size)}
+            select coalesce(sum(n), 0), {packed_sql} from {_render_index_series(SUBTABLES * size)}
             left join ({self.build_iblt_query(selection, condition, size)}) c using (place)
             group by place >> 12 order by place >> 12""")
-        return int(sum(rows for rows, _ in chunks)) // SUBTABLES, Iblt.unpack(b"".join(cells for _, cells in chunks))
+        return int(sum(row_count for row_count, _ in chunks)) // SUBTABLES, Iblt.unpack(
+            b"".join(cells for _, cells in chunks)
+        )
 
     def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
-        """Return the digests and keys, which the server packs at 16 bytes per row into at most 1,024 chunks."""
+        """Fetch the digests and keys of the matching rows, packed at 16 bytes per row in up to 1,024 chunks."""
         query = f"""select group_concat({_render_packed_integer("h", 8)}, {_render_packed_integer("k", 8)} separator '')
             from ({self.build_elements_query(selection, condition)}) r group by h & 1023"""
         return Elements.unpack(chunk for (chunk,) in self.execute(query))
@@ -269,10 +273,10 @@ def _render_index_series(count: int) -> str:
 
 def _render_packed_concat(expressions: Sequence[tuple[str, int]]) -> str:
     """Return SQL that packs ``(expression, width in bytes)`` pairs in ``place`` order, with zeros for empty places."""
-    packed = ", ".join(
+    packed_sql = ", ".join(
         f"coalesce({_render_packed_integer(expression, width)}, x'{'00' * width}')" for expression, width in expressions
     )
-    return f"group_concat({packed} order by place separator '')"
+    return f"group_concat({packed_sql} order by place separator '')"
 
 
 def _render_text(name: str, field: Field) -> str:

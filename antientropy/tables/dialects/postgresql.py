@@ -203,24 +203,24 @@ class _Postgresql(Database):
                 perform set_config('antientropy.total', total, true), set_config('antientropy.digests', digests, true);
             end $antientropy$""")
         ((total,),) = self.execute("select current_setting('antientropy.total') t")
-        rows, digests = map(int, total.split())
-        return rows, digests % 2**64
+        row_count, digest_xor = map(int, total.split())
+        return row_count, digest_xor % 2**64
 
     def fetch_segment_digests(self) -> bytes:
         ((digests,),) = self.execute("select decode(current_setting('antientropy.digests'), 'hex')")
         return bytes(digests)
 
     def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
-        packed = "substr(int8send(n), 7) || int8send(h) || int8send(k) || substr(int8send(g), 4, 2)"
-        ((rows, cells),) = self.execute(f"""
+        packed_sql = "substr(int8send(n), 7) || int8send(h) || int8send(k) || substr(int8send(g), 4, 2)"
+        ((row_count, cells),) = self.execute(f"""
             select coalesce(sum(n), 0)::bigint / {SUBTABLES},
-                string_agg(coalesce({packed}, '\\x{"00" * CELL_DTYPE.itemsize}'), '' order by place)
+                string_agg(coalesce({packed_sql}, '\\x{"00" * CELL_DTYPE.itemsize}'), '' order by place)
             from generate_series(0, {SUBTABLES * size - 1}) place
             left join ({self.build_iblt_query(selection, condition, size)}) c using (place)""")
-        return rows, Iblt.unpack(cells)
+        return row_count, Iblt.unpack(cells)
 
     def fetch_elements(self, selection: Selection, condition: str | None) -> Elements:
-        """Return the digests and keys, which the server packs at 16 bytes per row into at most 1,024 chunks."""
+        """Fetch the digests and keys of the matching rows, packed at 16 bytes per row in up to 1,024 chunks."""
         query = self.build_elements_query(selection, condition)
         chunks = self.execute(f"select string_agg(int8send(h) || int8send(k), '') from ({query}) r group by h & 1023")
         return Elements.unpack(chunk for (chunk,) in chunks)

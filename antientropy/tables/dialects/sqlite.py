@@ -143,14 +143,14 @@ class _Sqlite(Database):
         query = f"select 1 from {self.quote(table)} where typeof({self.quote(column)}) <> 'integer' limit 1"
         return not self.execute(query)
 
-    def _is_usable_key(self, table: str, key: tuple[str | None, ...], nullable: set[str]) -> bool:
+    def _is_usable_key(self, table: str, key: tuple[str | None, ...], nullable_columns: set[str]) -> bool:
         """Return True if ``key`` consists of plain columns without NULLs. SQLite allows NULL even in a primary key."""
         if None in key:  # The index is on an expression.
             return False
         return not any(
             self.execute(f"select 1 from {self.quote(table)} where {self.quote(name)} is null limit 1")
             for name in key
-            if name is not None and name in nullable
+            if name is not None and name in nullable_columns
         )
 
     def _hash_rows(self, selection: Selection, condition: str | None) -> Iterator[Elements]:

@@ -42,7 +42,7 @@ _SELF_REFERENCE_REASON: Final = "other rows in the same table reference it"
 
 _is_number: Final = re.compile(r"-?\d+(\.\d+)?").fullmatch
 
-#: The reason that each skipped row was not written, keyed by the row's position in the batch.
+#: A mapping from the batch position of each skipped row to the reason.
 SkipReasons = dict[int, str]
 
 
@@ -139,7 +139,7 @@ class Writer(ABC):
     drop_temp_table_template = "drop table if exists pg_temp.{}"
 
     def get_session_settings(self) -> Sequence[str]:
-        """Return the session settings from :meth:`prepare` that a user needs to run the generated script."""
+        """Return the statements that configure a session for running the generated script."""
         return ()
 
     def render_begin(self) -> Iterator[str]:
@@ -274,24 +274,24 @@ class Writer(ABC):
         )
         yield from self.render_sequence_updates(STAGING_TABLE)
 
-    def render_script(self, batch: Batch, expected: Elements, skipped: dict[int, str]) -> Iterator[str]:
+    def render_script(self, batch: Batch, expected_rows: Elements, skip_reasons: dict[int, str]) -> Iterator[str]:
         """Yield an SQL script that applies ``batch`` row by row, for the user to review or run.
 
         Args:
             batch: The rows to write or delete.
-            expected: The differing rows of this table as they were at comparison time, sorted by key.
-            skipped: The result of :meth:`check`. These rows appear only as comments.
+            expected_rows: The differing rows of this table as they were at comparison time, sorted by key.
+            skip_reasons: The result of :meth:`check`. These rows appear only as comments.
         """
         yield from map("{};\n".format, self.render_begin())
         renderers = self._make_literal_renderers(batch)
-        exists_flags = is_in(batch.keys, expected.keys).tolist()
+        exists_flags = is_in(batch.keys, expected_rows.keys).tolist()
         for key, row, exists in zip(batch.keys.tolist(), batch.rows, exists_flags, strict=True):
-            if key in skipped:
+            if key in skip_reasons:
                 names = ", ".join(
                     f"{field.name} {value}" for field, value in zip(self.selection.key, row, strict=False)
                 )
                 # Collapse whitespace, because a newline in a value would end the comment.
-                yield f"-- {' '.join(f'{names} skipped: {skipped[key]}'.split())}\n"
+                yield f"-- {' '.join(f'{names} skipped: {skip_reasons[key]}'.split())}\n"
             else:
                 yield from map(
                     "{};\n".format, self._render_row_statement(_render_values(renderers, row), batch, exists=exists)
@@ -322,31 +322,33 @@ class Writer(ABC):
 
     # --- Writing a batch ---
 
-    def write(self, batch: Batch, expected: Elements) -> dict[int, str]:
+    def write(self, batch: Batch, expected_rows: Elements) -> dict[int, str]:
         """Write a batch in one transaction, or in several if the database rejects some of its rows.
 
         Args:
             batch: The rows to write or delete.
-            expected: The differing rows of this table as they were at comparison time, sorted by key.
+            expected_rows: The differing rows of this table as they were at comparison time, sorted by key.
 
         Returns:
-            The reason that each skipped row was not written, by key.
+            A mapping from the key of each skipped row to the reason.
         """
         can_reinsert = not batch.is_deletion and self.must_check_foreign_keys
         strategies = [
-            partial(self._write, expected=expected, reinsert=reinsert)
+            partial(self._write, expected_rows=expected_rows, reinsert=reinsert)
             for reinsert in ((False, True) if can_reinsert else (False,))
         ]
         return self._attempt_with_bisection(batch, strategies)
 
     def check(self, batch: Batch) -> dict[int, str]:
-        """Return the rows that :meth:`write` would skip because of foreign keys, as reasons by key.
+        """Return a mapping from key to reason for each row that :meth:`write` would skip because of a foreign key.
 
         This neither modifies nor locks the table.
         """
-        skipped = self._attempt_with_bisection(batch, [self._check]) if self.foreign_keys else {}
+        skip_reasons = self._attempt_with_bisection(batch, [self._check]) if self.foreign_keys else {}
         retry_reason = f"{_SELF_REFERENCE_REASON}; --apply retries it after those rows are repaired"
-        return {key: retry_reason if reason == _SELF_REFERENCE_REASON else reason for key, reason in skipped.items()}
+        return {
+            key: retry_reason if reason == _SELF_REFERENCE_REASON else reason for key, reason in skip_reasons.items()
+        }
 
     def _attempt_with_bisection(
         self, batch: Batch, strategies: Sequence[Callable[[Batch], SkipReasons]]
@@ -355,11 +357,11 @@ class Writer(ABC):
         first_error: RowsRejectedError | None = None
         for strategy in strategies:
             try:
-                skipped = strategy(batch)
+                skip_reasons = strategy(batch)
             except RowsRejectedError as error:
                 first_error = first_error or error
             else:
-                return {int(batch.keys[position]): reason for position, reason in skipped.items()}
+                return {int(batch.keys[position]): reason for position, reason in skip_reasons.items()}
         if len(batch.rows) == 1 or self._rejected_count >= _REJECTED_ROWS_MAX:
             self._rejected_count += 1
             return dict.fromkeys(batch.keys.tolist(), str(first_error))
@@ -370,17 +372,17 @@ class Writer(ABC):
         self.stage(batch)
         return self._unstage_foreign_key_violations(batch, "")
 
-    def _write(self, batch: Batch, expected: Elements, *, reinsert: bool) -> SkipReasons:
+    def _write(self, batch: Batch, expected_rows: Elements, *, reinsert: bool) -> SkipReasons:
         self.stage(batch)
         with self._transaction():
-            skipped = self._unstage(self._find_concurrent_changes(batch, expected))
-            skipped |= self._unstage_foreign_key_violations(batch, self.parent_lock_clause)
-            if len(skipped) < len(batch.rows):
+            skip_reasons = self._unstage(self._find_concurrent_changes(batch, expected_rows))
+            skip_reasons |= self._unstage_foreign_key_violations(batch, self.parent_lock_clause)
+            if len(skip_reasons) < len(batch.rows):
                 for statement in (
                     self.render_reinsert() if reinsert else self.render_upsert_or_delete(is_deletion=batch.is_deletion)
                 ):
                     self.database.execute(statement)
-        return skipped
+        return skip_reasons
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -395,8 +397,8 @@ class Writer(ABC):
                 self.database.execute("rollback")
             raise
 
-    def _find_concurrent_changes(self, batch: Batch, expected: Elements) -> SkipReasons:
-        """Return the rows that have changed since the comparison, and lock the rows of the batch.
+    def _find_concurrent_changes(self, batch: Batch, expected_rows: Elements) -> SkipReasons:
+        """Return the rows that have changed since the comparison. This also locks the rows of the batch.
 
         Raises:
             RowsRejectedError: The table has a row whose key equals a staged key only under the column's collation.
@@ -405,15 +407,19 @@ class Writer(ABC):
             self.database.build_elements_query(self.selection, self.in_batch_condition) + self.row_lock_clause
         )
         columns = [[int(value) % 2**64 for value in column] for column in zip(*rows, strict=True)] or [[], []]
-        current = Elements(*(np.array(column, np.uint64) for column in columns))
-        indices = np.minimum(np.searchsorted(expected.keys, batch.keys), max(0, len(expected) - 1))
-        previous = expected.take(indices[expected.keys[indices] == batch.keys]) if len(expected) else expected
-        modified = current.exclude(previous)
+        current_rows = Elements(*(np.array(column, np.uint64) for column in columns))
+        indices = np.minimum(np.searchsorted(expected_rows.keys, batch.keys), max(0, len(expected_rows) - 1))
+        previous_rows = (
+            expected_rows.take(indices[expected_rows.keys[indices] == batch.keys])
+            if len(expected_rows)
+            else expected_rows
+        )
+        modified_rows = current_rows.exclude(previous_rows)
         # Under a collation, a differently spelled key matches the same row, which may have been compared too.
-        modified = modified.take(~is_in(modified.digests, expected.digests))
-        if len(np.setdiff1d(modified.keys, batch.keys)):
+        modified_rows = modified_rows.take(~is_in(modified_rows.digests, expected_rows.digests))
+        if len(np.setdiff1d(modified_rows.keys, batch.keys)):
             raise RowsRejectedError("another row has an equivalent key with a different spelling")
-        is_changed = is_in(batch.keys, np.concatenate((modified.keys, previous.exclude(current).keys)))
+        is_changed = is_in(batch.keys, np.concatenate((modified_rows.keys, previous_rows.exclude(current_rows).keys)))
         return dict.fromkeys(np.flatnonzero(is_changed).tolist(), "another session has modified or locked it")
 
     @property
@@ -423,14 +429,14 @@ class Writer(ABC):
 
     def _unstage_foreign_key_violations(self, batch: Batch, parent_lock_clause: str) -> SkipReasons:
         """Unstage the rows that would violate a foreign key, and transitively the rows that depend on them."""
-        skipped: SkipReasons = {}
+        skip_reasons: SkipReasons = {}
         for _ in range(_DEPENDENCY_ROUNDS_MAX):
             violations = self._unstage(
                 self._find_foreign_key_violations(parent_lock_clause, is_deletion=batch.is_deletion)
             )
             if not violations:
-                return skipped
-            skipped |= violations
+                return skip_reasons
+            skip_reasons |= violations
         return dict.fromkeys(range(len(batch.rows)), "it depends on a skipped row through a long chain of references")
 
     def _find_foreign_key_violations(self, parent_lock_clause: str, *, is_deletion: bool) -> SkipReasons:
@@ -438,13 +444,13 @@ class Writer(ABC):
         if self.is_self_referencing:
             self.database.execute(self.drop_temp_table_template.format(STAGING_COPY_TABLE))
             self.database.execute(f"create temporary table {STAGING_COPY_TABLE} as select * from {STAGING_TABLE}")
-        skipped: SkipReasons = {}
+        skip_reasons: SkipReasons = {}
         for foreign_key in self.foreign_keys:
             if foreign_key.parent == self.table:
-                skipped |= self._find_referenced_rows(foreign_key, is_deletion=is_deletion)
+                skip_reasons |= self._find_referenced_rows(foreign_key, is_deletion=is_deletion)
             if foreign_key.table == self.table and self.must_check_foreign_keys and not is_deletion:
-                skipped |= self._find_orphaned_rows(foreign_key, parent_lock_clause)
-        return skipped
+                skip_reasons |= self._find_orphaned_rows(foreign_key, parent_lock_clause)
+        return skip_reasons
 
     def _render_qualified_columns(self, alias: str, columns: Iterable[str]) -> str:
         return ", ".join(f"{alias}.{self.database.quote(name)}" for name in columns)
@@ -497,21 +503,23 @@ class Writer(ABC):
             f"select r.{POSITION_COLUMN} from {STAGING_TABLE} as r where {is_not_null} and ({check})) is not true"
             for check in parent_checks
         )
-        skipped = set.intersection(*({position for (position,) in self.database.execute(query)} for query in queries))
+        orphaned_positions = set.intersection(
+            *({position for (position,) in self.database.execute(query)} for query in queries)
+        )
         reason = f"it references a row that is missing from {foreign_key.parent}; repair {foreign_key.parent} first"
-        return dict.fromkeys(skipped, reason)
+        return dict.fromkeys(orphaned_positions, reason)
 
-    def _unstage(self, skipped: SkipReasons) -> SkipReasons:
-        """Remove the rows in ``skipped`` from the staging table, and return ``skipped``."""
-        if skipped:
+    def _unstage(self, skip_reasons: SkipReasons) -> SkipReasons:
+        """Remove the rows in ``skip_reasons`` from the staging table, and return the same mapping."""
+        if skip_reasons:
             self.database.execute(
-                f"delete from {STAGING_TABLE} where {POSITION_COLUMN} in ({', '.join(map(str, skipped))})"
+                f"delete from {STAGING_TABLE} where {POSITION_COLUMN} in ({', '.join(map(str, skip_reasons))})"
             )
-        return skipped
+        return skip_reasons
 
 
 def open_writer(database: Database, selection: Selection) -> Writer:
-    """Return a writer of the right dialect for ``database``, which must have been opened with ``writable=True``.
+    """Return the dialect-specific writer for ``database``, which must have been opened with ``writable=True``.
 
     Raises:
         TableRejectedError: The table cannot be written safely.
@@ -534,5 +542,5 @@ def quote_string(value: str) -> str:
 
 
 def render_number(value: str) -> str:
-    """Return a plain decimal number unquoted, so that it is not stored as text. Any other value is quoted."""
+    """Return ``value`` as a numeric literal if it is a plain decimal number, and as a string literal otherwise."""
     return value if _is_number(value) else quote_string(value)
