@@ -127,7 +127,7 @@ def read_range(request: pb.CompareRequest | pb.RepairedRange) -> TokenRange:
     """Decode and validate the token range in a message."""
     first, last = request.first_token, TOKEN_MAX - request.tokens_after
     if first > last:
-        raise PeerMessageError(f"invalid token range: first token {first} is greater than last token {last}")
+        raise PeerMessageError(f"empty token range: first token {first} is greater than last token {last}")
     return TokenRange(first, last)
 
 
