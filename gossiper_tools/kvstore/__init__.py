@@ -27,7 +27,7 @@ __all__ = [
     "NodeAddresses",
 ]
 
-_MODULES = {
+_MODULES_BY_NAME = {
     "AsyncKeyValueClient": "client",
     "Consistency": "coordinator",
     "KeyValue": "client",
@@ -42,6 +42,6 @@ _MODULES = {
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
-    if name not in _MODULES:
+    if name not in _MODULES_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULES_BY_NAME[name]}"), name)

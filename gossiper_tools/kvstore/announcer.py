@@ -23,7 +23,7 @@ class Announcer:
         self._replica = replica
         self._bootstrap = bootstrap
         self._published_reasons = ("", "")
-        """The last published reasons why the node is unhealthy and why it is missing rows."""
+        """The most recently published health reason and bootstrap reason."""
 
     async def run(self) -> None:
         """Publish health changes and periodic checkpoints until the task is canceled."""

@@ -18,8 +18,9 @@ from typing import Final, Generic, TypeVar
 
 from gossiper_tools.kvstore.errors import KvStoreError, OverloadedError
 
-#: The time that a batch waits for more requests, as a fraction of the previous batch's duration, and its upper limit.
+#: How long a batch waits for more requests, as a fraction of the previous batch's duration.
 _LINGER_FRACTION: Final = 0.5
+#: The maximum time that a batch waits for more requests.
 _LINGER_SECONDS_MAX: Final = 0.01
 
 Request = TypeVar("Request")

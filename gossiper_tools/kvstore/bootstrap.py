@@ -45,9 +45,9 @@ NodeStore = LmdbRowStore | MemoryRowStore
 CHECKPOINT_KEY: Final = "kvstore.bootstrap"
 #: The owner that the checkpoint records while the node is waiting for rows.
 NO_OWNER: Final = "awaited"
-_RETRY_SECONDS: Final = 0.2
+_INITIAL_BACKOFF_SECONDS: Final = 0.2
 #: The longest absence after which a node may rejoin with its rows. Repair never purges a tombstone younger than this.
-_REJOIN_SECONDS_MAX: Final = 3_600.0
+_OFFLINE_SECONDS_MAX: Final = 3_600.0
 
 
 class Bootstrap:
@@ -64,7 +64,7 @@ class Bootstrap:
         self.reason = ""
         """The reason why this replica rejects reads, or an empty string if it serves them."""
         self.complete_until = 0
-        """The checkpoint time, which is safe to publish: seconds since the epoch, or the gossip generation if later."""
+        """The time of the last checkpoint in seconds since the epoch. It is never less than the gossip generation."""
         self.generation = 0
         """The gossip generation that the checkpoint covers."""
         self._host_id = ""
@@ -82,7 +82,7 @@ class Bootstrap:
         Args:
             host_id: The host ID of this node.
             generation: The gossip generation of this start.
-            last_known: The latest :attr:`complete_until` or generation recorded outside the store, or 0 if none is.
+            last_known: The latest checkpoint time or generation recorded outside the store, or 0 if there is none.
             is_replacement: Whether this node is replacing another one.
 
         Raises:
@@ -116,7 +116,7 @@ class Bootstrap:
             StartError: The node has been offline for longer than the minimum lifetime of a tombstone.
         """
         offline_seconds = self._wall_clock() - self._read_checkpoint()[1]
-        if self._store.row_count and offline_seconds > _REJOIN_SECONDS_MAX:
+        if self._store.row_count and offline_seconds > _OFFLINE_SECONDS_MAX:
             raise StartError(
                 f"cannot rejoin: this node was last alive {offline_seconds / 3_600:.1f} hours ago and could resurrect "
                 "rows that were deleted since then. If it left the cluster, move its 'rows' directory away and start "
@@ -153,7 +153,7 @@ class Bootstrap:
             self.generation, self.complete_until = max(self.generation, generation), complete_until
 
     async def wait_initialized(self) -> None:
-        """Wait until :meth:`initialize` has finished. Rows written before then could mask that others are missing."""
+        """Wait until :meth:`initialize` has finished. An earlier write could hide the fact that rows are missing."""
         if not self._initialized.is_set():
             await self._initialized.wait()
 
@@ -196,9 +196,9 @@ class Bootstrap:
         """
         if not self.reason and not (self._is_new_node and fill_new_node):
             return
-        waited_seconds, backoff_seconds = 0.0, _RETRY_SECONDS
+        waited_seconds, backoff_seconds = 0.0, _INITIAL_BACKOFF_SECONDS
         peers_seen = 0
-        """The most peers seen at one time. Peers that have since been removed are not waited for."""
+        """The highest peer count seen so far. Peers that have since been removed are not waited for."""
         while True:
             placement = get_placement()
             peers = frozenset(placement.endpoints) - {local_endpoint}
@@ -233,7 +233,7 @@ class Bootstrap:
             _log.warning("cannot write the checkpoint, so the next start will fetch the rows again: %s", error)
 
     async def _repair_with_peers(self, repair_service: RepairService, peers: frozenset[str]) -> frozenset[str]:
-        """Repair all rows with all replicas, and return the peers that are in sync with this node afterwards."""
+        """Run a repair of the whole keyspace, and return the peers that are now in sync with this node."""
         last_update = None
         try:
             async with aclosing(repair_service.repair(KEYSPACE)) as updates:
@@ -250,7 +250,7 @@ class Bootstrap:
         return frozenset() if last_update.skipped.keys() - peers else peers - last_update.skipped.keys()
 
     def _report_blocker(self, reason: str) -> None:
-        """Report what blocks the bootstrap. An operator may have to step in, for example to wipe a stale backup."""
+        """Log why the bootstrap is blocked and add it to the health reason, in case an operator must intervene."""
         if self.reason:
             self.reason = f"this node is missing rows: {reason}"[:REASON_LENGTH_MAX]
             self._log_limiter.log(_log, logging.WARNING, reason, "%s", self.reason)

@@ -27,7 +27,7 @@ TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 #: The deadline of an entire scan. The node also applies its read timeout to each page.
 SCAN_SECONDS_MAX: Final = 3_600.0
 
-_CONSISTENCY: Final = {
+_CONSISTENCY_TO_PB: Final = {
     Consistency.LOCAL: pb.CONSISTENCY_LOCAL,
     Consistency.QUORUM: pb.CONSISTENCY_QUORUM,
 }
@@ -60,13 +60,13 @@ def _build_write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
 
 def _build_get_request(key: bytes, consistency: Consistency) -> pb.GetRequest:
     check_key(key)
-    return pb.GetRequest(key=key, consistency=_CONSISTENCY[consistency])
+    return pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[consistency])
 
 
 def _build_scan_request(rows_max: int, consistency: Consistency, include_tombstones: bool) -> pb.ScanRequest:
     return pb.ScanRequest(
         rows_max=rows_max,
-        consistency=_CONSISTENCY[consistency],
+        consistency=_CONSISTENCY_TO_PB[consistency],
         include_tombstones=include_tombstones,
     )
 
@@ -79,8 +79,8 @@ def _row_from_pb(row: pb.Row) -> KeyValue:
     return KeyValue(row.key, row.value, row.version, row.deleted)
 
 
-def _channel_options(timeout_seconds: float) -> dict[str, int]:
-    """Return channel options that apply the call timeout to connecting, and to a node that stalls during a scan."""
+def _build_channel_options(timeout_seconds: float) -> dict[str, int]:
+    """Return gRPC channel options that apply ``timeout_seconds`` to connection attempts and keepalive pings."""
     timeout_ms = round(timeout_seconds * 1000)
     return {
         "min_reconnect_backoff_ms": timeout_ms,
@@ -144,7 +144,7 @@ class KeyValueClient:
         self._connect()
 
     def _connect(self) -> None:
-        options = merge_options(CHANNEL_OPTIONS, **_channel_options(self._timeout_seconds))
+        options = merge_options(CHANNEL_OPTIONS, **_build_channel_options(self._timeout_seconds))
         if self._tls is None:
             self._channel = grpc.insecure_channel(self.address, options=options)
         else:
@@ -319,7 +319,7 @@ class AsyncKeyValueClient:
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        self._stubs = Channels(_load_tls(tls), pb_grpc.KeyValueServiceStub, **_channel_options(timeout_seconds))
+        self._stubs = Channels(_load_tls(tls), pb_grpc.KeyValueServiceStub, **_build_channel_options(timeout_seconds))
 
     async def __aenter__(self) -> Self:
         """Return the client. It connects on the first request."""

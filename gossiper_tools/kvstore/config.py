@@ -93,7 +93,7 @@ class KvStoreConfig:
         repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
         repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
         repair_bytes_per_second: The maximum rate at which repairs stream data, or 0 for no limit.
-        scrub_period_seconds: The time in which every row is read and verified once, or 0 to disable scrubbing.
+        scrub_period_seconds: The duration of one scrub, which reads and verifies every row, or 0 to disable scrubbing.
         gossip: Additional settings for :class:`gossiper.GossipConfig`.
 
     Raises:

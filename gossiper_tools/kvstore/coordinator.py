@@ -100,7 +100,7 @@ class Page:
 
 
 def compute_majority(replication_factor: int, known_replicas: int) -> tuple[int, int]:
-    """Return the number of replicas that form a majority, and the total number that it is based on."""
+    """Return the size of a majority and the total number of replicas."""
     total = max(replication_factor, known_replicas)
     return total // 2 + 1, total
 
@@ -118,7 +118,7 @@ class Placement:
 
     @property
     def majority(self) -> tuple[int, int]:
-        """The number of replicas that form a majority, and the total number that it is based on."""
+        """The size of a majority and the total number of replicas."""
         return compute_majority(self.replication_factor, len(self.endpoints))
 
     def select_write_replicas(self) -> list[str]:
@@ -151,15 +151,15 @@ class Replica(Protocol):
     """A local or remote replica. Every method returns or raises :class:`KvStoreError` within a bounded time."""
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return, for each key, the version that a new row must exceed to be stored."""
+        """Return the version of each key. A new row is stored only if its version is higher."""
         ...
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Return the rows for as many leading keys as fit in a response (at least one). A missing row is None."""
+        """Return the row (or None) for each key. If the response is full, the result is a non-empty prefix."""
         ...
 
     async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
-        """Store rows durably, unless newer versions exist. Read repairs resend existing rows, which may be old."""
+        """Store rows durably, unless newer versions exist. Rows from a read repair bypass the write fence."""
         ...
 
     async def scan_rows(self, after_key: bytes, rows_max: int) -> Page:
@@ -195,7 +195,7 @@ class Coordinator:
         self._wall_clock = wall_clock
         self._write_timeout_seconds = write_timeout_seconds
         self._read_timeout_seconds = read_timeout_seconds
-        self._writes = Batcher(
+        self._write_batcher = Batcher(
             self._write_batch,
             size_of=lambda mutations: sum(
                 len(mutation.key) + len(mutation.value) + ROW_COST_BYTES for mutation in mutations
@@ -203,7 +203,7 @@ class Coordinator:
             batch_size_max=MUTATIONS_BYTES_MAX,
             queue_size_max=QUEUED_WRITE_BYTES_MAX,
         )
-        self._reads = Batcher(
+        self._read_batcher = Batcher(
             self._read_batch, size_of=lambda _key: 1, batch_size_max=KEYS_PER_READ_MAX, queue_size_max=QUEUED_READS_MAX
         )
         self._last_slow_at: dict[str, float] = {}
@@ -214,8 +214,8 @@ class Coordinator:
 
     async def close(self) -> None:
         """Wait for all requests and replica calls to finish. Each has a deadline, so the wait is bounded."""
-        await self._writes.close()
-        await self._reads.close()
+        await self._write_batcher.close()
+        await self._read_batcher.close()
         if self._calls:
             await asyncio.wait(self._calls)
 
@@ -229,11 +229,11 @@ class Coordinator:
 
         Raises:
             NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was sent.
-            ReplicaFailureError: Too many replicas failed. If they all raised the same one of
+            ReplicaFailureError: Too many replicas failed. If they all failed with the same error and it is in
                 ``_PASS_THROUGH_ERRORS``, that error is raised instead.
             WriteTimeoutError: A majority did not acknowledge the write in time.
         """
-        return await self._writes.submit(mutations)
+        return await self._write_batcher.submit(mutations)
 
     async def _write_batch(self, writes: Sequence[Sequence[Mutation]]) -> list[int]:
         """Execute a batch of client writes, and return the first version of each."""
@@ -284,7 +284,7 @@ class Coordinator:
         """
         if consistency is Consistency.LOCAL:
             return (await self._get_replica(self._local_endpoint).read_rows([key]))[0]
-        return await self._reads.submit(key)
+        return await self._read_batcher.submit(key)
 
     async def _read_batch(self, keys: Sequence[bytes]) -> list[Row | None]:
         """Execute a batch of client reads, and return the newest row for each key."""
@@ -368,7 +368,7 @@ class Coordinator:
                 return
 
     async def _scan_page(self, consistency: Consistency, after_key: bytes, rows_max: int) -> Page:
-        """Return the next page, merged from a majority of the replicas. It ends where their shortest page ends."""
+        """Return the next page, merged from a majority of the replicas and truncated to their shortest page."""
         if consistency is Consistency.LOCAL:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
@@ -474,7 +474,7 @@ def _scan_position(key: bytes) -> tuple[int, bytes]:
 
 
 def _combine_errors(failures: Mapping[str, BaseException], required: int, total: int) -> KvStoreError:
-    """Combine the replicas' errors into one. It keeps their class if they share one that a client can act on."""
+    """Combine the replicas' errors into one, preserving the type if all share the same pass-through error."""
     details = "; ".join(f"{endpoint}: {error}" for endpoint, error in sorted(failures.items()))
     error_types = {type(error) for error in failures.values()}
     common_type = next(iter(error_types)) if len(error_types) == 1 else ReplicaFailureError

@@ -1,4 +1,4 @@
-"""A node's access to the clock, the disk and the network. Simulation tests replace only this layer."""
+"""The clock, disk and network dependencies of a node. Simulation tests replace only this layer."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from peerkit.rpc.channels import CONNECTION_AGE_OPTIONS, ListenError, listen, ne
 from peerkit.tls.credentials import CLIENT, OPERATOR
 
 #: A function that adds a service to a gRPC server, typically by calling the generated ``add_...Servicer_to_server``.
-Register = Callable[[grpc.aio.Server], None]
+ServiceRegistrar = Callable[[grpc.aio.Server], None]
 #: A coroutine function that stops a listener.
-Stop = Callable[[], Awaitable[None]]
+StopCallback = Callable[[], Awaitable[None]]
 
 #: The concurrency limit, the permitted roles and the connection options of each listener. Admin connections have no
 #: maximum age, because an operator may follow a repair for days.
@@ -41,7 +41,7 @@ _LISTENERS: Final[Mapping[str, tuple[int, Sequence[str], Mapping[str, int]]]] = 
 
 
 class Environment:
-    """Creates the components of a node that use the real clock, disk and network. Tests override what they simulate.
+    """A factory for the node components that use the real clock, disk and network. Simulation tests subclass it.
 
     All methods except :meth:`open_store` are called from the node's event loop.
 
@@ -83,8 +83,8 @@ class Environment:
         return RepairService({KEYSPACE: store}, membership, config, clock=self._wall_clock)
 
     async def listen(
-        self, name: str, config: KvStoreConfig, services: Sequence[Register], on_malformed: OnMalformed
-    ) -> tuple[str, Stop]:
+        self, name: str, config: KvStoreConfig, services: Sequence[ServiceRegistrar], on_malformed: OnMalformed
+    ) -> tuple[str, StopCallback]:
         """Start a gRPC listener.
 
         Args:

@@ -33,14 +33,14 @@ class InvalidRequestError(KvStoreError):
 
 
 class NotEnoughReplicasError(KvStoreError):
-    """Fewer replicas are alive than the request requires. It was not sent to any of them."""
+    """Too few replicas are alive to serve the request, so it was not attempted."""
 
     reason = "not_enough_replicas"
     status = "UNAVAILABLE"
 
     @classmethod
     def from_counts(cls, required: int, total: int, alive: int) -> NotEnoughReplicasError:
-        """Create the error for a request that needs ``required`` of ``total`` replicas when ``alive`` are up."""
+        """Create the error from the required, total and live replica counts."""
         return cls(f"not enough replicas: need {required} of {total}, {alive} alive; see `nodetool status`")
 
 

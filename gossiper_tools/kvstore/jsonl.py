@@ -1,4 +1,4 @@
-"""Converts rows to human-readable text, and to and from JSON Lines with one ``{"key": ..., "value": ...}`` per row.
+"""Converts rows to human-readable text, and to and from JSON Lines (one ``{"key": ..., "value": ...}`` per line).
 
 Keys and values are bytes, but JSON only has strings. Data that is not valid UTF-8 is therefore written as Base64 under
 ``key_base64`` or ``value_base64``, so that every row survives a round trip through ``scan --output json`` and ``load``.
@@ -46,7 +46,7 @@ def escape_bytes(content: bytes) -> str:
 
 
 def load_file(client: KeyValueClient, path: Path) -> int:
-    """Write all rows in a file, or in stdin if ``path`` is "-". If a key occurs more than once, the last row wins.
+    """Load rows from a file (or stdin if ``path`` is "-") into the store. For duplicate keys, the last row wins.
 
     Returns:
         The number of rows written.
@@ -69,7 +69,7 @@ def load_file(client: KeyValueClient, path: Path) -> int:
 
 
 def _split_into_batches(rows: Iterator[tuple[str, Mutation]]) -> Iterator[list[Mutation]]:
-    """Group rows into batches that fit in one call. The rows before an invalid row are still yielded."""
+    """Group rows into batches that each fit in one call. On an invalid row, yield the pending batch, then raise."""
     batch: list[Mutation] = []
     batch_bytes = 0
     try:

@@ -12,7 +12,7 @@ VALUE_BYTES_MAX: Final = 512 * 1024
 MUTATIONS_PER_CALL_MAX: Final = 1_000
 #: The maximum total size of the keys and values in one call: a few maximum-size values, or half a gRPC message.
 MUTATIONS_BYTES_MAX: Final = 2 * 1024 * 1024
-#: The overhead of hashing, looking up and committing a row, expressed in bytes so that small rows count toward limits.
+#: The fixed cost of processing a row, expressed in bytes so that small rows also count toward size limits.
 ROW_COST_BYTES: Final = 1_024
 #: The maximum number of rows or keys in one call between nodes: as many small rows as fit in ``MUTATIONS_BYTES_MAX``.
 ROWS_PER_CALL_MAX: Final = 2_048
@@ -31,7 +31,7 @@ PAGE_BYTES_MAX: Final = 512 * 1024
 SCAN_SLICE_ROWS: Final = 32
 #: The maximum total size of the writes that are queued for the next batch or commit.
 QUEUED_WRITE_BYTES_MAX: Final = 64 * 1024 * 1024
-#: The maximum size of a transaction: large enough to amortize the fsync, yet a write waits for at most one other.
+#: The maximum size of a transaction. It is large enough to amortize the fsync without delaying the next one for long.
 COMMIT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: The maximum size of the unacknowledged writes to one replica. If it hangs, they stay in memory until their deadline.
 REPLICA_BYTES_IN_FLIGHT_MAX: Final = 32 * 1024 * 1024
@@ -54,7 +54,7 @@ REPLICATION_FACTOR_MAX: Final = 99
 LOCAL_NODES_MAX: Final = 20
 #: The time that must pass without a failed write before a node reports itself healthy again after a disk failure.
 DISK_RECOVERY_SECONDS: Final = 10.0
-#: The maximum length of the reason why a node is unhealthy. Every node stores it, and a path plus a sentence fit.
+#: The maximum length of a health reason. Every node stores it, so it only has room for a path and a sentence.
 REASON_LENGTH_MAX: Final = 200
 #: The interval at which a node checks for state changes to publish.
 ANNOUNCE_INTERVAL_SECONDS: Final = 1.0

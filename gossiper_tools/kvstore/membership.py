@@ -25,26 +25,26 @@ _ROW_FORMAT: Final = "kv(key bytes primary key, value bytes) version=hlc:48+16 d
 AWAITING_ROWS_KEY: Final = "kvstore.awaiting-rows"
 """The gossip key that a node publishes while it is missing rows (see :mod:`gossiper_tools.kvstore.bootstrap`)."""
 #: The maximum number of digits in a published timestamp, which is enough until the year 33658.
-_SECONDS_DIGITS_MAX: Final = 12
+_TIMESTAMP_DIGITS_MAX: Final = 12
 SCHEMA_VERSION: Final = str(uuid.uuid5(uuid.UUID("8f6b2f0e-9c6e-5d1b-9a55-0f6d1b0c7a31"), _ROW_FORMAT))
 """The value published as SCHEMA. It is the same on all nodes that use the same row format."""
 
 
-def replica_endpoints(members: Iterable[EndpointView]) -> tuple[str, ...]:
+def list_replica_endpoints(members: Iterable[EndpointView]) -> tuple[str, ...]:
     """Return the sorted endpoints of all replicas, including those that are down.
 
     Unconfirmed endpoints are excluded, because they may not exist. A node that restarted at a new address counts once:
     among endpoints with the same host ID, a live one is preferred, and then the one with the newest generation.
     """
-    newest: dict[str, EndpointView] = {}
+    members_by_identity: dict[str, EndpointView] = {}
     for member in members:
         if member.get(ApplicationState.SCHEMA) is None or member.status in _DEPARTED_STATUSES or not member.confirmed:
             continue
         identity = member.host_id or member.endpoint
-        current = newest.get(identity)
+        current = members_by_identity.get(identity)
         if current is None or (member.alive, member.generation) > (current.alive, current.generation):
-            newest[identity] = member
-    return tuple(sorted(member.endpoint for member in newest.values()))
+            members_by_identity[identity] = member
+    return tuple(sorted(member.endpoint for member in members_by_identity.values()))
 
 
 def _has_unknown_state(member: EndpointView) -> bool:
@@ -60,10 +60,10 @@ def token_for_host(host_id: str) -> int:
 def parse_complete_until(values: Mapping[str, str]) -> int:
     """Return the checkpoint time in a node's gossip values, or 0 if it is missing or invalid."""
     published_value = values.get(ROWS_COMPLETE_UNTIL_KEY, "")
-    return int(published_value) if published_value.isdecimal() and len(published_value) <= _SECONDS_DIGITS_MAX else 0
+    return int(published_value) if published_value.isdecimal() and len(published_value) <= _TIMESTAMP_DIGITS_MAX else 0
 
 
-def primary_ranges(
+def compute_primary_ranges(
     tokens: Iterable[tuple[int, str]], replicas: tuple[str, ...], *, complete: bool = True
 ) -> tuple[ReplicatedRange, ...]:
     """Split the token space at the nodes' tokens into primary ranges.
@@ -105,7 +105,7 @@ class ClusterMembership:
         self._get_gossiper = get_gossiper
         self._replication_factor = replication_factor
         self.cut_off = False
-        """Whether to treat all peers as down, which simulates a network partition for demonstrations."""
+        """Whether to treat all peers as down. The local cluster uses this to simulate a network partition."""
 
     @property
     def local_endpoint(self) -> str:
@@ -114,17 +114,17 @@ class ClusterMembership:
 
     def replicas(self, keyspace: str) -> tuple[str, ...]:  # noqa: ARG002 - every node holds the only keyspace
         """Return the endpoints of all replicas, including this node."""
-        return replica_endpoints(self._get_gossiper().members())
+        return list_replica_endpoints(self._get_gossiper().members())
 
     def ranges(self, keyspace: str) -> tuple[ReplicatedRange, ...]:  # noqa: ARG002 - every node holds the only keyspace
-        """Return the primary ranges of all replicas, including those that are down. Empty if this node has left.
+        """Return the primary ranges of all replicas, whether up or down, or an empty tuple if this node has left.
 
         The ranges are marked incomplete while fewer replicas are known than the replication factor, or while a
         member's state has not been received after a full cluster restart. An unknown replica may still hold rows that
         have been deleted.
         """
         members = self._get_gossiper().members()
-        replicas = replica_endpoints(members)
+        replicas = list_replica_endpoints(members)
         if self.local_endpoint not in replicas:
             return ()
         has_unknown_members = any(map(_has_unknown_state, members))
@@ -134,7 +134,7 @@ class ClusterMembership:
             for member in members
             if member.endpoint in replicas
         )
-        return primary_ranges(tokens, replicas, complete=complete)
+        return compute_primary_ranges(tokens, replicas, complete=complete)
 
     def datacenter(self, endpoint: str) -> str:
         """Return the data center that an endpoint has published, or an empty string if it is unknown."""
@@ -155,7 +155,7 @@ class ClusterMembership:
         gossiper = self._get_gossiper()
         members = gossiper.members()
         alive = {member.endpoint for member in members if member.alive and not self.cut_off} | {gossiper.endpoint}
-        replicas = replica_endpoints(members)
+        replicas = list_replica_endpoints(members)
         # After a full cluster restart, members whose state is still unknown count toward the size of the majority.
         unknown_count = sum(map(_has_unknown_state, members))
         awaiting_rows = frozenset(member.endpoint for member in members if member.get(AWAITING_ROWS_KEY) is not None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Final
 
-#: The help text of each metric, keyed by its name. Label names follow in braces.
+#: The help text of each metric, keyed by the metric name followed by any label names in braces.
 TEXTS: Final = MappingProxyType(
     {
         "kvstore_rows": "Number of rows on this node, including tombstones.",

@@ -1,4 +1,4 @@
-"""Assembles a node from a store, a gossiper, a repair service and three listeners, and starts and stops them in order.
+"""The key-value store node, which starts and stops the store, the gossiper, the repair service and the listeners.
 
 This module shows how an application embeds the two libraries. Start reading at :meth:`KvStoreNode._start`.
 """
@@ -36,7 +36,7 @@ from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
-from gossiper_tools.kvstore.environment import Environment, Register
+from gossiper_tools.kvstore.environment import Environment, ServiceRegistrar
 from gossiper_tools.kvstore.errors import NotEnoughReplicasError, StartError
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, parse_complete_until, token_for_host
 from gossiper_tools.kvstore.peers import RemoteReplica, ReplicaService
@@ -125,7 +125,7 @@ class KvStoreNode:
         self._event_task: asyncio.Task[None] | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
         """The bootstrap and announcer tasks. Both are canceled when the node leaves the cluster."""
-        self._stack = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
         """The cleanup callbacks, which close the components in reverse order of creation."""
 
     async def __aenter__(self) -> Self:
@@ -157,7 +157,7 @@ class KvStoreNode:
         try:
             await self._start(on_locked)
         except BaseException as error:
-            await self._stack.aclose()
+            await self._exit_stack.aclose()
             if isinstance(error, StoreError):
                 raise StartError(f"cannot use the data directory {self.config.data_dir}: {error}") from None
             raise
@@ -172,11 +172,11 @@ class KvStoreNode:
             bootstrap.check_rejoin()
         await bootstrap.check_writable()
         replica = LocalReplica(store, bootstrap)
-        self._stack.push_async_callback(replica.close)
+        self._exit_stack.push_async_callback(replica.close)
 
         # Start gossip and repair, which share the gossiper's listener.
         repair = self.repair = self._environment.create_repair_service(store, self.membership, config.repair_config())
-        self._stack.push_async_callback(repair.stop)
+        self._exit_stack.push_async_callback(repair.stop)
         self._replica_service = ReplicaService(cluster_name=config.cluster_name, replica=replica)
         gossiper = await self._start_gossiper(self._replica_service)
         await self._initialize_bootstrap(bootstrap)
@@ -194,7 +194,7 @@ class KvStoreNode:
 
         # Start the listeners for clients and operators.
         transport = self._environment.create_replica_transport(config)
-        self._stack.push_async_callback(transport.close)
+        self._exit_stack.push_async_callback(transport.close)
         replicas: dict[str, Replica] = {gossiper.endpoint: replica}
         coordinator = self.coordinator = Coordinator(
             local_endpoint=gossiper.endpoint,
@@ -206,7 +206,7 @@ class KvStoreNode:
             write_timeout_seconds=config.write_timeout_seconds,
             read_timeout_seconds=config.read_timeout_seconds,
         )
-        self._stack.push_async_callback(coordinator.close)
+        self._exit_stack.push_async_callback(coordinator.close)
         self._service = KeyValueService(coordinator, self.membership.placement, store)
         clients = await self._listen("clients", [self._service.register], "kvstore.v1.KeyValueService")
         admin_services = [GossipAdmin(gossiper, self).register, RepairAdmin(repair, scheduler=scheduler).register]
@@ -226,11 +226,11 @@ class KvStoreNode:
             asyncio.create_task(fetch_rows, name="kvstore-bootstrap"),
             asyncio.create_task(announcer.run(), name="kvstore-announcer"),
         ]
-        self._stack.push_async_callback(_cancel_all, self._background_tasks)
+        self._exit_stack.push_async_callback(_cancel_all, self._background_tasks)
         self._event_task = asyncio.create_task(self._watch_events(gossiper, transport), name="kvstore-events")
-        self._stack.push_async_callback(_cancel_all, [self._event_task])
+        self._exit_stack.push_async_callback(_cancel_all, [self._event_task])
         await scheduler.start()
-        self._stack.push_async_callback(scheduler.stop)
+        self._exit_stack.push_async_callback(scheduler.stop)
         _log.info("ready: peers %s, clients %s, admin %s, %d rows", gossiper.endpoint, clients, admin, store.row_count)
 
     async def _open_store(self) -> NodeStore:
@@ -241,7 +241,7 @@ class KvStoreNode:
             raise StartError(f"{config.data_dir} is used by another node; give each node its own --data-dir") from None
         except (AntiEntropyError, OSError) as error:
             raise StartError(f"cannot use the data directory {config.data_dir}: {error}") from None
-        self._stack.callback(store.close)
+        self._exit_stack.callback(store.close)
         return store
 
     async def _start_gossiper(self, replicas: ReplicaService) -> AsyncGossiper:
@@ -257,7 +257,7 @@ class KvStoreNode:
             await gossiper.start()
         except GossipError as error:
             raise StartError(str(error)) from None
-        self._stack.push_async_callback(gossiper.stop)
+        self._exit_stack.push_async_callback(gossiper.stop)
         return gossiper
 
     async def _initialize_bootstrap(self, bootstrap: Bootstrap) -> None:
@@ -272,14 +272,14 @@ class KvStoreNode:
             is_replacement=gossiper.previous_generation == gossiper.generation,
         )
 
-    async def _listen(self, name: str, services: Iterable[Register], *service_names: str) -> str:
+    async def _listen(self, name: str, services: Iterable[ServiceRegistrar], *service_names: str) -> str:
         """Start a listener and return its bound address."""
         services = [
             *services,
             lambda server: add_health_and_reflection(server, self.gossiper.not_ready_reason, *service_names),
         ]
         address, stop = await self._environment.listen(name, self.config, services, self._count_malformed)
-        self._stack.push_async_callback(stop)
+        self._exit_stack.push_async_callback(stop)
         return address
 
     def _serve_page(self, scheduler: RepairScheduler) -> str | None:
@@ -298,7 +298,7 @@ class KvStoreNode:
             listener = WebListener(WebPage(self.gossiper, repairs=repairs), self.config.listen_web)
         except ListenError as error:
             raise StartError(f"{error} (see --listen-web)") from None
-        self._stack.push_async_callback(asyncio.to_thread, listener.close)
+        self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
         return listener.address
 
     def _count_malformed(self, method: str) -> None:
@@ -319,7 +319,7 @@ class KvStoreNode:
         )
 
     async def _watch_events(self, gossiper: AsyncGossiper, transport: ReplicaTransport) -> None:
-        """Reconnect to peers that recover or restart. Return when the gossiper stops."""
+        """Reconnect to peers whenever they recover or restart, until the gossiper stops."""
         async for event in gossiper.events():
             if isinstance(event, EndpointAlive | EndpointRestarted):
                 transport.reconnect(event.endpoint)
@@ -363,7 +363,7 @@ class KvStoreNode:
                 await self._announcer.publish_checkpoint()
             # Stop the gossiper first, so that peers learn of the shutdown and stop sending rows to this node.
             await self.gossiper.stop()
-        await self._stack.aclose()
+        await self._exit_stack.aclose()
 
     async def _publish_not_ready(self) -> None:
         if not self.gossiper.info().gossip_active:
@@ -383,15 +383,15 @@ class KvStoreNode:
             LifecycleError: Too few of the other nodes are alive.
         """
         placement = self.membership.placement()
-        others = frozenset(placement.endpoints) - {self.gossiper.endpoint}
-        alive = len(others & placement.alive)
+        other_replicas = frozenset(placement.endpoints) - {self.gossiper.endpoint}
+        alive_count = len(other_replicas & placement.alive)
         required, total = compute_majority(
-            max(self.config.replication_factor, placement.replication_factor - 1), len(others)
+            max(self.config.replication_factor, placement.replication_factor - 1), len(other_replicas)
         )
-        if alive < required:
+        if alive_count < required:
             raise LifecycleError(
-                f"cannot leave: without this node, writes would need {required} of {total} replicas, {alive} alive; "
-                "add or start a node first, or use --force to leave anyway"
+                f"cannot leave: without this node, writes would need {required} of {total} replicas, "
+                f"{alive_count} alive; add or start a node first, or use --force to leave anyway"
             )
 
     def check_remove(self) -> None:
@@ -444,9 +444,9 @@ def _collect_samples(store: NodeStore, replica: LocalReplica) -> Iterable[Sample
         yield Sample("kvstore_tombstones", store.tombstone_count)
         yield Sample("kvstore_stored_bytes", store.stored_bytes)
         yield Sample("kvstore_rows_refused_total", store.rows_rejected)
-        yield Sample("kvstore_commits_total", replica.commits)
+        yield Sample("kvstore_commits_total", replica.commit_count)
         yield Sample("kvstore_commit_seconds_total", replica.commit_seconds)
-        yield Sample("kvstore_commit_failures_total", replica.failures)
+        yield Sample("kvstore_commit_failures_total", replica.failure_count)
 
 
 def describe_process(node: KvStoreNode) -> dict[str, Any]:

@@ -43,7 +43,7 @@ _TOO_OLD_MESSAGE: Final = (
 )
 
 
-def rows_size(rows: Sequence[Row]) -> int:
+def compute_size_bytes(rows: Sequence[Row]) -> int:
     """Return the total size of the rows in bytes, including a fixed overhead per row."""
     return sum(len(row.key) + len(row.value) + ROW_COST_BYTES for row in rows)
 
@@ -61,18 +61,18 @@ class LocalReplica:
         self._bootstrap = bootstrap
         self._commit_batcher = Batcher(
             self._commit,
-            size_of=rows_size,
+            size_of=compute_size_bytes,
             batch_size_max=COMMIT_BYTES_MAX,
             queue_size_max=QUEUED_WRITE_BYTES_MAX,
         )
         self._is_closed = False
         self._log_limiter = LogLimiter()
         self._commit_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="kvstore-commit")
-        self.commits = 0
+        self.commit_count = 0
         """The number of transactions so far, including failed ones."""
         self.commit_seconds = 0.0
         """The total duration of the successful transactions."""
-        self.failures = 0
+        self.failure_count = 0
         """The number of failed transactions."""
         self._disk_error = ""
         self._failed_at = self._healthy_at = -math.inf
@@ -87,7 +87,7 @@ class LocalReplica:
     # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return the version that a new row must exceed to be stored, for each key.
+        """Return the version of each key. A new row is stored only if its version is higher.
 
         Raises:
             StorageError: The store cannot be read.
@@ -98,7 +98,7 @@ class LocalReplica:
             return self._store.versions_to_exceed(keys)
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Return the rows for as many leading keys as fit in a response. A missing row is None.
+        """Return the row (or None) for each key in order, stopping early if the response size limit is reached.
 
         Raises:
             StorageError: The store cannot be read.
@@ -161,7 +161,7 @@ class LocalReplica:
             await self._commit_batcher.submit(rows)
 
     async def _apply_read_repair(self, rows: Sequence[Row]) -> None:
-        """Store rows that a read found on another replica.
+        """Store the rows of a read repair.
 
         Like rows streamed by a repair, they may predate the last repair, so the write fence does not apply to them.
 
@@ -176,13 +176,13 @@ class LocalReplica:
 
     async def _commit(self, writes: list[Sequence[Row]]) -> Sequence[KvStoreError | None]:
         """Commit a batch of writes, and return an error or None for each."""
-        self.commits += 1
+        self.commit_count += 1
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         try:
             rejections = await loop.run_in_executor(self._commit_thread, self._apply_all, writes)
         except Exception as error:  # noqa: BLE001 - every store error is reported to the waiting callers
-            self.failures += 1
+            self.failure_count += 1
             # LMDB reports the first short write to a full disk as an I/O error, so StoreFullError is not enough.
             if isinstance(error, StoreError) and not isinstance(error, RowRejectedError | StoreClosedError):
                 self._disk_error = f"writes are failing: {error}"[:REASON_LENGTH_MAX]
@@ -199,7 +199,7 @@ class LocalReplica:
     def _apply_all(self, writes: list[Sequence[Row]]) -> list[bool]:
         """Apply writes to the store, and detect rejected rows.
 
-        Only these writes increase the store's count of rejected rows, because repair follows its own rules.
+        Detection relies on the store's ``rows_rejected`` counter, which rows written by repair never increment.
 
         Returns:
             For each write, whether any of its rows was rejected. Such a write must not be acknowledged.

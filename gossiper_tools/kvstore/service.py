@@ -1,4 +1,4 @@
-"""The gRPC service that a node offers to applications on its client listener."""
+"""The gRPC service for client requests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
-_CONSISTENCY: Final[dict[int, Consistency]] = {
+_CONSISTENCY_FROM_PB: Final[dict[int, Consistency]] = {
     pb.CONSISTENCY_UNSPECIFIED: Consistency.QUORUM,
     pb.CONSISTENCY_LOCAL: Consistency.LOCAL,
     pb.CONSISTENCY_QUORUM: Consistency.QUORUM,
@@ -60,10 +60,10 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
 
     def __init__(self, coordinator: Coordinator, placement: Callable[[], Placement], store: NodeStore) -> None:
         self._coordinator = coordinator
-        self._placement = placement
+        self._get_placement = placement
         self._store = store
         self._rejection_message = ""
-        self._scans: Counter[str] = Counter()
+        self._scan_counts: Counter[str] = Counter()
         """The number of scans in progress, keyed by client host."""
 
     def register(self, server: grpc.aio.Server) -> None:
@@ -71,7 +71,7 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
         pb_grpc.add_KeyValueServiceServicer_to_server(self, server)
 
     def stop(self, message: str = "this node is shutting down; connect to another node") -> None:
-        """Reject new calls with ``message``, and let calls in progress finish. The first message given is kept."""
+        """Reject new calls with ``message``, but let calls in progress finish. Only the first stop has an effect."""
         self._rejection_message = self._rejection_message or message
 
     def check_running(self) -> None:
@@ -102,7 +102,7 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
     @_rpc_handler
     async def DescribeNode(self, _request: pb.DescribeNodeRequest) -> pb.DescribeNodeResponse:  # noqa: N802 - generated name
         """Describe this node and its view of the replicas."""
-        placement = self._placement()
+        placement = self._get_placement()
         return pb.DescribeNodeResponse(
             replicas=[
                 pb.ReplicaView(endpoint=endpoint, alive=endpoint in placement.alive) for endpoint in placement.endpoints
@@ -128,17 +128,17 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
         Raises:
             OverloadedError: Too many scans are in progress, either in total or for ``host``.
         """
-        if self._scans.total() >= SCANS_MAX or self._scans[host] >= SCANS_PER_HOST_MAX:
+        if self._scan_counts.total() >= SCANS_MAX or self._scan_counts[host] >= SCANS_PER_HOST_MAX:
             raise OverloadedError(
-                f"too many concurrent scans ({self._scans.total()} in total, {self._scans[host]} from {host}); "
-                "try again later"
+                f"too many concurrent scans ({self._scan_counts.total()} in total, {self._scan_counts[host]} "
+                f"from {host}); try again later"
             )
-        self._scans[host] += 1
+        self._scan_counts[host] += 1
         try:
             yield
         finally:
-            self._scans[host] -= 1
-            self._scans += Counter()  # Drops the hosts whose count is zero.
+            self._scan_counts[host] -= 1
+            self._scan_counts += Counter()  # Drops the hosts whose count is zero.
 
     def _start_scan(self, request: pb.ScanRequest) -> AsyncIterator[Sequence[Row]]:
         self.check_running()
@@ -162,7 +162,7 @@ def split_into_chunks(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
 
 
 def _parse_consistency(value: int) -> Consistency:
-    consistency = _CONSISTENCY.get(value)
+    consistency = _CONSISTENCY_FROM_PB.get(value)
     if consistency is None:
         raise InvalidRequestError(f"unknown consistency level {value}; expected LOCAL or QUORUM")
     return consistency

@@ -12,12 +12,12 @@ from typing import Final
 
 _COUNTER_BITS: Final = 16
 VERSION_MAX: Final = 2**64 - 1
-_MS_MAX: Final = 2**48 - 1
+_MILLISECONDS_MAX: Final = 2**48 - 1
 
 
 def version_at(seconds: float) -> int:
     """Return the lowest version for a time given in seconds since the epoch."""
-    return min(max(int(seconds * 1000), 0), _MS_MAX) << _COUNTER_BITS
+    return min(max(int(seconds * 1000), 0), _MILLISECONDS_MAX) << _COUNTER_BITS
 
 
 def version_to_seconds(version: int) -> float:

@@ -141,7 +141,9 @@ def lookup_results_to_pb(rows: Iterable[Row | None]) -> list[pb.Row]:
 
 
 def lookup_results_from_pb(keys: Sequence[bytes], messages: Sequence[pb.Row]) -> list[Row | None]:
-    """Return the validated results of a lookup, which correspond to the leading ``keys``. A missing row is None.
+    """Return the validated rows of a lookup response, which may cover only a prefix of ``keys``.
+
+    A missing row is None.
 
     Raises:
         InvalidRequestError: A row is invalid, or the response has no rows or more rows than keys.

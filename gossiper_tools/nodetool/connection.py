@@ -25,11 +25,11 @@ from peerkit.tls.credentials import Tls, TlsError
 
 #: The maximum response size. gRPC's default is 4 MiB, but a view of 100,000 endpoints with ten values each is 40 MB.
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
-#: Phrases in gRPC's error details that mean that no connection could be established.
+#: Phrases in gRPC's error details that indicate a failure to connect.
 _CONNECT_FAILURE_PHRASES: Final = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 #: The lifetime of a signed command, which allows for clock skew between the operator's machine and the nodes.
 SIGNATURE_LIFETIME_SECONDS: Final = 60
-#: Phrases in gRPC's error details that mean that the connection was lost during a call.
+#: Phrases in gRPC's error details that indicate a connection lost during a call.
 _CONNECTION_LOST_PHRASES: Final = ("Socket closed", "Connection reset", "Stream removed")
 
 
@@ -82,7 +82,7 @@ class NodeClient:
         return self._call("gossip", method, 0.0, fields)
 
     def execute(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
-        """Call an operation of ``GossipAdminService``, as in ``node.execute("Remove", host_id=...)``.
+        """Call a ``GossipAdminService`` method that performs an action, as in ``node.execute("Drain")``.
 
         The node may reject the operation. The deadline is ``--timeout`` plus ``wait_seconds``.
 
@@ -107,7 +107,7 @@ class NodeClient:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
-        """Call a method of ``RepairAdminService``. ``service`` names the feature in the error if it is unsupported."""
+        """Call a ``RepairAdminService`` method. If it is unimplemented, the error refers to it as ``service``."""
         return self._call(service, method, 0.0, fields)
 
     def _call(self, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
@@ -119,7 +119,7 @@ class NodeClient:
             self.raise_call_error(error, service)
 
     def try_describe_replica(self, keyspace: str = "") -> tuple[Any, str]:
-        """Return ``(replica, "")`` for a keyspace, or ``(None, reason)`` on failure. The default is the only one."""
+        """Return ``(description, "")`` for the replica of a keyspace, or ``(None, reason)`` if the call fails."""
         try:
             return self.call_repair("DescribeReplica", keyspace=keyspace), ""
         except NodetoolError as error:
@@ -165,11 +165,11 @@ class NodeClient:
     def find_repair(self, repair_id: str, timeout_seconds: float) -> repair_pb2.RepairInfo | None:
         """Return the repair with this full ID, or None if the node does not know it or the call fails."""
         try:
-            active = self._repair.ListRepairs(repair_pb2.ListRepairsRequest(), timeout=timeout_seconds)
+            active_repairs = self._repair.ListRepairs(repair_pb2.ListRepairsRequest(), timeout=timeout_seconds)
             history = self._repair.ListHistory(repair_pb2.ListHistoryRequest(), timeout=timeout_seconds)
         except grpc.RpcError:
             return None
-        return {repair.repair_id: repair for repair in (*history.repairs, *active.repairs)}.get(repair_id)
+        return {repair.repair_id: repair for repair in (*history.repairs, *active_repairs.repairs)}.get(repair_id)
 
     def is_responsive(self) -> bool:
         """Return True if the node responds within the timeout, even if it responds with an error."""
@@ -192,7 +192,7 @@ class NodeClient:
         return True
 
     def raise_repair_error(self, error: Exception) -> NoReturn:
-        """Raise the error for a failed stream of repair updates. Errors that are not from gRPC are re-raised as is.
+        """Translate a gRPC error from a repair stream into a NodetoolError. Re-raise any other error unchanged.
 
         Raises:
             NodetoolError: The call failed.

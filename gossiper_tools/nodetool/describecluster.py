@@ -96,5 +96,5 @@ def describecluster(options: Options) -> None:
         view = node.query("GetClusterView")
         replicas = node.describe_replicas()
     content = cluster_to_json(view, replicas)
-    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    addresses = options.create_address_formatter(endpoint.endpoint for endpoint in view.endpoints)
     options.show(content, format_describecluster(content, addresses))

@@ -74,8 +74,8 @@ def reloadseeds(options: Options) -> None:
     content["faults"] = list(response.errors)
     options.show(content, _format_seeds("Updated seed node IP list", response.seeds))
     if response.errors:
-        faults = "; ".join(map(to_single_line, response.errors))
-        raise NodetoolError(f"Failed to reload the seed node list. {faults}", ExitStatus.PARTIAL_SUCCESS)
+        error_text = "; ".join(map(to_single_line, response.errors))
+        raise NodetoolError(f"Failed to reload the seed node list. {error_text}", ExitStatus.PARTIAL_SUCCESS)
 
 
 @node_command("nodetool waitsettled", "nodetool waitsettled --wait-seconds 120 && deploy.sh")

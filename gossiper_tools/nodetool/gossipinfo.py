@@ -40,13 +40,13 @@ def format_gossipinfo(view: GetClusterViewResponse, addresses: AddressFormatter)
             f"  generation:{endpoint.generation}",
             f"  heartbeat:{endpoint.heartbeat}",
         ]
-        for state in sorted(endpoint.states, key=lambda state: _state_rank(state.key)):
+        for state in sorted(endpoint.states, key=lambda state: _state_sort_key(state.key)):
             value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
             lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
     return "\n".join(lines) + "\n"
 
 
-def _state_rank(key: str) -> tuple[int, str]:
+def _state_sort_key(key: str) -> tuple[int, str]:
     return (_STATE_ORDER.index(key) if key in _STATE_ORDER else len(_STATE_ORDER), key)
 
 
@@ -58,7 +58,7 @@ def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
         endpoint["generation_time"] = format_rfc3339(endpoint["generation"])
         endpoint["interval_seconds"] = endpoint.pop("interval_ms") / 1000
         endpoint["liveness"] = endpoint["liveness"] or "unknown"
-        endpoint["states"].sort(key=lambda state: _state_rank(state["key"]))
+        endpoint["states"].sort(key=lambda state: _state_sort_key(state["key"]))
     return content
 
 
@@ -75,5 +75,5 @@ def gossipinfo(options: Options) -> None:
     """
     with connect(options) as node:
         view = node.query("GetClusterView")
-    addresses = options.address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+    addresses = options.create_address_formatter(endpoint.endpoint for endpoint in view.endpoints)
     options.show(gossipinfo_to_json(view), format_gossipinfo(view, addresses))

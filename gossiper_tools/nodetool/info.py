@@ -59,11 +59,11 @@ class ReplicaSummary:
     row_count: int
     tombstone_count: int
     repaired_at: float | None
-    """The oldest of the ranges' last repair times, in seconds since the epoch. None if a range was never repaired."""
+    """When the least recently repaired range was repaired (Unix time), or None if any range is unrepaired."""
     now: float
     """The current time according to the node."""
     unreachable_replicas: tuple[str, ...] = ()
-    """The replicas that could not be queried, and that may have recorded a repair."""
+    """The replicas whose repair history could not be fetched."""
 
     @classmethod
     def from_responses(
@@ -74,11 +74,13 @@ class ReplicaSummary:
         if summaries is None:
             return cls(*counts, None, 0.0)
         ranges = [summary for summary in summaries.ranges if summary.keyspace == replica.keyspace]
-        times = [summary.repaired_at if summary.HasField("repaired_at") else None for summary in ranges]
-        known_times = [time for time in times if time is not None]
-        oldest = min(known_times) if known_times and len(known_times) == len(times) else None
-        unreachable = {name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked}
-        return cls(*counts, oldest, summaries.now, tuple(sorted(unreachable)))
+        repair_times = [summary.repaired_at if summary.HasField("repaired_at") else None for summary in ranges]
+        known_times = [time for time in repair_times if time is not None]
+        oldest_repair_time = min(known_times) if known_times and len(known_times) == len(repair_times) else None
+        unreachable_replicas = {
+            name for summary in ranges if not summary.HasField("repaired_at") for name in summary.not_asked
+        }
+        return cls(*counts, oldest_repair_time, summaries.now, tuple(sorted(unreachable_replicas)))
 
     def format_lines(self) -> list[str]:
         """Return the lines of the text output. The row count excludes tombstones, to match what clients see."""
@@ -109,7 +111,7 @@ def format_info(
     show_tokens: bool = False,
     show_counters: bool = False,
 ) -> str:
-    """Format ``info`` as Cassandra does, without the JVM lines. Our additional lines follow the tokens."""
+    """Format ``info`` as Cassandra does, omitting the JVM fields and appending gossip and repair fields."""
     values = {} if local_member is None else local_member.values
     tokens = [] if local_member is None else local_member.tokens
     lines = [
@@ -217,7 +219,7 @@ def failuredetector(options: Options) -> None:
             err=True,
         )
     # Include the node's own address, although it has no row, so that ports are shown exactly when `status` shows them.
-    addresses = options.address_formatter([node_info.endpoint, *(view.endpoint for view in response.endpoints)])
+    addresses = options.create_address_formatter([node_info.endpoint, *(view.endpoint for view in response.endpoints)])
     content = message_to_dict(response)
     content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     options.show(content, format_failuredetector(response, addresses))
@@ -253,4 +255,4 @@ def replicas(options: Options, keyspace: str) -> None:
         "live_row_count": replica.row_count - replica.tombstone_count,
         "root_digest": replica.root_digest.hex(),
     }
-    options.show(content, format_replica(replica, options.address_formatter(replica.replicas)))
+    options.show(content, format_replica(replica, options.create_address_formatter(replica.replicas)))

@@ -48,14 +48,14 @@ Examples:
 
 
 #: Commands that take a node out of service, and are therefore never suggested as the correction of a typo.
-_NEVER_SUGGESTED: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate")
+_DISRUPTIVE_COMMANDS: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate")
 
 
 @click.group(
     cls=CommandGroup,
     epilog=_EPILOG,
     options_metavar="[OPTIONS]",
-    never_suggested=_NEVER_SUGGESTED,
+    never_suggested=_DISRUPTIVE_COMMANDS,
 )
 @node_options
 @click.version_option(package_name="gossiper")
@@ -75,9 +75,9 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
     for name in command:
         if not isinstance(context.command, click.Group):
             raise click.UsageError(f"{context.command_path} has no subcommands", context)
-        _, inner, _ = context.command.resolve_command(context, [name])
-        if inner is not None:
-            context = click.Context(inner, info_name=name, parent=context)
+        _, subcommand, _ = context.command.resolve_command(context, [name])
+        if subcommand is not None:
+            context = click.Context(subcommand, info_name=name, parent=context)
     click.echo(context.get_help())
 
 

@@ -124,5 +124,5 @@ def compute_ownership(replica: DescribeReplicaResponse | None, members: Sequence
     if replica is None or replica.replication_factor == 0:
         return None
     token_owners = {member.endpoint for member in members if member.tokens} or {member.endpoint for member in members}
-    share = min(1.0, replica.replication_factor / max(1, len(token_owners)))
-    return {member.endpoint: share if member.endpoint in token_owners else 0.0 for member in members}
+    owned_fraction = min(1.0, replica.replication_factor / max(1, len(token_owners)))
+    return {member.endpoint: owned_fraction if member.endpoint in token_owners else 0.0 for member in members}

@@ -1,4 +1,4 @@
-"""The ``netstats`` command, which shows gossip traffic by message kind and form, and the number of fallbacks.
+"""The ``netstats`` command, which shows gossip traffic by message kind and encoding (compact or plain).
 
 Cassandra's command of the same name shows streams and message pools instead. All counts are cumulative since the
 node's process started.
@@ -63,11 +63,11 @@ class NetworkStatistics:
         """The total number of exchanges, with each fallback counted once."""
         return sum(self.exchanges.values()) - min(self.fallback_count, self.exchanges["plain"])
 
-    def ratio(self, count: int) -> float:
+    def compute_ratio(self, count: int) -> float:
         """Return ``count`` as a fraction of all exchanges, or 0 if there were none."""
         return count / self.exchange_count if self.exchange_count else 0.0
 
-    def total(self) -> Counter[str]:
+    def sum_counters(self) -> Counter[str]:
         """Return the counters summed over all message kinds and forms."""
         return sum(self.messages.values(), Counter())
 
@@ -92,7 +92,7 @@ def format_netstats(info: GetNodeInfoResponse) -> str:
     messages += [
         _format_message_row(kind, form, traffic_counts) for (kind, form), traffic_counts in statistics.messages.items()
     ]
-    messages.append(_format_message_row("total", "", statistics.total()))
+    messages.append(_format_message_row("total", "", statistics.sum_counters()))
     lines += ["", *format_table(messages)]
     for label, counts in (("Rejected", statistics.rejections), ("Not delivered", statistics.send_failures)):
         summary = ", ".join(f"{escape_unprintable(reason)} {count}" for reason, count in counts.items())
@@ -101,7 +101,7 @@ def format_netstats(info: GetNodeInfoResponse) -> str:
 
 
 def _format_exchange_row(kind: str, count: int, statistics: NetworkStatistics) -> tuple[str, str, str]:
-    return escape_unprintable(kind), str(count), f"{statistics.ratio(count):.1%}"
+    return escape_unprintable(kind), str(count), f"{statistics.compute_ratio(count):.1%}"
 
 
 def _format_message_row(kind: str, form: str, traffic_counts: Counter[str]) -> tuple[str, ...]:
@@ -120,17 +120,17 @@ def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
         "status": info.status or None,
         "gossip_active": info.gossip_active,
         "exchanges": [
-            {"kind": kind, "count": count, "share_ratio": statistics.ratio(count)}
+            {"kind": kind, "count": count, "share_ratio": statistics.compute_ratio(count)}
             for kind, count in statistics.exchanges.items()
         ],
         "exchange_count": statistics.exchange_count,
         "fell_back_count": statistics.fallback_count,
-        "fell_back_ratio": statistics.ratio(statistics.fallback_count),
+        "fell_back_ratio": statistics.compute_ratio(statistics.fallback_count),
         "messages": [
             {"kind": kind, "form": form, **_traffic_to_json(traffic_counts)}
             for (kind, form), traffic_counts in statistics.messages.items()
         ],
-        **{f"total_{key}": value for key, value in _traffic_to_json(statistics.total()).items()},
+        **{f"total_{key}": value for key, value in _traffic_to_json(statistics.sum_counters()).items()},
         "refused": _reasons_to_json(statistics.rejections),
         "send_failures": _reasons_to_json(statistics.send_failures),
     }

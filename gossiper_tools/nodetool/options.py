@@ -57,8 +57,8 @@ class Options:
     )
     resolve_ip: bool = False
 
-    def address_formatter(self, endpoints: Iterable[str]) -> AddressFormatter:
-        """Create the formatter for the endpoints that appear in one output."""
+    def create_address_formatter(self, endpoints: Iterable[str]) -> AddressFormatter:
+        """Create an address formatter for ``endpoints`` that honors ``--print-port`` and ``--resolve-ip``."""
         resolve = resolve_host_name if self.resolve_ip else None
         return AddressFormatter(endpoints, print_port=self.print_port, resolve=resolve)
 
@@ -68,18 +68,18 @@ class Options:
         return self.output == "json"
 
     def show(self, content: Mapping[str, Any], text: str = "") -> None:
-        """Print ``content`` with a timestamp if JSON output is selected. Otherwise print ``text``, unless empty."""
+        """Print the result of a command: ``content`` with a timestamp in JSON mode, or ``text`` otherwise."""
         print_result(self.output, {"time": format_rfc3339(time.time()), **content}, text)
 
     def watch(self, poll: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
-        """Print the result of ``poll`` until Ctrl-C. A terminal is updated in place, and a pipe gets each change."""
+        """Call ``poll`` repeatedly until Ctrl-C. Redraw its result on a terminal, or print each change to a pipe."""
         from rich.live import Live  # noqa: PLC0415 - slow to import
         from rich.text import Text  # noqa: PLC0415 - slow to import
 
         content, text = poll()
         last_text = ""
-        in_place = sys.stdout.isatty() and not self.json
-        with suppress(KeyboardInterrupt), Live(auto_refresh=False) if in_place else nullcontext() as live:
+        should_redraw = sys.stdout.isatty() and not self.json
+        with suppress(KeyboardInterrupt), Live(auto_refresh=False) if should_redraw else nullcontext() as live:
             while True:
                 if live is not None:
                     live.update(Text.from_ansi(text, no_wrap=True), refresh=True)
@@ -98,7 +98,7 @@ pass_options = click.make_pass_decorator(Options, ensure=True)
 
 
 def connect(options: Options) -> NodeClient:
-    """Connect to the node that the options select. Use the result as a context manager."""
+    """Create a client for the node specified by ``options``. Use it as a context manager."""
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
 
     return NodeClient(options.host, options.port, options.timeout_seconds, options.tls)
@@ -136,14 +136,14 @@ resolve_option: Final = click.option(
 
 def node_options(command: _F, *, hidden: bool = False) -> _F:
     """Add the common options to a command. An option after the command name overrides the same option before it."""
-    common: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
+    common_kwargs: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
     for option in (
         click.option(
             "--output",
             type=click.Choice(["text", "json"]),
             metavar="[text|json]",
             help="Output format.  [default: text]",
-            **common,
+            **common_kwargs,
         ),
         click.option(
             "-pp",
@@ -151,7 +151,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             is_flag=True,
             default=None,
             help="Show ports in addresses. This is automatic if two endpoints share a host.",
-            **common,
+            **common_kwargs,
         ),
         click.option(
             "--timeout",
@@ -159,7 +159,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             type=seconds,
             metavar="SECONDS",
             help=f"How long to wait for a response.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
-            **common,
+            **common_kwargs,
         ),
         click.option(
             "--tls",
@@ -167,10 +167,15 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             metavar="DIR",
             help="Operator certificate directory. In a cluster with TLS, this is required to connect to a remote "
             f"node or to remove nodes.  [env var: {TLS_ENV_VAR}]",
-            **common,
+            **common_kwargs,
         ),
         click.option(
-            "-p", "--port", type=_parse_port, metavar="PORT", help=f"Admin port.  [default: {PORT_DEFAULT}]", **common
+            "-p",
+            "--port",
+            type=_parse_port,
+            metavar="PORT",
+            help=f"Admin port.  [default: {PORT_DEFAULT}]",
+            **common_kwargs,
         ),
         click.option(
             "-h",
@@ -178,7 +183,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             type=_parse_host,
             metavar="HOST",
             help="Host of the node's admin listener.  [default: this machine]",
-            **common,
+            **common_kwargs,
         ),
     ):
         command = option(command)

@@ -14,14 +14,14 @@ from peerkit.logs import escape_unprintable, format_rfc3339
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-_UNITS: Final = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
+_SIZE_UNITS: Final = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 #: The length at which a message is truncated, so that an error takes up only a few lines of a terminal.
 _LINE_LENGTH_MAX: Final = 400
 #: The maximum number of endpoints that an error message lists by name.
 _LISTED_ENDPOINTS_MAX: Final = 5
 #: The letter and the word for each value of the protobuf ``Liveness`` enum.
 LIVENESS_LABELS: Final = {1: ("U", "up"), 2: ("D", "down"), 4: ("?", "suspect")}
-#: The JSON key of each protobuf field whose key differs from its name, for example to add a unit.
+#: The protobuf fields that are renamed in the JSON output, for example to add a unit.
 _JSON_KEYS: Final = {
     "progress": "progress_ratio",
     "failures": "failure_count",
@@ -39,16 +39,16 @@ def to_single_line(text: str) -> str:
 
 def format_endpoints(endpoints: Sequence[str]) -> str:
     """Format endpoints for an error message, listing the first few and counting the rest."""
-    remaining = len(endpoints) - _LISTED_ENDPOINTS_MAX
+    remaining_count = len(endpoints) - _LISTED_ENDPOINTS_MAX
     names = ", ".join(map(escape_unprintable, endpoints[:_LISTED_ENDPOINTS_MAX]))
-    return f"{names} and {remaining} more" if remaining > 0 else names
+    return f"{names} and {remaining_count} more" if remaining_count > 0 else names
 
 
 def format_bytes(size_bytes: float | None) -> str:
     """Format a size like Cassandra's ``FileUtils``, as in ``132.51 KiB``. Return "?" if the size is unknown."""
     if size_bytes is None:
         return "?"
-    for unit_bytes, unit in _UNITS:
+    for unit_bytes, unit in _SIZE_UNITS:
         if size_bytes >= unit_bytes:
             return f"{_format_decimal(size_bytes / unit_bytes)} {unit}"
     return f"{_format_decimal(size_bytes)} bytes"
@@ -108,7 +108,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     range or statistics message are flattened into the result.
 
     Returns:
-        All fields of the message. Absent fields, empty strings and times of events that never happened are None.
+        All fields of the message. Absent fields, empty strings and unset timestamps become None.
     """
     content: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
@@ -119,7 +119,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
         if field.has_presence and not message.HasField(field.name):
             value = None
         elif field.enum_type is not None:
-            value = enum_name(message, field.name)
+            value = get_enum_name(message, field.name)
         elif isinstance(value, Mapping):
             value = dict(sorted(value.items()))
         elif isinstance(value, Sequence) and not isinstance(value, str | bytes):
@@ -134,7 +134,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     return content
 
 
-def enum_name(message: Message, name: str) -> str | None:
+def get_enum_name(message: Message, name: str) -> str | None:
     """Return an enum field as a lowercase word, such as "up" for ``LIVENESS_ALIVE``, or None if it is unspecified."""
     values: Any = message.DESCRIPTOR.fields_by_name[name].enum_type
     value = values.values_by_number.get(getattr(message, name))
@@ -177,7 +177,7 @@ def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
 
 
 class AddressFormatter:
-    """Formats the endpoints of one output consistently.
+    """Formats a set of endpoints consistently for display.
 
     Ports are shown on request, and also if two endpoints share a host and would otherwise look the same.
     """

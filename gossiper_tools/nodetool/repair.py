@@ -32,8 +32,8 @@ from gossiper_tools.nodetool.repair_report import (
     SHORT_ID_LENGTH,
     TOKEN_MAX,
     format_percent,
+    get_state_name,
     report_outcome,
-    state_name,
 )
 from peerkit.cli import seconds
 
@@ -47,20 +47,21 @@ if TYPE_CHECKING:
 REPAIR_TIMEOUT_SECONDS_DEFAULT: Final = 3 * 3600.0
 
 
-def parse_token(template: str) -> int:
-    """Return the token that a decimal or hexadecimal string represents.
+def parse_token(text: str) -> int:
+    """Parse a token from a decimal or hexadecimal string.
+
+    Returns:
+        The token.
 
     Raises:
         click.BadParameter: The string is not a number, or the number is out of range.
     """
     try:
-        number = int(template, 0)
+        number = int(text, 0)
     except ValueError:
-        raise click.BadParameter(
-            f"{template!r} is not a decimal number or a hexadecimal number prefixed with 0x"
-        ) from None
+        raise click.BadParameter(f"{text!r} is not a decimal number or a hexadecimal number prefixed with 0x") from None
     if not 0 <= number <= TOKEN_MAX:
-        raise click.BadParameter(f"{template} is out of range; expected 0 to {TOKEN_MAX}")
+        raise click.BadParameter(f"{text} is out of range; expected 0 to {TOKEN_MAX}")
     return number
 
 
@@ -72,10 +73,10 @@ def select_mode(*, preview: bool, validate: bool, pull: bool, exit_code: bool) -
     """  # noqa: DOC501 - ruff mistakes the factory function for an exception
     selected_modes = [name for name, is_set in (("preview", preview), ("validate", validate), ("pull", pull)) if is_set]
     if len(selected_modes) > 1:
-        raise _usage_error(f"--{selected_modes[0]} and --{selected_modes[1]} are mutually exclusive")
+        raise _build_usage_error(f"--{selected_modes[0]} and --{selected_modes[1]} are mutually exclusive")
     mode = selected_modes[0] if selected_modes else "repair"
     if exit_code and mode not in {"preview", "validate"}:
-        raise _usage_error("--exit-code requires --preview or --validate")
+        raise _build_usage_error("--exit-code requires --preview or --validate")
     return mode
 
 
@@ -88,11 +89,15 @@ def check_replica_options(
         click.UsageError: Two of the options conflict.
     """  # noqa: DOC501 - ruff mistakes the factory function for an exception
     if hosts and (datacenters or local):
-        raise _usage_error("-hosts cannot be combined with -dc or -local; select replicas by host or by data center")
+        raise _build_usage_error(
+            "-hosts cannot be combined with -dc or -local; select replicas by host or by data center"
+        )
     if datacenters and local:
-        raise _usage_error("-dc and -local are mutually exclusive; -local already selects the node's own data center")
+        raise _build_usage_error(
+            "-dc and -local are mutually exclusive; -local already selects the node's own data center"
+        )
     if primary_only and (hosts or datacenters):
-        raise _usage_error(
+        raise _build_usage_error(
             "-pr cannot be combined with -hosts or -dc, because it must repair each range with all replicas"
         )
 
@@ -107,27 +112,27 @@ def build_token_range(start: int | None, end: int | None) -> tuple[int, int] | N
         return None
     first, last = start or 0, TOKEN_MAX if end is None else end
     if first > last:
-        raise _usage_error("--start-token is greater than --end-token")
+        raise _build_usage_error("--start-token is greater than --end-token")
     return first, last
 
 
-def _usage_error(message: str) -> click.UsageError:
+def _build_usage_error(message: str) -> click.UsageError:
     return click.UsageError(message, click.get_current_context())
 
 
 #: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
 QUEUED_UPDATES_MAX: Final = 1024
-#: The interval between progress lines while only the numbers change. These lines are meant for log files.
+#: The interval between periodic progress lines, which replace the progress bar when the output is redirected.
 PROGRESS_INTERVAL_SECONDS: Final = 10.0
 #: The minimum terminal width at which the size and the elapsed time are shown next to the progress bar.
-_BAR_COLUMNS_MIN: Final = 72
+_WIDE_BAR_COLUMNS_MIN: Final = 72
 _UpdateHandler = Callable[["RepairUpdate"], None]
 
 
 def add_timestamp(message: str, timestamp: datetime) -> str:
     """Prefix a message with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
-    local = timestamp.astimezone()
-    return f"[{local:%Y-%m-%d %H:%M:%S},{local.microsecond // 1000:03d}] {message}"
+    local_time = timestamp.astimezone()
+    return f"[{local_time:%Y-%m-%d %H:%M:%S},{local_time.microsecond // 1000:03d}] {message}"
 
 
 def format_streamed_rows(update: RepairUpdate) -> str:
@@ -171,7 +176,7 @@ def follow_repair(node: NodeClient, stream: UpdateStream, options: Options) -> R
         raise OutputError(error, _describe_outcome(last_update)) from None
     finally:
         stream.cancel()
-    if last_update is None or state_name(last_update) not in FINAL_STATES:
+    if last_update is None or get_state_name(last_update) not in FINAL_STATES:
         raise NodetoolError(f"{node.address} ended the repair without reporting its outcome")
     return last_update
 
@@ -180,7 +185,7 @@ def _read_updates(node: NodeClient, stream: UpdateStream) -> Iterator[RepairUpda
     """Yield the updates of a repair, which a background thread reads from the stream."""
     update_queue: queue.Queue[RepairUpdate | Exception | None] = queue.Queue(QUEUED_UPDATES_MAX)
 
-    def read() -> None:
+    def read_stream() -> None:
         try:
             for update in stream:
                 update_queue.put(update)
@@ -188,7 +193,7 @@ def _read_updates(node: NodeClient, stream: UpdateStream) -> Iterator[RepairUpda
         except Exception as error:  # noqa: BLE001 - re-raised in the main thread
             update_queue.put(error)
 
-    threading.Thread(target=read, name="repair-updates", daemon=True).start()
+    threading.Thread(target=read_stream, name="repair-updates", daemon=True).start()
     repair_id = ""
     while True:
         try:
@@ -220,9 +225,9 @@ def _describe_unknown_outcome(repair_id: str) -> str:
 
 
 def _describe_outcome(last_update: RepairUpdate | None) -> str:
-    """Describe the outcome of a repair whose progress is no longer being displayed."""
-    if last_update is not None and state_name(last_update) in FINAL_STATES:
-        return f"the repair had already finished: {state_name(last_update)}"
+    """Describe what happened to the repair after the command was interrupted or its output failed."""
+    if last_update is not None and get_state_name(last_update) in FINAL_STATES:
+        return f"the repair had already finished: {get_state_name(last_update)}"
     progress_suffix = (
         f" at {format_percent(last_update.progress)}" if last_update is not None and last_update.progress > 0 else ""
     )
@@ -237,20 +242,22 @@ class _LineWriter:
 
     def __init__(self, write: Callable[[str], None], *, show_numbers: bool) -> None:
         self._write = write
-        self._numbers = show_numbers
+        self._show_numbers = show_numbers
         self._last_message = ""
         self._last_percent = "0%"
         self._last_written_at = time.monotonic()
 
     def __call__(self, update: RepairUpdate) -> None:
         # If the repair did not complete, its final message is printed as the command's error instead.
-        message = "" if state_name(update) in FINAL_STATES - {"completed"} else to_single_line(update.message)
+        message = "" if get_state_name(update) in FINAL_STATES - {"completed"} else to_single_line(update.message)
         percent = format_percent(update.progress)
         if message and message != self._last_message:
             self._last_message = message
-            if percent != self._last_percent and state_name(update) not in FINAL_STATES:
+            if percent != self._last_percent and get_state_name(update) not in FINAL_STATES:
                 message = f"{message} (progress: {percent})"
-        elif self._numbers and not message and time.monotonic() - self._last_written_at >= PROGRESS_INTERVAL_SECONDS:
+        elif (
+            self._show_numbers and not message and time.monotonic() - self._last_written_at >= PROGRESS_INTERVAL_SECONDS
+        ):
             message = (
                 f"Progress: {percent}, {format_streamed_rows(update)} streamed, {_format_transferred_bytes(update)}"
             )
@@ -261,7 +268,7 @@ class _LineWriter:
         self._write(add_timestamp(message, datetime.now(tz=UTC)))
 
 
-def _make_line_writer(stream: TextIO) -> Callable[[str], None]:
+def _make_echo(stream: TextIO) -> Callable[[str], None]:
     return lambda line: click.echo(line, file=stream)
 
 
@@ -269,7 +276,7 @@ def _make_line_writer(stream: TextIO) -> Callable[[str], None]:
 def _open_display(options: Options) -> Iterator[_UpdateHandler]:
     """Yield a function that displays an update. With ``--output json``, progress goes to standard error."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield _LineWriter(_make_line_writer(sys.stderr if options.json else sys.stdout), show_numbers=True)
+        yield _LineWriter(_make_echo(sys.stderr if options.json else sys.stdout), show_numbers=True)
         return
     from rich.console import Console  # noqa: PLC0415 - slow to import
 
@@ -277,9 +284,9 @@ def _open_display(options: Options) -> Iterator[_UpdateHandler]:
     console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
     is_piped = not options.json and not sys.stdout.isatty()
     # The lines appear above the progress bar, unless standard output is redirected.
-    write = _make_line_writer(sys.stdout) if is_piped else lambda line: console.print(line, markup=False)
+    write = _make_echo(sys.stdout) if is_piped else lambda line: console.print(line, markup=False)
     write_line = _LineWriter(write, show_numbers=is_piped)
-    with _progress_bar(console) as update_bar:
+    with _open_progress_bar(console) as update_bar:
 
         def show(update: RepairUpdate) -> None:
             write_line(update)
@@ -289,12 +296,12 @@ def _open_display(options: Options) -> Iterator[_UpdateHandler]:
 
 
 @contextmanager
-def _progress_bar(console: Console) -> Iterator[_UpdateHandler]:
+def _open_progress_bar(console: Console) -> Iterator[_UpdateHandler]:
     """Yield a function that displays an update in a progress bar at the bottom of the terminal."""
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
 
-    is_wide = console.width >= _BAR_COLUMNS_MIN
-    templates = ["{task.fields[share]:>4}", "{task.fields[moved]}", *["{task.fields[size]}"] * is_wide]
+    is_wide = console.width >= _WIDE_BAR_COLUMNS_MIN
+    templates = ["{task.fields[percent]:>4}", "{task.fields[rows]}", *["{task.fields[size]}"] * is_wide]
     columns = (
         TextColumn("{task.description:<9}", markup=False),
         BarColumn(bar_width=None, complete_style="green", finished_style="green"),
@@ -303,15 +310,15 @@ def _progress_bar(console: Console) -> Iterator[_UpdateHandler]:
     )
     # Keep Rich from capturing the lines that are meant for a redirected standard output.
     with Progress(*columns, console=console, redirect_stdout=False, expand=True, transient=True) as progress:
-        task = progress.add_task("preparing", total=1.0, share="0%", moved="", size="")
+        task = progress.add_task("preparing", total=1.0, percent="0%", rows="", size="")
 
         def show(update: RepairUpdate) -> None:
             progress.update(
                 task,
                 completed=update.progress,
-                description=state_name(update),
-                share=format_percent(update.progress),
-                moved=format_streamed_rows(update),
+                description=get_state_name(update),
+                percent=format_percent(update.progress),
+                rows=format_streamed_rows(update),
                 size=_format_transferred_bytes(update),
             )
 

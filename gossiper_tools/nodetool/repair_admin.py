@@ -15,9 +15,9 @@ from gossiper_tools.nodetool.repair_report import (
     format_range_summaries,
     format_repairs,
     format_schedule,
+    format_short_id,
     format_throttle,
     schedule_to_json,
-    short_id,
 )
 from peerkit.cli import CommandGroup, format_examples
 from peerkit.logs import escape_unprintable
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 HISTORY_LIMIT_DEFAULT: Final = 20
 #: The maximum number of past repairs that a node returns.
 HISTORY_LIMIT_MAX: Final = 1_000
-_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+_BYTES_PER_UNIT: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _SIZE_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(?:i?b)?|b)?", re.IGNORECASE)
 _UNLIMITED_VALUES: Final = ("0", "none", "unlimited")
 
@@ -110,7 +110,8 @@ def cancel(options: Options, *, repair_id: str, repair_id_option: str, cancel_al
     with connect(options) as node:
         cancelled = node.call_repair("CancelRepairs", repair_id=requested_id, all=not requested_id).cancelled
     lines = [
-        f"Cancelled {short_id(repair)} ({escape_unprintable(repair.keyspace)}, at {format_percent(repair.progress)})"
+        f"Cancelled {format_short_id(repair)} "
+        f"({escape_unprintable(repair.keyspace)}, at {format_percent(repair.progress)})"
         for repair in cancelled
     ]
     options.show({"cancelled": [message_to_dict(repair) for repair in cancelled]}, "\n".join(lines) or "no repairs")
@@ -142,7 +143,7 @@ def _parse_size(text: str) -> float:
     match = _SIZE_PATTERN.fullmatch(text)
     if match is None or not float(match[1]):
         raise click.BadParameter(f"{text!r} is not a valid size; examples: 500000, 512KiB, 16MiB, none")
-    return float(match[1]) * _UNITS[(match[2] or "").lower()]
+    return float(match[1]) * _BYTES_PER_UNIT[(match[2] or "").lower()]
 
 
 @node_command(

@@ -15,10 +15,10 @@ from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
     AddressFormatter,
     address_sort_key,
-    enum_name,
     format_bytes,
     format_field,
     format_table,
+    get_enum_name,
     get_terminal_width,
     message_to_dict,
     to_single_line,
@@ -44,9 +44,9 @@ FINAL_STATES: Final = frozenset({"completed", "partial", "failed", "cancelled"})
 TOKEN_MAX: Final = 2**64 - 1
 
 
-def state_name(update: RepairUpdate | RepairInfo) -> str:
+def get_state_name(update: RepairUpdate | RepairInfo) -> str:
     """Return the name of a repair's state, or "unknown" if this release does not recognize it."""
-    return enum_name(update, "state") or "unknown"
+    return get_enum_name(update, "state") or "unknown"
 
 
 def format_duration(seconds: float) -> str:
@@ -84,8 +84,8 @@ def schedule_to_json(schedule: Schedule) -> dict[str, Any]:
 #: The maximum number of ranges that are shown without ``--verbose``.
 SHOWN_RANGES_MAX: Final = 24
 #: The terminal width below which tokens are abbreviated to their first two hexadecimal digits.
-_SHORT_TOKENS_COLUMNS: Final = 100
-_BUCKET_BITS: Final = 56
+_FULL_TOKENS_COLUMNS_MIN: Final = 100
+_SHORT_TOKEN_SHIFT_BITS: Final = 56
 _SHORT_TITLES: Final = {
     "last repaired": "repaired",
     "rows differed": "differed",
@@ -98,13 +98,13 @@ def format_rough_duration(seconds: float) -> str:
     """Format a duration in a single unit, such as ``40 s``, ``4 min``, ``19 h`` or ``10 d``."""
     if not math.isfinite(seconds):
         return "?"
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
+    for unit_seconds, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds / unit_seconds:.0f} {unit}"
     return f"{max(0.0, seconds):.0f} s"
 
 
-def short_id(repair: RepairInfo | ScheduledRange) -> str:
+def format_short_id(repair: RepairInfo | ScheduledRange) -> str:
     """Return the prefix of a repair's ID, which commands accept in place of the full ID."""
     return escape_unprintable(repair.repair_id[:SHORT_ID_LENGTH])
 
@@ -124,8 +124,8 @@ def format_range(token_range: TokenRange) -> str:
     first, last = token_range.first, token_range.last
     if (first, last) == (0, TOKEN_MAX):
         return "all tokens"
-    if (get_terminal_width(sys.stdout) or _SHORT_TOKENS_COLUMNS) < _SHORT_TOKENS_COLUMNS:
-        return f"{first >> _BUCKET_BITS:02x}..-{last >> _BUCKET_BITS:02x}.."
+    if (get_terminal_width(sys.stdout) or _FULL_TOKENS_COLUMNS_MIN) < _FULL_TOKENS_COLUMNS_MIN:
+        return f"{first >> _SHORT_TOKEN_SHIFT_BITS:02x}..-{last >> _SHORT_TOKEN_SHIFT_BITS:02x}.."
     return f"{first:016x}-{last:016x}"
 
 
@@ -150,9 +150,9 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
     rows[0] += ["coordinator", "participants"]
     rows += [
         [
-            short_id(repair),
+            format_short_id(repair),
             escape_unprintable(repair.keyspace),
-            _format_outcome(repair),
+            _format_state(repair),
             format_percent(repair.progress),
             format_age(repair.started_at, now),
             format_duration(repair.statistics.elapsed_seconds),
@@ -168,8 +168,8 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
     if set(tokens) != {"all tokens"}:
         rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(rows, ["tokens", *tokens], strict=True)]
     lines = format_fitted_table(rows)
-    notes = [_RESTRICTED_NOTE] if any(_format_outcome(repair).endswith("*") for repair in repairs) else []
-    notes += [f"{short_id(repair)}: {to_single_line(repair.detail)}" for repair in repairs if repair.detail]
+    notes = [_RESTRICTED_NOTE] if any(_format_state(repair).endswith("*") for repair in repairs) else []
+    notes += [f"{format_short_id(repair)}: {to_single_line(repair.detail)}" for repair in repairs if repair.detail]
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
 
@@ -179,9 +179,9 @@ def _format_tokens(repair: RepairInfo) -> str:
     return format_range(repair.token_ranges[0])
 
 
-def _format_outcome(repair: RepairInfo) -> str:
-    """Format a repair's state. Other modes are shown before the state, or instead of it once they have completed."""
-    mode, state = message_to_dict(repair)["mode"], state_name(repair)
+def _format_state(repair: RepairInfo) -> str:
+    """Format a repair's state for the table. For previews and pulls, include the mode and omit "completed"."""
+    mode, state = message_to_dict(repair)["mode"], get_state_name(repair)
     if mode in {None, "repair"}:
         return f"{state}*" if repair.restricted else state
     return mode if state == "completed" else f"{mode} {state}"
@@ -210,8 +210,8 @@ def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_a
     unknown_ranges = [entry for entry in ranges if not entry.repaired_at and entry.not_asked]
     never_repaired_count = sum(not entry.repaired_at for entry in ranges) - len(unknown_ranges)
     stalled_count = sum(entry.stalled for entry in ranges)
-    count = f"{len(ranges):,} range{'s' * (len(ranges) != 1)}"
-    lines = [f"{count}: {never_repaired_count:,} never repaired with all replicas, {stalled_count:,} stalled", ""]
+    count_text = f"{len(ranges):,} range{'s' * (len(ranges) != 1)}"
+    lines = [f"{count_text}: {never_repaired_count:,} never repaired with all replicas, {stalled_count:,} stalled", ""]
     lines += format_fitted_table(rows)
     if len(visible_ranges) < len(ranges):
         lines.append(
@@ -235,7 +235,7 @@ def format_throttle(throttle: Throttle) -> str:
 
 
 def format_schedule(schedule: Schedule, *, show_all: bool) -> str:
-    """Format the state of the repair scheduler and the ranges that it repairs next."""
+    """Format the state of the repair scheduler and its upcoming ranges."""
     ranges, now = schedule.ranges, schedule.now
     stalled_count = sum(entry.stalled for entry in ranges)
     running_ranges = [entry for entry in ranges if entry.repair_id]
@@ -288,7 +288,7 @@ def _format_range_cells(
 
 
 def _format_range_state(entry: ScheduledRange) -> str:
-    states = [f"running {short_id(entry)}"] if entry.repair_id else []
+    states = [f"running {format_short_id(entry)}"] if entry.repair_id else []
     states += ["stalled"] if entry.stalled else []
     states += [f"failed {entry.failures}x"] if entry.failures else []
     return ", ".join(states) or "ok"
@@ -343,7 +343,7 @@ def format_repair_summary(update: RepairUpdate, mode: str) -> str:
     """Format the summary that is printed when a repair finishes."""
     statistics = update.statistics
     title = _MODE_TITLES[mode]
-    state = state_name(update)
+    state = get_state_name(update)
     headline = {
         "completed": f"{title} completed successfully",
         "partial": f"{title} partially completed",
@@ -364,7 +364,7 @@ def format_repair_summary(update: RepairUpdate, mode: str) -> str:
 
 
 def format_preview(update: RepairUpdate) -> list[str]:
-    """Format a preview as a table with one row per stream direction, followed by the first keys of each."""
+    """Format a preview as a table with one row per source and target, followed by a sample of the keys."""
     flows = [flow for flow in update.previews if flow.rows]
     if not flows:
         # Replicas can differ without any row to stream, for example in the content of rows with equal versions.
@@ -391,10 +391,10 @@ def format_preview(update: RepairUpdate) -> list[str]:
 
 
 def _format_totals(flows: Sequence[FlowPreview]) -> tuple[str, str, str]:
-    rows, size, tombstones = (
+    rows, size_bytes, tombstones = (
         sum(getattr(flow, name) for flow in flows) for name in ("rows", "row_bytes", "tombstones")
     )
-    return f"{rows:,}", f"{size:,}", f"{tombstones:,}"
+    return f"{rows:,}", f"{size_bytes:,}", f"{tombstones:,}"
 
 
 def _format_key(key: bytes) -> str:
@@ -434,7 +434,7 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
 
 
 def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:
-    """Print the outcome of a repair, and raise an error if the exit status should not be 0.
+    """Print the outcome of a repair, and raise an error if it calls for a nonzero exit status.
 
     Raises:
         BrokenPipeError: The output pipe was closed.
@@ -446,8 +446,8 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise OutputError(error, f"the repair had already finished: {state_name(update)}") from None
-    match state_name(update):
+        raise OutputError(error, f"the repair had already finished: {get_state_name(update)}") from None
+    match get_state_name(update):
         case "partial":
             raise NodetoolError(to_single_line(update.message), ExitStatus.PARTIAL_SUCCESS)
         case "failed" | "cancelled":

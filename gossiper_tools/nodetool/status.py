@@ -84,8 +84,8 @@ def format_status(
 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
     """
-    title = "Owns" if view.ownership is None else "Owns (effective)"
-    rows = [("--", "Address", "Load", "Tokens", title, "Host ID", "Rack")]
+    ownership_title = "Owns" if view.ownership is None else "Owns (effective)"
+    rows = [("--", "Address", "Load", "Tokens", ownership_title, "Host ID", "Rack")]
     rows += [
         (
             member.liveness[0] + member.state[0],
@@ -99,7 +99,7 @@ def format_status(
         for member in view.members
     ]
     header, *lines = format_table(
-        rows, width, short_titles={"Owns (effective)": "Owns"}, optional_columns=("Tokens", "Rack", title)
+        rows, width, short_titles={"Owns (effective)": "Owns"}, optional_columns=("Tokens", "Rack", ownership_title)
     )
     blocks = []
     for datacenter in sorted({member.datacenter for member in view.members}):
@@ -109,8 +109,8 @@ def format_status(
             if member.datacenter == datacenter:
                 block.append(_colorize(line, member) if color else line)
         blocks.append("\n".join(block) + "\n")
-    name = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
-    return name + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view, addresses))
+    cluster_line = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
+    return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view, addresses))
 
 
 def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
@@ -183,7 +183,7 @@ def _fetch_status(options: Options, keyspace: str) -> StatusView:
 def _wait_alive(
     options: Options, keyspace: str, alive_count: int, wait_seconds: float
 ) -> tuple[StatusView | None, str]:
-    """Poll until ``alive_count`` nodes are alive. Return the last view, and the problem if the wait timed out."""
+    """Poll until ``alive_count`` nodes are alive. Return the last view and an error message, empty on success."""
     deadline = time.monotonic() + wait_seconds
     while True:
         view = None
@@ -193,15 +193,15 @@ def _wait_alive(
             view = _fetch_status(
                 replace(options, timeout_seconds=min(options.timeout_seconds, remaining_seconds)), keyspace
             )
-            problem = f"{view.alive_count} of {alive_count} nodes are alive"
+            error_message = f"{view.alive_count} of {alive_count} nodes are alive"
             if not view.info.gossip_active:
-                problem = "gossip is off on the queried node, so it cannot determine which nodes are alive"
+                error_message = "gossip is off on the queried node, so it cannot determine which nodes are alive"
             elif view.alive_count >= alive_count:
                 return view, ""
         except UnreachableError as error:
-            problem = error.message.rstrip(".")
+            error_message = error.message.rstrip(".")
         if time.monotonic() >= deadline:
-            return view, problem
+            return view, error_message
         time.sleep(WAIT_POLL_SECONDS)
 
 
@@ -264,7 +264,7 @@ def status(
         raise click.UsageError("--watch and --wait-alive are mutually exclusive", click.get_current_context())
 
     def render(view: StatusView) -> tuple[dict[str, Any], str]:
-        addresses = options.address_formatter(member.endpoint for member in view.members)
+        addresses = options.create_address_formatter(member.endpoint for member in view.members)
         sorted_view = sort_members(view, addresses, sort_key, order)
         text = format_status(
             sorted_view, addresses, color=should_use_color(sys.stdout), width=get_terminal_width(sys.stdout)
@@ -272,11 +272,11 @@ def status(
         return status_to_json(sorted_view), text
 
     if wait_alive is not None:
-        view, problem = _wait_alive(options, keyspace, wait_alive, wait_seconds or WAIT_SECONDS_DEFAULT)
+        view, error_message = _wait_alive(options, keyspace, wait_alive, wait_seconds or WAIT_SECONDS_DEFAULT)
         if view is not None:
             options.show(*render(view))
-        if problem:
-            raise NodetoolError(f"timed out after {wait_seconds or WAIT_SECONDS_DEFAULT:g} s: {problem}")
+        if error_message:
+            raise NodetoolError(f"timed out after {wait_seconds or WAIT_SECONDS_DEFAULT:g} s: {error_message}")
     elif watch:
         options.watch(lambda: render(_fetch_status(options, keyspace)))
     else:

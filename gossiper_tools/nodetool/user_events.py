@@ -28,8 +28,8 @@ def _validate_utf8(text: str) -> str:
 
 
 def _parse_condition(text: str) -> tuple[str, str]:
-    key, equals, value = _validate_utf8(text).partition("=")
-    if not (key and equals):
+    key, separator, value = _validate_utf8(text).partition("=")
+    if not (key and separator):
         raise click.BadParameter(f"{text!r} is not of the form KEY=VALUE")
     return key, value
 

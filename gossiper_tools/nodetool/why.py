@@ -16,7 +16,7 @@ from peerkit.logs import escape_unprintable
 _VERDICT_COLORS: Final = {"UP": "green", "DOWN": "red"}
 _VERDICT_PATTERN: Final = re.compile(r"\b(UP|DOWN|SUSPECT|LEFT|REMOVED|UNKNOWN)\b")
 #: The time that the node spends querying its peers before it responds.
-_EXPLAIN_SECONDS: Final = 2.0
+_EXPLAIN_WAIT_SECONDS: Final = 2.0
 #: The maximum width to request. COLUMNS can have any value, but the protobuf field has only 32 bits.
 _COLUMNS_MAX: Final = 10_000
 #: The maximum number of known endpoints to list when the requested one is unknown.
@@ -24,7 +24,7 @@ _LISTED_ENDPOINTS_MAX: Final = 8
 
 
 def highlight_verdict(text: str) -> str:
-    """Return the text with its first verdict highlighted in color."""
+    """Color the first verdict (such as UP or DOWN) in ``text``."""
     return _VERDICT_PATTERN.sub(
         lambda match: click.style(match[0], fg=_VERDICT_COLORS.get(match[0], "yellow"), bold=True), text, count=1
     )
@@ -44,7 +44,7 @@ def why(options: Options, endpoint: str) -> int:
     """  # noqa: DOC201 - This docstring is the --help text.
     columns_max = min(get_terminal_width(sys.stdout) or 0, _COLUMNS_MAX)
     with connect(options) as node:
-        response = node.execute("Explain", _EXPLAIN_SECONDS, endpoint=endpoint, columns_max=columns_max)
+        response = node.execute("Explain", _EXPLAIN_WAIT_SECONDS, endpoint=endpoint, columns_max=columns_max)
         is_unknown = response.explanation.reason == "never_heard_of"
         known_endpoints = [view.endpoint for view in node.query("GetClusterView").endpoints] if is_unknown else []
     text = "\n".join(map(escape_unprintable, response.text.splitlines()))

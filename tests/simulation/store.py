@@ -39,7 +39,7 @@ from peerkit.rpc.admission import OnMalformed
 from tests.simulation.machine import Machine, Node
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import Process
-from tests.simulation.rows import LOWEST_RANK, Rank, Rows, rank_of
+from tests.simulation.rows import LOWEST_RANK, Rank, Rows, get_rank
 
 #: A write arrives within 2 s or never, unless the network duplicates it, and clocks differ by up to 2 s.
 PROPAGATION_DELAY_SECONDS: Final = 10.0
@@ -147,7 +147,7 @@ class StoreMachine(Machine, Environment):
         """Check and record a row that is now stored on this machine."""
         highest_rank = self._highest_ranks.get(row.key, LOWEST_RANK)
         self._rows.check_stored(row, highest_rank)
-        self._highest_ranks[row.key] = max(rank_of(row), highest_rank)
+        self._highest_ranks[row.key] = max(get_rank(row), highest_rank)
 
     # -- implementation of gossiper_tools.kvstore.environment.Environment --------------------------------------------
 

@@ -17,8 +17,8 @@ from typing import Any, Final
 STOP_SECONDS_MAX: Final = 15.0
 #: The time that a child has to become ready. At startup it reads its entire store, at a million rows per second.
 READY_SECONDS_MAX: Final = 120.0
-_POLL_SECONDS: Final = 0.02
-_LOG_LINES_SHOWN: Final = 10
+_POLL_INTERVAL_SECONDS: Final = 0.02
+_LOG_TAIL_LINES: Final = 10
 
 
 class ChildError(Exception):
@@ -46,7 +46,7 @@ class Child:
         """Arguments to prepend to the command line, such as ``["nice"]``."""
 
     def spawn(self, command: Sequence[str]) -> None:
-        """Start ``python -m`` with ``command``, such as ``["gossiper_tools.kvstore", "serve"]``, without waiting."""
+        """Run ``python -m <command>`` in the background. ``command`` is a module name followed by its arguments."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self.ready_path.unlink(missing_ok=True)
         with self.log_path.open("ab") as log:
@@ -64,7 +64,7 @@ class Child:
         return self.process is not None and self.process.poll() is None
 
     def is_ready(self) -> bool:
-        """Return True if the child has written its ready file, and load that file.
+        """Return True if the child has written its ready file. If so, load its contents into :attr:`ready`.
 
         Raises:
             ChildError: The child is not running.
@@ -111,9 +111,9 @@ class Child:
         self.wait()
 
     def read_log_tail(self) -> str:
-        """Return the last lines of the log, which spans all runs of the child."""
+        """Return the last lines of the child's log, which may include output from earlier runs."""
         lines = self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
-        return "\n".join(lines[-_LOG_LINES_SHOWN:])
+        return "\n".join(lines[-_LOG_TAIL_LINES:])
 
 
 def wait_until(condition: Callable[[], object], message: str, seconds_max: float = READY_SECONDS_MAX) -> None:
@@ -128,7 +128,7 @@ def wait_until(condition: Callable[[], object], message: str, seconds_max: float
             load, processors = os.getloadavg()[0], os.cpu_count() or 1
             busy_hint = f"; this machine is busy (load {load:.0f}, {processors} processors), try again later"
             raise ChildError(f"timed out after {seconds_max:g} s: {message}{busy_hint * (load > 1.5 * processors)}")
-        time.sleep(_POLL_SECONDS)
+        time.sleep(_POLL_INTERVAL_SECONDS)
 
 
 def reserve_port(port: int = 0) -> socket.socket:

@@ -30,9 +30,9 @@ from gossiper_tools.kvstore.devcluster.processes import (
 from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
-_POLL_SECONDS: Final = 0.1
+_POLL_INTERVAL_SECONDS: Final = 0.1
 #: The confirmation that is printed after each action.
-_ACTION_RESULTS: Final = {
+_ACTION_CONFIRMATIONS: Final = {
     "start": "started",
     "pause": "paused",
     "resume": "resumed",
@@ -97,7 +97,7 @@ def _choose_ports(number: int, base_port: int | None) -> tuple[int, ...]:
 
 
 def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
-    """Report each node that exits, and return exit status 1 once none is running."""
+    """Report each node that exits. Return exit status 1 once all nodes have exited."""
     running_nodes = list(nodes)
     while running_nodes:
         exited_nodes = [node for node in running_nodes if not node.is_running]
@@ -106,7 +106,7 @@ def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
             click.echo(f"{node.name} {_describe_exit(node.wait())}; its log is {node.log_path}", err=True)
             if running_nodes:
                 click.echo(f"to restart it, use the web page or type: start {node.name}", err=True)
-        time.sleep(_POLL_SECONDS)
+        time.sleep(_POLL_INTERVAL_SECONDS)
     click.echo("all nodes have exited", err=True)
     return 1
 
@@ -133,7 +133,7 @@ def _read_commands(page: ClusterPage) -> None:
                     page.perform_action(name, action)
                     if action != "kill":  # A kill is reported when the process exits.
                         hint = "; run `nodetool repair` to send it the writes it missed" if action == "start" else ""
-                        click.echo(f"{name} {_ACTION_RESULTS[action]}{hint}", err=True)
+                        click.echo(f"{name} {_ACTION_CONFIRMATIONS[action]}{hint}", err=True)
             except (ValueError, ChildError, OSError) as error:
                 click.echo(str(error), err=True)
 
@@ -143,20 +143,22 @@ def _describe_exit(status: int) -> str:
 
 
 def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page_url: str, *, as_json: bool) -> None:
-    first = nodes[0]
+    first_node = nodes[0]
     if as_json:
         names = ("peers", "clients", "admin", "pid")
         entries = [{"name": node.name, **{name: node.ready[name] for name in names}} for node in nodes]
-        click.echo(json.dumps({"cluster_name": first.ready["cluster_name"], "page": page_url, "nodes": entries}))
+        click.echo(json.dumps({"cluster_name": first_node.ready["cluster_name"], "page": page_url, "nodes": entries}))
         return
-    click.echo(f"Cluster {first.ready['cluster_name']!r}: {len(nodes)} nodes, data in {data_dir}\n")
+    click.echo(f"Cluster {first_node.ready['cluster_name']!r}: {len(nodes)} nodes, data in {data_dir}\n")
     for name, peers, clients, admin in (("node", *LISTENERS), *((n.name, n.peers, n.clients, n.admin) for n in nodes)):
         click.echo(f"  {name:<8}{peers:<18}{clients:<18}{admin}")
-    node_option = "" if first.clients.endswith(f":{CLIENTS_PORT}") else f" --node {first.clients}"
+    node_option = "" if first_node.clients.endswith(f":{CLIENTS_PORT}") else f" --node {first_node.clients}"
     tls_line = (
-        "" if first.client_tls is None else f"  export KVSTORE_TLS={shlex.quote(str(first.client_tls.absolute()))}\n"
+        ""
+        if first_node.client_tls is None
+        else f"  export KVSTORE_TLS={shlex.quote(str(first_node.client_tls.absolute()))}\n"
     )
-    port_option = "" if first.admin == str(ADMIN_PORT) else f" -p {first.admin}"
+    port_option = "" if first_node.admin == str(ADMIN_PORT) else f" -p {first_node.admin}"
     # `make cluster` runs in a virtual environment that may not be on the PATH of another terminal.
     bin_prefix = "" if shutil.which("kvstore") else f"{Path(sys.argv[0]).parent}/"
     click.echo(

@@ -30,11 +30,11 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options
 
 #: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
-CHANGED_ROWS: Final = 600
+CHANGED_ROW_COUNT: Final = 600
 _BATCH_ROWS: Final = 500
 _COMMAND_SECONDS_MAX: Final = 120.0
 #: The time allowed for a killed node to be marked down. This normally takes 4 s, but longer on a busy machine.
-_DOWN_SECONDS_MAX: Final = 60.0
+_MARK_DOWN_SECONDS_MAX: Final = 60.0
 
 
 class DemoError(KvStoreError):
@@ -67,8 +67,8 @@ class Demo:
         self._console = console
         self._nodes = nodes
         self._rows = rows
-        self._step = 0
-        self._expected: dict[bytes, bytes | None] = dict(rows)
+        self._step_number = 0
+        self._expected_values: dict[bytes, bytes | None] = dict(rows)
         """The value that every replica must hold for each key at the end, or None if the key is deleted."""
 
     def run(self) -> int:
@@ -86,7 +86,9 @@ class Demo:
         third.kill()
         killed_at = time.monotonic()
         wait_until(
-            lambda: first.alive_count() == second.alive_count() == 2, f"{third.name} is not DOWN", _DOWN_SECONDS_MAX
+            lambda: first.alive_count() == second.alive_count() == 2,
+            f"{third.name} is not DOWN",
+            _MARK_DOWN_SECONDS_MAX,
         )
         self._print(f"After {time.monotonic() - killed_at:.1f} s, both remaining nodes have marked it down:")
         self._show_nodetool(first, "-pp", "status")
@@ -104,16 +106,16 @@ class Demo:
             raise DemoError(f"{third.name} restarted without a new generation")
         if len(self._fetch_root_hashes()) != 2:
             raise DemoError(f"expected {third.name} to be the only replica that differs")
-        self._print(f"{third.name} is up, but is missing {CHANGED_ROWS} changes.")
+        self._print(f"{third.name} is up, but is missing {CHANGED_ROW_COUNT} changes.")
 
         self._start_step("Repair")
         lines = self._show_nodetool(first, "repair")
         for label in ("Rows that differed", "Rows streamed"):
-            if _parse_summary_value(label, lines) != CHANGED_ROWS:
-                raise DemoError(f"expected nodetool repair to report '{label}: {CHANGED_ROWS}'")
+            if _parse_summary_value(label, lines) != CHANGED_ROW_COUNT:
+                raise DemoError(f"expected nodetool repair to report '{label}: {CHANGED_ROW_COUNT}'")
         self._print(
-            f"Only the {CHANGED_ROWS} rows that differed were streamed. Finding them among {len(self._rows):,} rows "
-            f"took {_parse_summary_value('Comparison bytes', lines):,} bytes."
+            f"Only the {CHANGED_ROW_COUNT} rows that differed were streamed. Finding them among "
+            f"{len(self._rows):,} rows took {_parse_summary_value('Comparison bytes', lines):,} bytes."
         )
 
         self._start_step("Read all three replicas and compare every row")
@@ -124,10 +126,10 @@ class Demo:
         """Return overwrites and deletes that are spread evenly over the rows, and record the expected values."""
         keys = list(self._rows)
         changes = []
-        for number in range(CHANGED_ROWS):
-            key = keys[number * len(keys) // CHANGED_ROWS]
-            self._expected[key] = None if number % 6 == 0 else self._rows[key] + b" changed"
-            changes.append(Mutation(key, self._expected[key] or b"", deleted=number % 6 == 0))
+        for number in range(CHANGED_ROW_COUNT):
+            key = keys[number * len(keys) // CHANGED_ROW_COUNT]
+            self._expected_values[key] = None if number % 6 == 0 else self._rows[key] + b" changed"
+            changes.append(Mutation(key, self._expected_values[key] or b"", deleted=number % 6 == 0))
         return changes
 
     def _compare_replicas(self) -> str:
@@ -139,9 +141,11 @@ class Demo:
                 replicas.append({row.key: row for row in scan})
             values = {key: None if row.deleted else row.value for key, row in replicas[-1].items()}
             wrong_keys = [
-                key for key in values.keys() | self._expected.keys() if values.get(key) != self._expected.get(key)
+                key
+                for key in values.keys() | self._expected_values.keys()
+                if values.get(key) != self._expected_values.get(key)
             ]
-            if wrong_keys or values.keys() != self._expected.keys():
+            if wrong_keys or values.keys() != self._expected_values.keys():
                 raise DemoError(f"{node.name} has {len(wrong_keys)} wrong rows, for example {wrong_keys[:3]}")
         if not replicas[0] == replicas[1] == replicas[2]:
             raise DemoError("the replicas have the same values but different row versions")
@@ -187,11 +191,11 @@ class Demo:
         return result.stdout
 
     def _start_step(self, title: str) -> None:
-        for node in self._nodes[: 3 if self._step else 0]:
-            if self._step not in (3, 4) and not node.is_running:
+        for node in self._nodes[: 3 if self._step_number else 0]:
+            if self._step_number not in (3, 4) and not node.is_running:
                 raise ChildError(f"{node.name} exited unexpectedly; its log ends with:\n{node.read_log_tail()}")
-        self._step += 1
-        self._console.print(f"\n{self._step}. {title}", style="bold cyan")
+        self._step_number += 1
+        self._console.print(f"\n{self._step_number}. {title}", style="bold cyan")
 
     def _print(self, text: str) -> None:
         self._console.print(text)

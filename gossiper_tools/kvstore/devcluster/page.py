@@ -23,7 +23,7 @@ from peerkit.http import SECURITY_HEADERS, respond
 
 #: The timeout for reading from a node's page. A live node sends an event every 2 s.
 _READ_TIMEOUT_SECONDS: Final = 5.0
-_RETRY_SECONDS: Final = 0.3
+_RETRY_DELAY_SECONDS: Final = 0.3
 _REQUEST_BYTES_MAX: Final = 1_000
 
 
@@ -32,8 +32,8 @@ class ClusterPage:
 
     def __init__(self, nodes: Sequence[LocalNode]) -> None:
         self._nodes = {node.name: node for node in nodes}
-        self._paused: set[str] = set()
-        self._cut_off: set[str] = set()
+        self._paused_nodes: set[str] = set()
+        self._cut_off_nodes: set[str] = set()
         self._token = secrets.token_urlsafe()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -50,15 +50,15 @@ class ClusterPage:
 
     # --- Actions ---
 
-    def available_actions(self, name: str) -> list[str]:
-        """Return the actions available for a node. The last running node cannot be killed, as that ends the cluster."""
+    def list_actions(self, name: str) -> list[str]:
+        """Return the actions available for a node. The last running node cannot be killed."""
         node = self._nodes[name]
         if not node.is_running:
             return ["start"]
         has_other_nodes = any(other.is_running for other in self._nodes.values() if other is not node)
-        if name in self._paused:
+        if name in self._paused_nodes:
             return ["resume", *(["kill"] if has_other_nodes else [])]
-        return [*(["kill"] if has_other_nodes else []), "pause", "heal" if name in self._cut_off else "cut off"]
+        return [*(["kill"] if has_other_nodes else []), "pause", "heal" if name in self._cut_off_nodes else "cut off"]
 
     def perform_action(self, name: str, action: str) -> None:
         """Perform an action on the node called ``name``.
@@ -70,26 +70,24 @@ class ClusterPage:
         """
         if name not in self._nodes:
             raise ValueError(f"unknown node {name!r}; expected an action and a node, such as: kill {min(self._nodes)}")
-        if action not in self.available_actions(name):
-            raise ValueError(
-                f"cannot {action} {name} now; available actions: {', '.join(self.available_actions(name))}"
-            )
+        if action not in self.list_actions(name):
+            raise ValueError(f"cannot {action} {name} now; available actions: {', '.join(self.list_actions(name))}")
         node = self._nodes[name]
         if action == "start":
             node.start(wait=False)
         elif action == "kill":
             node.kill()
-            self._paused.discard(name)
-            self._cut_off.discard(name)
+            self._paused_nodes.discard(name)
+            self._cut_off_nodes.discard(name)
         elif action == "pause":
             node.signal(signal.SIGSTOP)
-            self._paused.add(name)
+            self._paused_nodes.add(name)
         elif action == "resume":
             node.signal(signal.SIGCONT)
-            self._paused.discard(name)
+            self._paused_nodes.discard(name)
         else:
             node.send_command(action)
-            self._cut_off ^= {name}
+            self._cut_off_nodes ^= {name}
 
     def _handle_action(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
@@ -105,16 +103,16 @@ class ClusterPage:
     def _encode_node_states(self) -> str:
         """Return a JSON object with the name and available actions of each node, keyed by endpoint."""
         return json.dumps(
-            {node.peers: {"name": name, "actions": self.available_actions(name)} for name, node in self._nodes.items()}
+            {node.peers: {"name": name, "actions": self.list_actions(name)} for name, node in self._nodes.items()}
         )
 
     # --- Proxying to the nodes ---
 
     def _iter_web_addresses(self) -> Iterator[str]:
         """Yield the web addresses of the nodes that can respond. Nodes that are cut off come last."""
-        for name, node in sorted(self._nodes.items(), key=lambda item: item[0] in self._cut_off):
+        for name, node in sorted(self._nodes.items(), key=lambda item: item[0] in self._cut_off_nodes):
             try:
-                if name not in self._paused and node.is_ready():
+                if name not in self._paused_nodes and node.is_ready():
                     yield str(node.ready["web"])
             except ChildError:
                 continue
@@ -134,7 +132,7 @@ class ClusterPage:
         return respond(start_response, "503 Service Unavailable", "text/plain", "no node is responding\n")
 
     def _stream_events(self) -> Iterator[bytes]:
-        """Relay the event stream of one node at a time, interleaved with events about the state of the processes."""
+        """Yield the server-sent events of one responsive node at a time, interleaved with process state updates."""
         while True:
             yield self._build_nodes_event()
             for address in self._iter_web_addresses():
@@ -143,7 +141,7 @@ class ClusterPage:
                 except (OSError, http.client.HTTPException):
                     continue
                 break
-            time.sleep(_RETRY_SECONDS)
+            time.sleep(_RETRY_DELAY_SECONDS)
 
     def _build_nodes_event(self) -> bytes:
         return f"event: nodes\ndata: {self._encode_node_states()}\n\n".encode()

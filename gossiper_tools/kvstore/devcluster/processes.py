@@ -55,7 +55,7 @@ class LocalNode(Child):
         return arguments
 
     def check_unused(self) -> None:
-        """Check that no other process is using this node's data or ports. Call this before writing anything.
+        """Check that no other process is using this node's data directory or ports. Call this before starting it.
 
         Raises:
             ChildError: The data directory is locked, or a port is in use.
@@ -150,13 +150,13 @@ def call_until_signal(function: Callable[[], int]) -> int:
     def interrupt(_signal_number: int, _frame: FrameType | None) -> None:
         raise KeyboardInterrupt
 
-    handlers = {
+    previous_handlers = {
         signal_number: signal.signal(signal_number, interrupt) for signal_number in (signal.SIGTERM, signal.SIGHUP)
     }
     try:
         return function()
     finally:
-        for signal_number, handler in handlers.items():
+        for signal_number, handler in previous_handlers.items():
             signal.signal(signal_number, handler)
 
 
