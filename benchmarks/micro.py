@@ -1,4 +1,4 @@
-"""Runs microbenchmarks with pytest-benchmark, measuring CPU time because the machine may be busy."""
+"""Helpers that run microbenchmarks with pytest-benchmark. They measure CPU time because the machine may be busy."""
 
 from __future__ import annotations
 

@@ -59,7 +59,10 @@ def network_namespace() -> Iterator[Command]:
 
 
 class Cluster:
-    """A cluster of one library's members. Each runs ``command`` followed by its own endpoint and the seed's."""
+    """A cluster of member processes of one library.
+
+    Each process runs ``command`` with its own endpoint and the seed's endpoint as arguments.
+    """
 
     def __init__(self, command: Command, nodes: int, namespace_prefix: Command, log: Path) -> None:
         self.endpoints = [f"10.77.{number // 250}.{number % 250 + 1}:7000" for number in range(nodes)]
@@ -90,7 +93,7 @@ class Cluster:
     def wait_for_status(
         self, status: str, targets: Sequence[str], observers: Sequence[str], seconds_max: float
     ) -> list[float]:
-        """Return the time at which the last observer reported ``status`` for each target, or infinity on timeout."""
+        """Wait until all observers report ``status`` for each target, and return those times (infinity on timeout)."""
         deadline = time.time() + seconds_max
         partial_line = ""
         with self._log.open() as log:

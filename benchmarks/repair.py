@@ -101,7 +101,10 @@ class Replica:
         self.store.close()
 
     async def repair(self, has_concurrent_writes: bool = False) -> Json:
-        """Repair with the other replica. Concurrent writes may leave it partial if one replica is far ahead."""
+        """Run a repair with the other replica.
+
+        With concurrent writes, the repair may be partial if one replica is far ahead.
+        """
         assert self._service is not None
         start_time = time.perf_counter()
         async for update in self._service.repair("rows"):

@@ -1,6 +1,6 @@
 """Compare the key-value store with etcd, using three local nodes each and the same clients.
 
-Usage: ``python -m benchmarks.store [--seconds 5] [--clients 32] [--json]``
+Usage: ``python -m benchmarks.store [--seconds 9] [--clients 32] [--json]``
 
 In both systems, a put is acknowledged once a majority has it on disk, and a get is linearizable. The measurements
 alternate so that both see the same machine load. Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian
@@ -42,7 +42,7 @@ _METHODS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """A running cluster."""
+    """A running kvstore or etcd cluster under test."""
 
     name: str
     addresses: Sequence[str]

@@ -160,7 +160,7 @@ class DatabasePair:
         )
 
     async def measure(self, command: Sequence[str | Path], seconds_max: float = 3600) -> tuple[CommandResult, Json]:
-        """Run a command, and return its result and its metrics. Traffic and server CPU are averaged per database."""
+        """Run a command, and return its result and metrics. Traffic and server CPU time are per-database averages."""
         before = self._read_counters()
         command_result = await asyncio.to_thread(run, command, seconds_max)
         received, cpu = (after - earlier for after, earlier in zip(self._read_counters(), before, strict=True))
@@ -179,7 +179,7 @@ class DatabasePair:
 
 
 @contextmanager
-def two_databases(kind: str, rows: int) -> Iterator[DatabasePair]:
+def create_database_pair(kind: str, rows: int) -> Iterator[DatabasePair]:
     """Create two databases of the given kind that contain the same rows."""
     name, updated = _VALUE_EXPRESSIONS[kind]
     create = _CREATE_TABLE.format(time=_TIME_TYPES[kind])
@@ -209,7 +209,7 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
     """Run the first ``cases_max`` cases against one kind of database."""
     log_progress(f"{kind}: creating two tables of {rows:,} rows")
     results: list[Json] = []
-    with two_databases(kind, rows) as databases:
+    with create_database_pair(kind, rows) as databases:
         urls = await databases.start()
         base_command = [sys.executable, "-m", "antientropy"]
         for case, (differing_count, condition) in islice(build_cases(rows).items(), cases_max):

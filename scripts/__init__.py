@@ -1,1 +1,1 @@
-"""Contains the development scripts. They are not installed with the package."""
+"""Development scripts. They are not installed with the package."""

@@ -144,7 +144,7 @@ def parse_entries(section_body: str) -> list[tuple[str, str]]:
 
 
 def render_docstring(item: Any, defaults: Mapping[str, str] | None = None) -> str:
-    """Return the docstring of ``item`` as Markdown. ``defaults`` has the default values to add to its entries."""
+    """Return the docstring of ``item`` as Markdown, annotating its parameters with the values in ``defaults``."""
 
     def render_entry(name: str, description: str) -> str:
         if defaults and name in defaults and "default" not in description.lower():

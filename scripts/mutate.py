@@ -24,10 +24,10 @@ from scripts.mutation.mutants import Mutant, generate_mutants, sample_mutants
 from scripts.mutation.runner import BaselineError, Runner
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-RESULTS: Final = ROOT / "build" / "mutate"
+RESULTS_DIRECTORY: Final = ROOT / "build" / "mutate"
 KILLED_PERCENT_MIN: Final = 90
 OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
-SURVIVING: Final = ("survived", "unreached")
+SURVIVOR_OUTCOMES: Final = ("survived", "unreached")
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
@@ -58,7 +58,7 @@ def list_test_files(name: str) -> list[str]:
 
 def run_target(name: str, options: argparse.Namespace) -> dict[str, Any]:
     """Test the mutants of one target, save the results and return them."""
-    path, results_file = TARGETS[name][0], RESULTS / f"{name}.json"
+    path, results_file = TARGETS[name][0], RESULTS_DIRECTORY / f"{name}.json"
     source = (ROOT / path).read_text()
     generated = generate_mutants(source)
     candidates = [mutant for mutant in generated if not mutant.is_wording]
@@ -66,7 +66,9 @@ def run_target(name: str, options: argparse.Namespace) -> dict[str, Any]:
     if options.survivors:
         last = json.loads(results_file.read_text())
         seed, size = last["seed"], last["sample"]
-        outcomes = {entry["id"]: entry["outcome"] for entry in last["mutants"] if entry["outcome"] not in SURVIVING}
+        outcomes = {
+            entry["id"]: entry["outcome"] for entry in last["mutants"] if entry["outcome"] not in SURVIVOR_OUTCOMES
+        }
     sample = sample_mutants(candidates, source, seed, size)
     pending = [mutant for mutant in sample if mutant.id not in outcomes]
     print(f"{name}: running the unmutated tests, then {len(pending)} mutants", file=sys.stderr, flush=True)
@@ -99,7 +101,7 @@ def run_target(name: str, options: argparse.Namespace) -> dict[str, Any]:
             for mutant in sample
         ],
     }
-    RESULTS.mkdir(parents=True, exist_ok=True)
+    RESULTS_DIRECTORY.mkdir(parents=True, exist_ok=True)
     results_file.write_text(json.dumps(result, indent=1))
     return result
 
@@ -139,7 +141,7 @@ def main() -> int:
     for name in names:
         if name not in TARGETS:
             parser.error(f"unknown module {name!r}: expected one of {', '.join(TARGETS)}")
-        if options.survivors and not (RESULTS / f"{name}.json").exists():
+        if options.survivors and not (RESULTS_DIRECTORY / f"{name}.json").exists():
             parser.error(f"no saved results for {name!r}: run it without --survivors first")
     os.chdir(ROOT)
     try:

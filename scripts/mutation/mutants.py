@@ -52,7 +52,7 @@ class Mutant:
 
 
 def _apply_operators(node: cst.CSTNode) -> Iterator[tuple[str, cst.CSTNode]]:
-    """Yield mutmut's replacements for ``node``, then three kinds that mutmut lacks and that weaken a guard."""
+    """Yield mutmut's replacements for ``node``, followed by three additional mutations that weaken guards."""
     for node_type, name, operator in mutation_operators:
         if isinstance(node, node_type):
             yield from ((name, replacement) for replacement in operator(node))
@@ -148,7 +148,10 @@ def generate_mutants(source: str) -> list[Mutant]:
 
 
 def sample_mutants(mutants: list[Mutant], source: str, seed: int, count: int | None) -> list[Mutant]:
-    """Return ``count`` random mutants that compile (all if None), in source order. A larger sample has the smaller."""
+    """Return ``count`` random mutants that compile, in source order, or all of them if ``count`` is None.
+
+    For a given seed, a larger sample is a superset of a smaller one.
+    """
     sample: list[Mutant] = []
     for mutant in sorted(mutants, key=lambda mutant: hashlib.sha256(f"{seed} {mutant.id}".encode()).digest()):
         if len(sample) == count:

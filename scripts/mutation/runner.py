@@ -51,7 +51,7 @@ _Result = TypeVar("_Result")
 
 
 class BaselineError(Exception):
-    """The tests do not pass without a mutant."""
+    """Raised when the tests fail on unmutated code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def _run_forked(function: Callable[[], _Result]) -> _Result | signal.Signals:
 
 
 def _limit_time(cpu_seconds: float, wall_seconds: float) -> None:
-    """Have the kernel terminate this process at either limit. A mutant cannot catch that."""
+    """Set CPU and wall-clock time limits. The kernel enforces them, so a mutant cannot intercept the timeout."""
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.setitimer(signal.ITIMER_PROF, cpu_seconds)

@@ -16,12 +16,12 @@ def test_paths_exist() -> None:
     assert [path for path in paths if not any(ROOT.glob(path))] == []
 
 
-def test_identifiers_exist_in_the_files_that_are_named() -> None:
+def test_identifiers_exist_in_the_cited_files() -> None:
     references = re.findall(r"`(\w+)`(?: and `(\w+)`)? (?:in|of|from) `([\w/]+\.py)`", TEXT)
     assert references
     for *names, path in references:
         assert set(filter(None, names)) <= set(re.findall(r"\w+", (ROOT / path).read_text())), path
 
 
-def test_timeout_is_the_configured_one(pytestconfig: pytest.Config) -> None:
+def test_documented_timeout_matches_the_configuration(pytestconfig: pytest.Config) -> None:
     assert f"times out after {pytestconfig.getini('timeout')} s" in TEXT

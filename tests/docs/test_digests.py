@@ -61,7 +61,7 @@ def test_every_compact_field_is_documented() -> None:
 
 @pytest.mark.parametrize("form", ["compact", "plain"])
 def test_syn_size_for_ten_thousand_endpoints_is_as_documented(form: str) -> None:
-    """The message size limit must also allow a SYN that is ten times as large."""
+    """The SYN has the documented size, and one ten times as large still fits the message size limit."""
     initiator, responder = make_pair(10_000, heartbeat_of=lambda number: 996 - number * 7 % 5 - number * 11 % 3)
     push_states(responder, [make_state(number, heartbeat=999) for number in range(50)])
     syn = None if form == "compact" else build_first_syn(initiator, plain=True)

@@ -37,7 +37,7 @@ EXPORTS: dict[str, Any] = {
 DEFAULT_CLIENT = 'Client("127.0.0.1:9042")'
 
 #: The library creates these classes and passes them to the user, so they need no example.
-RESULTS = {
+RESULT_CLASSES = {
     "antientropy.FlowPreview",
     "antientropy.HashTree",
     "antientropy.RangeSummary",
@@ -72,11 +72,11 @@ def is_constructed_by_users(name: str) -> bool:
         and not issubclass(value, BaseException | Enum)
         and not getattr(value, "_is_protocol", False)
         and value.__module__ != "gossiper.core.events"
-        and name not in RESULTS
+        and name not in RESULT_CLASSES
     )
 
 
-def public_functions(value: Any) -> Iterator[Any]:
+def iter_public_functions(value: Any) -> Iterator[Any]:
     """Yield an exported function, or the public methods that this project defines for an exported class."""
     if inspect.isfunction(value):
         yield value
@@ -87,7 +87,7 @@ def public_functions(value: Any) -> Iterator[Any]:
             yield method
 
 
-def undocumented_parameters(value: Any, sections: str = "Args") -> list[str]:
+def find_undocumented_parameters(value: Any, sections: str = "Args") -> list[str]:
     text = "".join(re.findall(rf"(?m)^(?:{sections}):\n((?: .*\n|\n)*)", (inspect.getdoc(value) or "") + "\n"))
     documented = re.findall(r"(?m)^    \*{0,2}(\w+):", text)
     return [
@@ -96,14 +96,14 @@ def undocumented_parameters(value: Any, sections: str = "Args") -> list[str]:
 
 
 def test_results_are_exported() -> None:
-    assert set(EXPORTS) >= RESULTS
+    assert set(EXPORTS) >= RESULT_CLASSES
 
 
 @pytest.mark.parametrize("name", EXPORTS)
 def test_functions_document_their_arguments_and_results(name: str) -> None:
     problems = []
-    for function in public_functions(EXPORTS[name]):
-        if missing := undocumented_parameters(function):
+    for function in iter_public_functions(EXPORTS[name]):
+        if missing := find_undocumented_parameters(function):
             problems.append(f"{function.__qualname__}: Args lacks {', '.join(missing)}")
         returns_value = inspect.signature(function).return_annotation not in (None, "None", "NoReturn")
         if returns_value and not re.search(r"(?m)^(Returns|Yields):$", inspect.getdoc(function) or ""):
@@ -113,12 +113,12 @@ def test_functions_document_their_arguments_and_results(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in EXPORTS if is_constructed_by_users(name)])
 def test_classes_document_their_arguments_and_have_an_example(name: str) -> None:
-    assert not undocumented_parameters(EXPORTS[name], "Args|Attributes")
+    assert not find_undocumented_parameters(EXPORTS[name], "Args|Attributes")
     assert doctest.DocTestParser().get_examples(EXPORTS[name].__doc__)
 
 
 @pytest.mark.parametrize("name", [name for name, value in EXPORTS.items() if doctest.DocTestFinder().find(value)])
-def test_examples_print_what_they_show(
+def test_examples_produce_the_documented_output(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -50,7 +50,7 @@ class Program:
 
 
 class Programs:
-    """The programs of one test. Their nodes form one cluster, with a gossip interval of 0.1 seconds."""
+    """A launcher for one test's programs, whose nodes form a cluster with a gossip interval of 0.1 seconds."""
 
     def __init__(self, directory: Path, exit_stack: ExitStack) -> None:
         self._directory = directory
@@ -247,13 +247,13 @@ def test_router_skips_hung_draining_and_dead_servers(
     def get_server_states() -> list[str]:
         return sorted((request_json("GET", f"http://127.0.0.1:{port}/servers") or {}).values())
 
-    def find_used_servers() -> set[str]:
-        """Return the servers that handle ten conversations, including "nobody" if a request failed."""
+    def collect_responding_servers() -> set[str]:
+        """Send requests for ten conversations and return the servers that responded, with "nobody" for a failure."""
         url = f"http://127.0.0.1:{port}/llama"
         responses = [request_json("POST", f"{url}/{conversation}", json="Hi") for conversation in range(10)]
         return {response["server"] if response else "nobody" for response in responses}
 
-    eventually(lambda: len(find_used_servers() - {"nobody"}) == 2, "both servers are used")
+    eventually(lambda: len(collect_responding_servers() - {"nobody"}) == 2, "both servers are used")
     for component, reason in (("model", "the model is hung"), ("loop", "its event loop has been blocked")):
         hang_flag.touch()
         with suppress(httpx.ReadTimeout):
@@ -261,15 +261,15 @@ def test_router_skips_hung_draining_and_dead_servers(
         eventually(
             lambda reason=reason: any(reason in state for state in get_server_states()), "the hung server is detected"
         )
-        (other,) = find_used_servers()
+        (other,) = collect_responding_servers()
         assert other != "nobody"
         hang_flag.unlink()
         eventually(lambda: get_server_states() == ["serving", "serving"], "the hung server has recovered")
 
     CLIENT.post(f"http://127.0.0.1:{ports[1]}/drain")
     eventually(lambda: get_server_states() == ["draining", "serving"], "the second server is draining")
-    (first,) = find_used_servers()
+    (first,) = collect_responding_servers()
     assert first not in {other, "nobody"}
     servers[0].process.kill()
     eventually(lambda: get_server_states() == ["draining", "down"], "the killed server is marked down")
-    assert find_used_servers() == {"nobody"}
+    assert collect_responding_servers() == {"nobody"}

@@ -42,7 +42,7 @@ async def load_seeds(*entries: str) -> tuple[str, ...]:
     return result.seeds
 
 
-async def load_error(entry: str) -> str:
+async def get_load_error(entry: str) -> str:
     """Load ``entry`` and return its only error, without the prefix that names the entry."""
     result = await make_seeds(entry).reload()
     assert result.seeds == ()
@@ -142,7 +142,7 @@ async def test_a_file_has_an_endpoint_per_line(tmp_path: Path) -> None:
 async def test_invalid_seed_file_is_reported(tmp_path: Path, content: bytes, pattern: str) -> None:
     path = tmp_path / "seeds"
     path.write_bytes(content)
-    message = await load_error(f"file:{path}")
+    message = await get_load_error(f"file:{path}")
     assert re.search(pattern, message)
     assert len(message) < 600
     assert not message.startswith("line 1:") or message.endswith("; and 990 more")
@@ -150,9 +150,9 @@ async def test_invalid_seed_file_is_reported(tmp_path: Path, content: bytes, pat
 
 async def test_unreadable_seed_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
-    assert "No such file" in await load_error(f"file:{path}")
+    assert "No such file" in await get_load_error(f"file:{path}")
     os.mkfifo(path)  # Opening a FIFO would block forever.
-    assert "regular file" in await load_error(f"file:{path}")
+    assert "regular file" in await get_load_error(f"file:{path}")
 
 
 # -- DNS ---------------------------------------------------------------------------------------------------------------
@@ -325,7 +325,7 @@ async def test_resolution_failure_is_reported(
     server.rcodes = {("sick", "AAAA"): dns.rcode.SERVFAIL}
     monkeypatch.setattr("gossiper.seeds.SEEDS_MAX", 2)
     monkeypatch.setattr(seeds_dns, "SRV_TARGETS_MAX", 2)
-    assert keyword in await load_error(entry)
+    assert keyword in await get_load_error(entry)
 
 
 @pytest.mark.parametrize("silent", [("slow", "AAAA"), ("_s._tcp.slow", "SRV"), None])
@@ -336,7 +336,7 @@ async def test_unresponsive_name_server_times_out(
     server.records = {("slow", "A"): ["10.0.0.1"], ("_s._tcp.slow", "SRV"): ["0 0 1 slow."]}
     server.silent = {silent} if silent else set()
     server.sends_garbage = silent is None
-    assert "within 0.5 s" in await load_error("srv:_s._tcp.slow.")
+    assert "within 0.5 s" in await get_load_error("srv:_s._tcp.slow.")
     assert asyncio.all_tasks() == {asyncio.current_task()}
     if silent:
         assert len([query for query in server.queries if query[1:] == silent]) > 1, "the query must be retried"

@@ -27,7 +27,7 @@ MIB = 1024 * KIB
 INVALID = b"\xff"
 
 
-def message(size_bytes: int = 3) -> bytes:
+def make_message(size_bytes: int = 3) -> bytes:
     """Return a valid request of exactly ``size_bytes``."""
     encodings = (BytesValue(value=bytes(size_bytes - overhead)).SerializeToString() for overhead in range(2, 6))
     return next(encoding for encoding in encodings if len(encoding) == size_bytes)
@@ -165,9 +165,9 @@ def test_host_is_the_address_without_its_port() -> None:
 
 @with_server
 async def test_requests_and_responses_pass_through(server: Server) -> None:
-    unary = await server.start("1:1", message())
-    download = await server.start("1:1", message(), method="/a/Download")
-    upload = await server.start("1:1", message(3), message(4), grpc.aio.EOF, method="/a/Upload")
+    unary = await server.start("1:1", make_message())
+    download = await server.start("1:1", make_message(), method="/a/Download")
+    upload = await server.start("1:1", make_message(3), make_message(4), grpc.aio.EOF, method="/a/Upload")
     unary.finish.set()
     assert await unary.task == await upload.task == b"response"
     assert download.responses == [b"first"]
@@ -184,7 +184,7 @@ async def test_requests_and_responses_pass_through(server: Server) -> None:
 async def test_unauthorized_caller_is_rejected_before_its_message_is_read(
     server: Server, method: str, identity: bytes
 ) -> None:
-    call = await server.start("1:1", message(), method=method, identity=identity)
+    call = await server.start("1:1", make_message(), method=method, identity=identity)
     assert (call.status, call.has_read) == (StatusCode.PERMISSION_DENIED, False)
     assert "spiffe://shop/node/..." in call.details
     assert "None" not in call.details
@@ -194,12 +194,12 @@ async def test_unauthorized_caller_is_rejected_before_its_message_is_read(
 @with_server
 async def test_call_limit_applies_to_each_service(server: Server, method: str) -> None:
     for _ in range(19):
-        await server.start("1:1", message())
+        await server.start("1:1", make_message())
     for _ in range(2):
-        assert await server.complete("1:1", message(), grpc.aio.EOF, method=method) is StatusCode.OK
-    assert (await server.start("1:1", message())).requests
-    assert await server.complete("1:1", message(), method=method) is StatusCode.RESOURCE_EXHAUSTED
-    assert await server.complete("1:1", message(), method="/b/Unary") is StatusCode.OK
+        assert await server.complete("1:1", make_message(), grpc.aio.EOF, method=method) is StatusCode.OK
+    assert (await server.start("1:1", make_message())).requests
+    assert await server.complete("1:1", make_message(), method=method) is StatusCode.RESOURCE_EXHAUSTED
+    assert await server.complete("1:1", make_message(), method="/b/Unary") is StatusCode.OK
 
 
 @EVERY_METHOD
@@ -218,8 +218,8 @@ async def test_only_a_request_stream_may_be_empty(server: Server) -> None:
 
 @EVERY_METHOD
 @with_server
-async def test_new_connections_share_two_reads_and_known_ones_have_four_per_method(server: Server, method: str) -> None:
-    await server.complete("1:1", message(), grpc.aio.EOF, method=method)
+async def test_read_limits_differ_for_new_and_known_connections(server: Server, method: str) -> None:
+    await server.complete("1:1", make_message(), grpc.aio.EOF, method=method)
     new = [await server.start("2:1", method=f"/service{number}/Unary") for number in range(3)]
     known = [await server.start("1:1") for _ in range(5)]
     assert [call.has_read for call in new] == [True, True, False]
@@ -231,7 +231,7 @@ async def test_new_connections_share_two_reads_and_known_ones_have_four_per_meth
 async def test_oldest_connection_is_forgotten(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peerkit.rpc.admission, "_VERIFIED_CONNECTIONS_MAX", 2)
     for connection in ("1:1", "1:2", "1:3", "1:3"):
-        await server.complete(connection, message())
+        await server.complete(connection, make_message())
     for _ in range(2):
         await server.start("2:1")
     assert [(await server.start(connection)).has_read for connection in ("1:1", "1:2", "1:3")] == [False, True, True]
@@ -243,7 +243,7 @@ async def test_slow_message_is_aborted_only_while_other_calls_wait(server: Serve
         slow = [await server.start("1:1") for _ in range(2)]
         await asyncio.sleep(10)
         assert [call.status for call in slow] == [None, None]
-        waiting = await server.start("2:1", message())
+        waiting = await server.start("2:1", make_message())
         await asyncio.sleep(0.11)
         assert not waiting.has_read
         await asyncio.sleep(0.02)
@@ -258,35 +258,35 @@ async def test_slow_message_is_aborted_only_while_other_calls_wait(server: Serve
 async def test_message_that_arrives_in_the_grace_period_is_handled(server: Server) -> None:
     late, _, _ = [await server.start("1:1") for _ in range(3)]
     await asyncio.sleep(0.11)
-    late.incoming.put_nowait(message())
+    late.incoming.put_nowait(make_message())
     await asyncio.sleep(1)
     assert (late.status, len(late.requests)) == (None, 1)
 
 
 @with_server
 async def test_large_messages_wait_for_the_byte_budget(server: Server) -> None:
-    first, second = [await server.start("1:1", message(4 * MIB)) for _ in range(2)]
-    large = await server.start("1:1", message(64 * KIB + 1))
-    small = await server.start("1:1", message(64 * KIB))
-    other_method = await server.start("1:1", message(MIB), method="/b/Unary")
+    first, second = [await server.start("1:1", make_message(4 * MIB)) for _ in range(2)]
+    large = await server.start("1:1", make_message(64 * KIB + 1))
+    small = await server.start("1:1", make_message(64 * KIB))
+    other_method = await server.start("1:1", make_message(MIB), method="/b/Unary")
     assert [len(call.requests) for call in (first, second, large, small, other_method)] == [1, 1, 0, 1, 1]
     first.finish.set()
     await settle()
     assert large.requests
-    blocked_calls = [await server.start("2:1", message(4 * MIB)) for _ in range(4)]
+    blocked_calls = [await server.start("2:1", make_message(4 * MIB)) for _ in range(4)]
     assert [(call.has_read, call.requests) for call in blocked_calls] == [(True, [])] * 3 + [(False, [])]
 
 
 @with_server
 async def test_message_larger_than_the_budget_is_handled_alone(server: Server) -> None:
-    assert await server.complete("1:1", message(9 * MIB)) is StatusCode.OK
+    assert await server.complete("1:1", make_message(9 * MIB)) is StatusCode.OK
 
 
 @pytest.mark.parametrize("method", ["/a/Download", "/a/Upload"])
 @with_server
 async def test_stream_releases_the_budget_after_its_first_message(server: Server, method: str) -> None:
-    await server.start("1:1", message(5 * MIB), method=method)
-    second = await server.start("1:1", message(5 * MIB), grpc.aio.EOF, method=method)
+    await server.start("1:1", make_message(5 * MIB), method=method)
+    second = await server.start("1:1", make_message(5 * MIB), grpc.aio.EOF, method=method)
     assert second.requests
 
 
@@ -306,24 +306,24 @@ async def test_large_invalid_message_pauses_large_messages_on_new_connections_of
     server: Server, method: str, data: bytes, is_paused: bool
 ) -> None:
     for connection in ("1:1", "1:2"):
-        await server.complete(connection, message())
+        await server.complete(connection, make_message())
     await server.complete("1:1", data, method=method)
     await server.complete("3:1", INVALID * MIB)
     await asyncio.sleep(0.9)
     expected = StatusCode.RESOURCE_EXHAUSTED if is_paused else StatusCode.OK
-    assert await server.complete("1:1", message(MIB)) is expected
-    assert await server.complete("1:3", message(MIB)) is expected
+    assert await server.complete("1:1", make_message(MIB)) is expected
+    assert await server.complete("1:3", make_message(MIB)) is expected
     for connection, size_bytes in [("1:2", MIB), ("1:4", 3), ("2:1", MIB)]:
-        assert await server.complete(connection, message(size_bytes)) is StatusCode.OK
+        assert await server.complete(connection, make_message(size_bytes)) is StatusCode.OK
     await asyncio.sleep(0.2)
-    assert await server.complete("1:5", message(MIB)) is StatusCode.OK
+    assert await server.complete("1:5", make_message(MIB)) is StatusCode.OK
 
 
 @EVERY_METHOD
 @with_server
 async def test_failed_call_releases_the_budget(server: Server, method: str) -> None:
     await server.complete("1:1", INVALID * 5 * MIB, method=method)
-    assert await server.complete("2:1", message(5 * MIB), grpc.aio.EOF, method=method) is StatusCode.OK
+    assert await server.complete("2:1", make_message(5 * MIB), grpc.aio.EOF, method=method) is StatusCode.OK
 
 
 @with_server
@@ -343,25 +343,25 @@ async def test_table_of_penalized_hosts_is_bounded(server: Server, monkeypatch: 
     monkeypatch.setattr(peerkit.rpc.admission, "_PENALIZED_HOSTS_MAX", 2)
     for connection in ("1:1", "2:1", "3:1"):
         await server.complete(connection, INVALID * MIB)
-    assert await server.complete("1:2", message(MIB)) is StatusCode.OK
-    assert await server.complete("3:2", message(MIB)) is StatusCode.RESOURCE_EXHAUSTED
+    assert await server.complete("1:2", make_message(MIB)) is StatusCode.OK
+    assert await server.complete("3:2", make_message(MIB)) is StatusCode.RESOURCE_EXHAUSTED
 
 
 @with_server
 async def test_caller_that_disconnects_cancels_the_call(server: Server) -> None:
     class ExecuteBatchError(Exception):
-        """Has the name of the private exception that gRPC raises."""
+        """A stand-in with the same name as the private exception that gRPC raises."""
 
     async def disconnect(response: bytes) -> None:
         raise ExecuteBatchError
 
     call = await server.start("1:1", method="/a/Download")
     call.write = disconnect  # type: ignore[method-assign]  # only this call fails
-    call.incoming.put_nowait(message())
+    call.incoming.put_nowait(make_message())
     await settle()
     assert call.task.cancelled()
 
 
 @with_server
 async def test_authorized_caller_is_admitted(server: Server) -> None:
-    assert await server.complete("1:1", message(), identity=b"spiffe://shop/node/a") is StatusCode.OK
+    assert await server.complete("1:1", make_message(), identity=b"spiffe://shop/node/a") is StatusCode.OK

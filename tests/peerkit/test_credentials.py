@@ -164,7 +164,7 @@ def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
 @pytest.mark.parametrize(
     ("days_later", "keyword"), [(15.9999, None), (16.01, "14 days"), (29, "1 days"), (31, "expired")]
 )
-def test_expiry_is_logged_from_two_weeks_before(
+def test_expiry_is_logged_two_weeks_in_advance(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, days_later: float, keyword: str | None
 ) -> None:
     tls = Tls(ca.issue("node", days=30))
@@ -250,7 +250,7 @@ async def test_diagnosis_is_cached_for_ten_seconds(ca: Authority, clock: SimpleN
     assert tls.explain_failure(endpoint) == ""
 
 
-def test_role_names_are_those_in_existing_certificates() -> None:
+def test_role_names_match_existing_certificates() -> None:
     assert (NODE, CLIENT, OPERATOR) == ("node", "client", "operator")
 
 

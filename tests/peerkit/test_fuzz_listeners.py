@@ -79,7 +79,7 @@ TYPES_32_BIT: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UI
 SIGNED_TYPES: Final = {FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_INT64}
 
 
-def fill(message: Message, rng: Random, valid_values: dict[str, list[Any]]) -> Message:
+def fill_random_fields(message: Message, rng: Random, valid_values: dict[str, list[Any]]) -> Message:
     """Set most fields of ``message`` to random values. ``valid_values`` has plausible values by field name."""
     for field in message.DESCRIPTOR.fields:
         if rng.random() < 0.15:
@@ -95,9 +95,9 @@ def fill(message: Message, rng: Random, valid_values: dict[str, list[Any]]) -> M
                 setattr(message, field.name, values[0])
         elif field.is_repeated:
             for _ in range(rng.choice((0, 1, 1, 3))):
-                fill(getattr(message, field.name).add(), rng, valid_values)
+                fill_random_fields(getattr(message, field.name).add(), rng, valid_values)
         else:
-            fill(getattr(message, field.name), rng, valid_values).SetInParent()
+            fill_random_fields(getattr(message, field.name), rng, valid_values).SetInParent()
     return message
 
 
@@ -250,7 +250,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 
             async def send() -> None:
                 method = rng.choice(methods)
-                data = fill(GetMessageClass(method.input_type)(), rng, valid_values).SerializeToString()
+                data = fill_random_fields(GetMessageClass(method.input_type)(), rng, valid_values).SerializeToString()
                 data = corrupt(data, rng) if rng.random() < 0.15 else data
                 code = await (
                     call_method(channel, method, data)

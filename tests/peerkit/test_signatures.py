@@ -1,4 +1,4 @@
-"""Tests each reason for which a signature or an operator's order is rejected."""
+"""Tests for every reason to reject a signature or an operator's order."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def verifier(ca: Authority) -> Tls:
     return Tls(ca.issue("verifier"))
 
 
-def trust(directory: Path, *authorities: Authority) -> Tls:
-    """Return the credentials in ``directory``, changed to trust all of ``authorities``."""
+def trust_authorities(directory: Path, *authorities: Authority) -> Tls:
+    """Make the credentials in ``directory`` trust all of ``authorities``, and return them."""
     (directory / "ca.crt").write_bytes(b"".join((ca.directory / "ca.crt").read_bytes() for ca in authorities))
     return Tls(directory)
 
 
 def issue_rsa_certificate(ca: Authority, uris: list[str]) -> tuple[str, str]:
-    """Return a certificate for ``uris`` and its signature of ``b"text"``, made without the product's code."""
+    """Return an RSA certificate for ``uris`` and a signature of ``b"text"``, both created independently of peerkit."""
     key = rsa.generate_private_key(65537, 1024)
     issuer_key = serialization.load_pem_private_key((ca.directory / "ca.key").read_bytes(), None)
     assert isinstance(issuer_key, ec.EllipticCurvePrivateKey)
@@ -93,14 +93,14 @@ def test_certificate_of_an_untrusted_ca_is_rejected(ca: Authority, tmp_path: Pat
     directory = ca.issue("verifier")
     with pytest.raises(SignatureError, match=r"ca\.crt"):
         verify_signature(Tls(directory), *signed, b"text")
-    assert verify_signature(trust(directory, ca, other_ca), *signed, b"text").cluster == "shop"
+    assert verify_signature(trust_authorities(directory, ca, other_ca), *signed, b"text").cluster == "shop"
 
 
 def test_certificate_of_another_cluster_is_rejected_even_if_its_ca_is_trusted(ca: Authority, tmp_path: Path) -> None:
     other_ca = Authority(tmp_path / "bank", cluster="bank")
     with pytest.raises(SignatureError, match="cluster"):
         verify_signature(
-            trust(ca.issue("verifier"), ca, other_ca), *sign(Tls(other_ca.issue("node")), b"text"), b"text"
+            trust_authorities(ca.issue("verifier"), ca, other_ca), *sign(Tls(other_ca.issue("node")), b"text"), b"text"
         )
 
 

@@ -104,7 +104,7 @@ def test_push_pull_needs_fewer_rounds_than_push() -> None:
     assert result["silences"]["healthy"][1] == 0
 
 
-def test_peers_without_their_tools_are_skipped(
+def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda _tool: None)

@@ -83,7 +83,7 @@ def test_ignored_sigint_stays_ignored() -> None:
 
 
 def test_external_sigint_interrupts_a_pending_request() -> None:
-    """Send a real signal, without the driver script, while the command waits for a response."""
+    """A real SIGINT, sent without the driver script, interrupts a command that is waiting for a response."""
     with socket.create_server(("127.0.0.1", 0)) as silent_server:
         silent_server.settimeout(50)
         command = [

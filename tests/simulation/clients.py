@@ -61,7 +61,9 @@ class Clients:
         """Issue reads, writes and repairs for ``seconds``."""
         swarm = self._world.swarm
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._run_at_rate(self._operate, swarm.operations_per_second, seconds), name="clients")
+            group.create_task(
+                self._run_at_rate(self._run_operations, swarm.operations_per_second, seconds), name="clients"
+            )
             group.create_task(self._run_at_rate(self._repair, swarm.repairs_per_second, seconds), name="repairs")
 
     async def _run_at_rate(self, action: Action, rate: float, seconds: float) -> None:
@@ -76,7 +78,7 @@ class Clients:
 
     # -- reads and writes --------------------------------------------------------------------------------------------
 
-    async def _operate(self, machine: StoreMachine, rng: Random) -> None:
+    async def _run_operations(self, machine: StoreMachine, rng: Random) -> None:
         """Send a few requests for one key, one after another, each to a random node."""
         key = b"key%d" % rng.randrange(self._world.swarm.keys)
         await self._request(machine, key, rng)
@@ -106,7 +108,7 @@ class Clients:
 
     async def _write(self, machine: StoreMachine, key: bytes, rng: Random) -> str:
         node, process = _get_running_node(machine)
-        mutation = self._rows.next_mutation(key, rng, self._world.swarm.delete_fraction)
+        mutation = self._rows.generate_mutation(key, rng, self._world.swarm.delete_fraction)
         expected = self._rows.get_expected_ranks(key)
         version = await process.run(node.coordinator.write([mutation]))
         self._rows.record_acknowledged(mutation, version, expected)
@@ -162,7 +164,9 @@ class Clients:
     # -- final checks ------------------------------------------------------------------------------------------------
 
     async def check_final_state(self) -> None:
-        """Check that after the last fault no write is lost, repair makes the replicas equal, and tombstones are purged.
+        """Check the store after the fault phase.
+
+        No write may be lost, repair must make the replicas equal, and tombstones must be purged.
 
         Raises:
             Violation: If any of these checks fails.

@@ -1,7 +1,7 @@
-"""Convergence checks: once faults stop for a core of machines, they must all reach the same, correct view.
+"""Convergence checks for the core, the subset of machines that is healed after the fault phase.
 
-Healing the entire cluster would hide bugs that persist only while something is broken. The machines outside the core
-therefore stay crashed, paused or partitioned in one or both directions, and the core must converge regardless.
+All core machines must reach the same, correct view. Healing the entire cluster would hide bugs that persist only while
+something is broken, so the other machines stay crashed, paused or partitioned in one or both directions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
 #: The number of rounds within which every core node must learn the state of the others and consider them alive.
-AGREE_ROUNDS_MAX: Final = 20
+AGREEMENT_ROUNDS_MAX: Final = 20
 #: The number of rounds within which all views must be equal, and no core node may consider a silent node alive.
 CONVERGENCE_ROUNDS_MAX: Final = 100
 #: The number of consecutive rounds for which the core must stay converged.
@@ -28,7 +28,10 @@ STABLE_ROUNDS: Final = 5
 
 
 def choose_core(world: World, rng: Random) -> list[Machine]:
-    """Choose at least half of the machines, including a seed, which a node with a new address needs to find peers."""
+    """Choose the core: the machines to heal after the fault phase.
+
+    The core has at least half of the machines. It includes a seed, which a node with a new address needs to find peers.
+    """
     machines = [machine for machine in world.machines if machine not in world.retired]
     if world.options.store:
         return machines
@@ -38,13 +41,13 @@ def choose_core(world: World, rng: Random) -> list[Machine]:
 
 
 async def wait_for_convergence(world: World, core: list[Machine]) -> None:
-    """Check the core once per round until it has converged and stays converged.
+    """Check the healed machines in ``core`` once per round until they have converged and stay converged.
 
-    Within ``AGREE_ROUNDS_MAX`` rounds, every node must know what the owners had published when the faults stopped. All
-    views must then be equal for several rounds, which expiring values may delay.
+    Within ``AGREEMENT_ROUNDS_MAX`` rounds, every node must know what the owners had published when the faults stopped.
+    All views must then be equal for several rounds, which expiring values may delay.
 
     Raises:
-        Violation: If the core does not converge in time.
+        Violation: If the machines do not converge in time.
     """
     await asyncio.sleep(2.0)
     engines = [_get_engine(world, machine) for machine in core]
@@ -54,7 +57,7 @@ async def wait_for_convergence(world: World, core: list[Machine]) -> None:
         await asyncio.sleep(1.0)
         engines = [_get_engine(world, machine) for machine in core]
         lag = next(_find_lagging_peers(engines, target_versions), None)
-        if lag is not None and round_number >= AGREE_ROUNDS_MAX:
+        if lag is not None and round_number >= AGREEMENT_ROUNDS_MAX:
             raise Violation(*lag)
         difference = (
             lag or next(_find_unequal_views(engines), None) or next(_find_silent_live_peers(world, engines), None)
@@ -80,7 +83,7 @@ def _get_engine(world: World, machine: Machine) -> GossipEngine:
 def _find_lagging_peers(
     engines: list[GossipEngine], target_versions: dict[str, tuple[int, int]]
 ) -> Iterator[Difference]:
-    """Yield a difference for each peer that an engine knows below its target version or does not consider alive."""
+    """Yield a difference for each peer that an engine considers down or knows only at an outdated version."""
     for engine in engines:
         table, observer = engine.state.table, engine.config.endpoint
         for endpoint, target_version in target_versions.items():
@@ -122,7 +125,7 @@ def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versi
 
 
 def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterator[Difference]:
-    """Yield a difference for each endpoint that a core node considers alive although no node is running there."""
+    """Yield a difference for each endpoint that a healed node considers alive although no node is running there."""
     running = {machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused}
     for engine in engines:
         for slot in engine.state.live_slots().tolist():

@@ -1,7 +1,8 @@
 """Fault injection and concurrent application and operator actions, with every choice derived from the seed.
 
 Each kind of fault is a function, named after its rate in ``options``, that injects the fault, waits, and then undoes
-it. A fault that is still active when the fault phase ends stays in place, except within the core (see ``heal``).
+it. When the fault phase ends, ``heal`` undoes the active faults on a subset of the machines, called the core. Faults on
+the other machines stay in place.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.simulation.network import Links
 from tests.simulation.process import KilledError
 from tests.simulation.store import StoreMachine
 from tests.simulation.violation import Violation
-from tests.simulation.world import FaultsOverError, World
+from tests.simulation.world import FaultPhaseEndedError, World
 
 Fault = Callable[[World, Machine, Random, float], Awaitable[None]]
 
@@ -63,7 +64,7 @@ async def inject_faults(world: World, seconds: float) -> None:
 async def _run_fault(world: World, kind: str, machine: Machine, rng: Random, seconds: float) -> None:
     world.counts[kind] += 1
     world.log(f"{kind} {machine.endpoint} for {seconds:.3f} s")
-    with suppress(FaultsOverError):
+    with suppress(FaultPhaseEndedError):
         await FAULTS[kind](world, machine, Random(rng.random()), seconds)
 
 
@@ -105,7 +106,7 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
 
 
 async def _revive(world: World, machine: Machine) -> None:
-    _free_disk(machine)
+    _clear_disk_full_fault(machine)
     await world.revive(machine)
     gossiper = machine.member
     if gossiper is not None and not gossiper.info().gossip_active:
@@ -220,11 +221,11 @@ async def full_disk(world: World, machine: Machine, _rng: Random, seconds: float
     if machine.gossip_directory.is_dir():
         (machine.gossip_directory / "gossip.identity.tmp").mkdir(exist_ok=True)
     await world.hold_fault(seconds)
-    _free_disk(machine)
+    _clear_disk_full_fault(machine)
 
 
-def _free_disk(machine: Machine) -> None:
-    """Undo a simulated full disk."""
+def _clear_disk_full_fault(machine: Machine) -> None:
+    """Clear the simulated disk-full fault, so that writes of the identity file succeed again."""
     blocker_path = machine.gossip_directory / "gossip.identity.tmp"
     if blocker_path.is_dir():
         blocker_path.rmdir()
@@ -240,7 +241,7 @@ async def publish(world: World, machine: Machine, rng: Random, _seconds: float) 
 
 
 def _publish(world: World, machine: Machine, rng: Random) -> None:
-    """Publish random values, like an application that may not have noticed that its node is stopping or leaving."""
+    """Publish random values, even if the node is stopping or leaving, as a real application might."""
     gossiper, process = machine.member, machine.process
     if gossiper is None or process is None:
         return
@@ -326,7 +327,7 @@ async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -
 
 async def replace(world: World, machine: Machine, rng: Random, seconds: float) -> None:
     """Kill the node permanently, and replace it at the same address with an empty disk or on another machine."""
-    if world.is_seed(machine) or machine in world.retired or not _have_others_all_rows(world, machine):
+    if world.is_seed(machine) or machine in world.retired or not _do_others_have_all_rows(world, machine):
         return
     await machine.crash()
     host_id = machine.host_id
@@ -374,13 +375,13 @@ async def half_writes(world: World, machine: Machine, _rng: Random, seconds: flo
 async def lose_rows(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
     """Wipe the machine's rows. Only one machine is wiped at a time, because two may hold the only copies of a row."""
     await machine.crash()
-    if isinstance(machine, StoreMachine) and machine.is_idle and _have_others_all_rows(world, machine):
+    if isinstance(machine, StoreMachine) and machine.is_idle and _do_others_have_all_rows(world, machine):
         machine.lose_rows()
     await world.hold_fault(min(seconds, 3.0))
     await world.revive(machine)
 
 
-def _have_others_all_rows(world: World, machine: Machine) -> bool:
+def _do_others_have_all_rows(world: World, machine: Machine) -> bool:
     """Return True if no other machine is missing rows."""
     others = (other for other in world.machines if other is not machine and other not in world.retired)
     return all(not isinstance(other, StoreMachine) or other.has_all_rows for other in others)

@@ -23,7 +23,7 @@ _THREAD_SECONDS: Final = (0.0002, 0.004)
 
 
 class Node(Protocol):
-    """A program that runs on a machine."""
+    """The interface of a gossiper or store node that runs on a machine."""
 
     async def start(self) -> Any:
         """Start the node, or raise an error that explains why it cannot start."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from gossiper.errors import PeerProtocolError
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
-from tests.simulation.process import current_process
+from tests.simulation.process import get_current_process
 from tests.simulation.violation import Report, Violation
 
 #: The maximum extra delay of a message. It is less than any propagation delay that repair is configured with.
@@ -97,6 +97,6 @@ class SimulatedNetwork(MemoryNetwork):
 
 
 def _check_alive() -> None:
-    process = current_process()
+    process = get_current_process()
     if process is not None and not process.alive:
         raise ConnectionResetError("this process was killed")

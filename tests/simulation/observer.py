@@ -277,7 +277,7 @@ class Observer:
         if tick_of(max(version, *(value.version for value in states.values()), 0)) > view.heartbeat:
             raise Violation("version_ahead_of_tick", f"{location}: heartbeat {view.heartbeat}")
         for key, value in states.items():
-            if truth.value_at(key, value.version) != value:
+            if truth.get_value_at(key, value.version) != value:
                 raise Violation("value_invented", f"{location}: {key} is {_format_value(value)}")
             old = view.states.get(key)
             if old is not None and value.version < old.version:
@@ -288,7 +288,7 @@ class Observer:
         status_name = "" if status is None or status.deleted else parse_status(status.value)
         # For a member that has left or was removed, a restart preserves only the keys needed to reject it.
         for key in GONE_KEYS if status_name in GONE_STATUSES else truth.values_by_key:
-            latest, value_or_none = truth.value_at(key, version), states.get(key)
+            latest, value_or_none = truth.get_value_at(key, version), states.get(key)
             purged = latest is not None and latest.deleted and latest.version <= truth.gc_version
             if latest is None or (value_or_none is None and purged):
                 continue
@@ -341,7 +341,7 @@ class Observer:
     def _check_conviction(
         self, endpoint: str, view: EndpointView, observers: tuple[str, ...], now: Now, location: str
     ) -> None:
-        """Check that a conviction follows silence, does not follow a local pause, and lists only actual voters."""
+        """Check that the endpoint was silent, that this node was not just paused, and that all listed voters voted."""
         silence = now.monotonic - view.last_alive_at
         truth = self._owners.get_generation(endpoint, view.generation)
         is_running = truth is not None and truth.process is not None and truth.process.alive

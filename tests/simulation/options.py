@@ -41,7 +41,7 @@ class Options:
 
 
 class Rate(NamedTuple):
-    """The fraction of seeds in which a fault is enabled, and the range of its rate per second."""
+    """The fraction of seeds that enable a fault, and the range of its frequency in faults per second."""
 
     share: float
     rate_min: float

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.messages import VersionedValue
 from gossiper.core.versions import Now, tick_of
-from tests.simulation.process import Process, current_process
+from tests.simulation.process import Process, get_current_process
 from tests.simulation.violation import Violation
 
 States = Mapping[str, VersionedValue]
@@ -30,7 +30,7 @@ class Generation:
 
     heartbeat_times: dict[int, float] = field(default_factory=dict)
     """The monotonic time at which each heartbeat was produced."""
-    process: Process | None = field(default_factory=current_process)
+    process: Process | None = field(default_factory=get_current_process)
     """The process that runs this generation."""
 
     def record_heartbeat(self, heartbeat: int, now: Now) -> None:
@@ -39,7 +39,7 @@ class Generation:
             self.heartbeat = heartbeat
             self.heartbeat_times[heartbeat] = now.monotonic
 
-    def value_at(self, key: str, version: int) -> VersionedValue | None:
+    def get_value_at(self, key: str, version: int) -> VersionedValue | None:
         """Return the value of ``key`` as of ``version``."""
         values = self.values_by_key.get(key, [])
         index = bisect_right(values, version, key=lambda value: value.version)
@@ -85,7 +85,7 @@ class Owners:
                 raise Violation("version_ahead", f"{location}: {key} {value.version} above {states_version}")
             if value.version > history.states_version:
                 history.values_by_key.setdefault(key, []).append(value)
-            elif history.value_at(key, states_version) != value:
+            elif history.get_value_at(key, states_version) != value:
                 raise Violation("owner_rewrote", f"{location}: {key} at version {value.version}")
         history.states_version, history.gc_version = states_version, gc_version
 

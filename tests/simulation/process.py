@@ -24,7 +24,7 @@ _PROCESS: Final[contextvars.ContextVar[Process | None]] = contextvars.ContextVar
 _CANCEL_TIMEOUT_SECONDS: Final = 300.0
 
 
-def current_process() -> Process | None:
+def get_current_process() -> Process | None:
     """Return the process whose code is currently running, if any."""
     return _PROCESS.get()
 

@@ -26,7 +26,7 @@ Rank = tuple[int, bytes]
 LOWEST_RANK: Final[Rank] = (0, b"")
 
 
-def rank_of(row: Row) -> Rank:
+def get_rank(row: Row) -> Rank:
     """Return the rank of ``row`` among the rows with the same key."""
     return row.version, row.digest
 
@@ -61,7 +61,7 @@ class Rows:
         self._operations = 0
         self.keys: dict[bytes, KeyHistory] = {}
 
-    def next_mutation(self, key: bytes, rng: Random, delete_fraction: float) -> Mutation:
+    def generate_mutation(self, key: bytes, rng: Random, delete_fraction: float) -> Mutation:
         """Generate the next write to ``key``, which is a deletion with probability ``delete_fraction``."""
         history = self.keys.setdefault(key, KeyHistory())
         if rng.random() < delete_fraction:
@@ -72,9 +72,9 @@ class Rows:
         return Mutation(key, generate_value(self._seed, self._operations))
 
     def record_acknowledged(self, mutation: Mutation, version: int, expected: tuple[Rank, Rank]) -> None:
-        """Check and record an acknowledged write. ``expected`` holds the expected ranks from when it started."""
+        """Check and record an acknowledged write against ``expected``, the lower bounds from when it started."""
         history = self.keys[mutation.key]
-        rank = rank_of(Row(mutation.key, version, mutation.value, mutation.deleted))
+        rank = get_rank(Row(mutation.key, version, mutation.value, mutation.deleted))
         if rank <= expected[0]:
             detail = f"{mutation.key!r}: version {version} loses to the earlier write with version {expected[0][0]}"
             self._report(Violation("lost_write", detail))
@@ -91,7 +91,7 @@ class Rows:
         history = self.keys.get(row.key)
         if history is None:
             self._report(Violation("phantom_row", f"a replica received {row.key!r}, which no client wrote"))
-        elif rank_of(row) not in history.issued_rows:
+        elif get_rank(row) not in history.issued_rows:
             number = int(row.value[:8]) if row.value[:8].isdigit() else -1
             if row.deleted and not history.deletions:
                 self._report(Violation("phantom_row", f"a replica received a tombstone for undeleted key {row.key!r}"))
@@ -103,16 +103,16 @@ class Rows:
                 self._report(
                     Violation("phantom_row", f"repair sent {row.key!r} version {row.version}, which no client wrote")
                 )
-            history.issued_rows[rank_of(row)] = row
+            history.issued_rows[get_rank(row)] = row
 
     def check_stored(self, row: Row, highest_rank: Rank) -> None:
         """Check that a replica's current ``row`` is not older than the newest row it ever held for that key."""
-        if rank_of(row) < highest_rank:
+        if get_rank(row) < highest_rank:
             detail = f"a replica has version {row.version} of {row.key!r}, but previously had {highest_rank[0]}"
             self._report(Violation("older_row", detail))
 
     def get_expected_ranks(self, key: bytes) -> tuple[Rank, Rank]:
-        """Return the lower bounds for a read that starts now: the highest acknowledged rank, and that of a deletion."""
+        """Return the lower bounds for a read that starts now: the highest acknowledged write and deletion ranks."""
         history = self.keys.get(key, KeyHistory())
         return history.acknowledged, history.acknowledged_delete
 
@@ -125,7 +125,7 @@ class Rows:
             # A purged tombstone reads as an absent row.
             rank = max((rank for rank, issued_row in issued_rows.items() if issued_row.deleted), default=LOWEST_RANK)
         else:
-            rank = rank_of(row)
+            rank = get_rank(row)
             if rank not in issued_rows:
                 self._report(Violation("damaged_row", f"{description}, which is not what was written"))
                 return
@@ -141,4 +141,4 @@ class Rows:
         """Record that a client has read ``row``, so that no later read may return an older one."""
         if row is not None:
             history = self.keys[row.key]
-            history.acknowledged = max(history.acknowledged, rank_of(row))
+            history.acknowledged = max(history.acknowledged, get_rank(row))

@@ -1,4 +1,4 @@
-"""The run of one seed: a fault phase, after which a fault-free core of machines must converge."""
+"""The simulation of one seed: a fault phase, after which a subset of the machines is healed and must converge."""
 
 from __future__ import annotations
 

@@ -373,7 +373,10 @@ def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool) ->
 
 
 def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch: ApplyPatch) -> None:
-    """The simulation cannot detect this bug, because all its nodes use the same interval."""
+    """A member that restarts with a longer interval stays alive.
+
+    The simulation cannot detect this bug, because all its nodes use the same interval.
+    """
 
     async def count_down_samples() -> int:
         async with MemoryCluster(interval_seconds=0.1, failure_detection="heartbeats") as cluster:
@@ -394,7 +397,7 @@ def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch:
 
 
 def test_store_that_lost_its_rows_rejects_reads(apply_patch: ApplyPatch) -> None:
-    """Seeds rarely detect this bug, because the node recovers its rows quickly."""
+    """A node without its rows rejects reads. Seeds rarely detect this bug, because the rows are restored quickly."""
     read_results: list[object] = []
 
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -418,7 +421,7 @@ def test_store_that_lost_its_rows_rejects_reads(apply_patch: ApplyPatch) -> None
 
 
 def test_quorum_reads_are_monotonic(apply_patch: ApplyPatch) -> None:
-    """A failed write has reached only one replica. Once a read has returned it, every later read must too."""
+    """Once a read has returned a write that reached only one replica, every later read returns it too."""
     read_results: list[list[object]] = []
 
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -433,7 +436,7 @@ def test_quorum_reads_are_monotonic(apply_patch: ApplyPatch) -> None:
 
 
 def test_only_one_side_of_partition_has_majority(apply_patch: ApplyPatch, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The minority side tries to replace a node that is still running on the other side."""
+    """Only the majority side accepts writes, even if the minority tries to replace a node on the other side."""
     # After this timeout, the replacement starts serving without the rows of the unreachable replicas.
     monkeypatch.setattr("gossiper_tools.kvstore.bootstrap.BOOTSTRAP_TIMEOUT_SECONDS", 20.0)
     writable_nodes: list[list[int]] = []

@@ -17,7 +17,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.options import GOSSIP_RATES, STORE_RATES, Options
 from tests.simulation.process import KilledError, Process, ProcessRunner
-from tests.simulation.rows import Rows, generate_value, rank_of
+from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
 
 #: A small sample of seeds. ``make soak`` runs many more.
@@ -48,7 +48,7 @@ def test_every_fault_has_a_rate() -> None:
 
 @pytest.mark.parametrize("kind", [[], ["--store"]], ids=["gossip", "store"])
 def test_run_is_deterministic(kind: list[str]) -> None:
-    """The result is also the same in another process with a different string hash seed."""
+    """A seed always produces the same result, even in another process with a different string hash seed."""
     local_result = run_seed(Options(seed=5, seconds=10, store=bool(kind)))
     command = [sys.executable, "-m", "tests.simulation", "--seed", "5", "--seconds", "10", *kind]
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
@@ -113,7 +113,7 @@ class RowsFixture:
         self.rows = Rows(1, lambda violation: self.violations.append(violation.invariant))
         self.history: list[Row] = []
         for version, delete_fraction in ((10, 0.0), (20, 1.0), (30, 0.0)):
-            mutation = self.rows.next_mutation(b"key", Random(0), delete_fraction)
+            mutation = self.rows.generate_mutation(b"key", Random(0), delete_fraction)
             row = Row(b"key", version, mutation.value, mutation.deleted)
             self.rows.record_sent(row)
             self.rows.record_acknowledged(mutation, version, self.rows.get_expected_ranks(b"key"))
@@ -129,12 +129,12 @@ def test_newest_acknowledged_row_passes_and_older_rows_are_reported() -> None:
         fixture.rows.check_read(b"key", row, expected, "here")
     assert fixture.violations == ["returned_row", "lost_write", "lost_write"]
     for row in (deletion, None, last):  # every valid result of a read that started before the last put
-        fixture.rows.check_read(b"key", row, (rank_of(deletion), rank_of(deletion)), "here")
-    fixture.rows.check_stored(last, rank_of(first))
+        fixture.rows.check_read(b"key", row, (get_rank(deletion), get_rank(deletion)), "here")
+    fixture.rows.check_stored(last, get_rank(first))
     assert len(fixture.violations) == 3
     fixture.rows.record_acknowledged(Mutation(b"key", first.value), first.version, expected)
     assert fixture.violations.pop() == "lost_write"
-    fixture.rows.check_stored(first, rank_of(last))
+    fixture.rows.check_stored(first, get_rank(last))
     assert fixture.violations[3:] == ["older_row"]
 
 

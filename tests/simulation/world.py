@@ -25,8 +25,8 @@ from tests.simulation.violation import Violation
 TRACE_LINES_MAX: Final = 60
 
 
-class FaultsOverError(Exception):
-    """The fault phase has ended, so faults outside the core stay in place."""
+class FaultPhaseEndedError(Exception):
+    """Raised when the fault phase ends while a fault is active, so that the fault is not undone."""
 
 
 class World:
@@ -169,14 +169,14 @@ class World:
         """Wait for ``seconds`` while a fault is in effect.
 
         Raises:
-            FaultsOverError: If the fault phase ends first, in which case the fault is not undone.
+            FaultPhaseEndedError: If the fault phase ends first, in which case the fault is not undone.
         """
         try:
             async with asyncio.timeout(seconds):
                 await self._faults_over.wait()
         except TimeoutError:
             return
-        raise FaultsOverError
+        raise FaultPhaseEndedError
 
     def end_faults(self) -> None:
         """End the fault phase."""

@@ -150,7 +150,7 @@ def test_replies_to_requests_match_cassandra(case: Case) -> None:
 
 
 def test_sent_states_match_cassandra(case: Case) -> None:
-    """The only exception is the endpoints missing from the digests, which Cassandra does not send."""
+    """The states sent match Cassandra's, except for endpoints missing from the digests, which Cassandra omits."""
     table = case.b.table
     sent = {table.get_endpoint(slot): (slot, from_version) for slot, from_version in case.differences.states_to_send}
     unsolicited = sent.keys() - case.digest_endpoints

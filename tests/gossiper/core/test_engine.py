@@ -149,7 +149,7 @@ def test_future_generations_from_all_peers_warn_about_local_clock() -> None:
 
 
 def test_request_for_older_generation_returns_full_state() -> None:
-    """Cassandra instead sends a delta based on the old generation's versions, which leaves a gap."""
+    """The reply is the full state, whereas Cassandra sends a delta from the old generation that leaves a gap."""
     cluster = Cluster(2)
     cluster.run(4)
     engine = cluster.engines[A]

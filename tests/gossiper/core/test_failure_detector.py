@@ -37,7 +37,7 @@ SLOT = np.array([0], dtype=np.intp)
     ),
 )
 def test_vectorized_windows_match_list_model(size: int, steps: list[tuple[int, set[int]]]) -> None:
-    """The model keeps a plain list of the last ``size`` accepted intervals for each endpoint."""
+    """The windows match a reference model that lists the last ``size`` accepted intervals of each endpoint."""
     windows = ArrivalWindows(size=size, first_interval_seconds=2.0, interval_seconds_max=2.0)
     samples: dict[int, list[float]] = {}
     last_arrivals: dict[int, float] = {}
@@ -136,7 +136,7 @@ def make_detector(model: ArrivalModel, *arrivals: float, size: int = 1000) -> Ph
 
 
 def test_phi_matches_cassandra_arrival_window_test() -> None:
-    """Cassandra's ArrivalWindowTest uses a window of 4 samples and a heartbeat every 111 ms."""
+    """Phi matches Cassandra's ArrivalWindowTest, which uses a window of 4 samples and a heartbeat every 111 ms."""
     detector = make_detector(ExponentialModel(), 0.111, 0.222, 0.333, 0.444, 0.555, size=4)
     assert detector.phi(SLOT, np.array([0.111]))[0] / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
     assert detector.phi(SLOT, np.array([2.445]))[0] / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
@@ -195,7 +195,7 @@ def test_delayed_heartbeat_keeps_its_original_time() -> None:
 
 @pytest.mark.parametrize("drift", [100e-6, -100e-6])
 def test_clock_drift_does_not_age_heartbeats(drift: float) -> None:
-    """A drift of 100 ppm adds up to 18 seconds in 50 hours."""
+    """Heartbeats stay fresh despite a clock drift of 100 ppm, which adds up to 18 seconds in 50 hours."""
     clocks = ClockColumns()
     for heartbeat in range(1, 360_000, 60):
         arrival = START + heartbeat * INTERVAL * (1 + drift) + 0.1
@@ -203,7 +203,7 @@ def test_clock_drift_does_not_age_heartbeats(drift: float) -> None:
 
 
 def test_paused_clock_lags_until_corrected_or_origin_expires() -> None:
-    """The clock of a suspended virtual machine resumes where it stopped."""
+    """After a VM is suspended, its heartbeats appear old until the clock origin is corrected or expires."""
     probed_clocks, unprobed_clocks = ClockColumns(), ClockColumns()
     for clocks in (probed_clocks, unprobed_clocks):
         for heartbeat in range(1, 100):
@@ -225,7 +225,7 @@ def test_paused_clock_lags_until_corrected_or_origin_expires() -> None:
 
 
 def test_one_probe_reply_corrects_clock_origin() -> None:
-    """Relayed heartbeats are always late, but a probe reply reports the exact age of the heartbeat."""
+    """One probe reply corrects the origin, because unlike a relayed heartbeat it reports the heartbeat's exact age."""
     clocks = ClockColumns()
     for heartbeat in range(1, 10):
         clocks.receive(heartbeat, get_generation_time(heartbeat) + 0.9)

@@ -47,7 +47,7 @@ def test_an_outage_updates_the_last_arrival_but_is_not_a_sample(interval: float,
 
 
 @pytest.mark.parametrize(("first", "maximum"), [(5000.0, 0.001), (0.001, 5000.0)])
-def test_the_first_interval_is_recorded_whatever_the_maximum(first: float, maximum: float) -> None:
+def test_the_first_interval_is_recorded_regardless_of_the_maximum(first: float, maximum: float) -> None:
     windows = build_windows(first=first, maximum=maximum)
     assert windows.mean_interval_seconds(FIRST_SLOT)[0] == pytest.approx(first, abs=0.005)
 
@@ -155,12 +155,12 @@ def test_the_default_timeout_is_the_mean_plus_the_pause_plus_the_deviations() ->
     )
 
 
-def test_a_tiny_threshold_gives_a_timeout_of_zero_and_not_less() -> None:
+def test_the_timeout_for_a_tiny_threshold_is_clamped_to_zero() -> None:
     assert NormalModel(0.0, 1.0).silence_at(1e-30, build_windows(), FIRST_SLOT).tolist() == [0.0]
 
 
 @pytest.mark.parametrize(("interval_ms", "age"), [(1000, 100), (250, 0), (2000, -DAY)])
-def test_a_heartbeat_is_possible_up_to_two_days_ahead(interval_ms: int, age: int) -> None:
+def test_a_heartbeat_up_to_two_days_ahead_is_accepted(interval_ms: int, age: int) -> None:
     last = (age + 2 * DAY) * 1000 // interval_ms
     heartbeats = np.array([1, last, last + 1, 2**62])
     possible = is_plausible_heartbeat(np.full(4, 10**9 - age), np.full(4, interval_ms), heartbeats, wall=1e9)

@@ -35,7 +35,7 @@ ATTACKER = "10.6.6.6:7000"
 RECOVERY_ROUNDS = 6
 
 
-def state(
+def make_state(
     endpoint: str, generation: int, heartbeat: int, values: dict[str, str], *, version: int = 0, from_version: int = 0
 ) -> EndpointState:
     """Return a state that passes wire validation."""
@@ -58,18 +58,18 @@ def forge_current_state(
     engine = cluster.engines[victim]
     known_version = int(engine.state.table.states_version[engine.state.local_slot])
     heartbeat = engine.heartbeat + ahead
-    return state(victim, engine.generation, heartbeat, values, from_version=known_version + gap)
+    return make_state(victim, engine.generation, heartbeat, values, from_version=known_version + gap)
 
 
 def forge_removal(cluster: Cluster, victim: str) -> EndpointState:
     text = format_removed_status(f"host-{victim}", cluster.now.wall)
     values = {"STATUS": text, "REMOVED_BY": f"host-{A}", "HOST_ID": f"host-{victim}"}
-    return state(victim, cluster.engines[victim].generation + 1, 50, values)
+    return make_state(victim, cluster.engines[victim].generation + 1, 50, values)
 
 
 def forge_future_generation(cluster: Cluster, victim: str, **values: str) -> EndpointState:
     """Forge a state in the highest generation that peers accept."""
-    return state(victim, int(cluster.now.wall) + GENERATION_AHEAD_SECONDS_MAX, 1, {"STATUS": "NORMAL", **values})
+    return make_state(victim, int(cluster.now.wall) + GENERATION_AHEAD_SECONDS_MAX, 1, {"STATUS": "NORMAL", **values})
 
 
 def forge_rejection(endpoint: str, generation: int) -> EndpointState:
@@ -88,7 +88,7 @@ FORGERIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
         cluster, victim, {"STATUS": format_left_status(cluster.now.wall)}
     ),
     "not serving": lambda cluster, victim: forge_current_state(cluster, victim, {"HEALTH": "not_serving,ill"}, gap=1),
-    "no status": lambda cluster, victim: state(
+    "no status": lambda cluster, victim: make_state(
         victim, cluster.engines[victim].generation, 2, {"STATUS": "hibernate,true"}, version=20
     ),
     "removed": forge_removal,
@@ -100,10 +100,10 @@ FORGERIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
         cluster, victim, {"HOST_ID": "another"}
     ),
     "future heartbeat": lambda cluster, victim: forge_current_state(cluster, victim, {}, ahead=86_000),
-    "host id elsewhere": lambda cluster, victim: state(
+    "host id elsewhere": lambda cluster, victim: make_state(
         ATTACKER, cluster.engines[victim].generation + 1, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
     ),
-    "host id elsewhere tomorrow": lambda cluster, victim: state(
+    "host id elsewhere tomorrow": lambda cluster, victim: make_state(
         ATTACKER, int(cluster.now.wall) + 86_000, 1, {"STATUS": "NORMAL", "HOST_ID": f"host-{victim}"}
     ),
 }
@@ -213,8 +213,8 @@ def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
     cluster = make_converged_cluster(3, monitor_policy=MonitorPolicy(majority=True))
     now = int(cluster.now.wall)
     for batch in range(3):
-        forged_states = [state(f"10.1.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
-        extra_states = [state(f"10.2.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
+        forged_states = [make_state(f"10.1.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
+        extra_states = [make_state(f"10.2.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
         send_rumour(cluster, A, *forged_states, *extra_states)
     assert len(cluster.engines[A].state.table) == 3 + UNCONFIRMED_ENDPOINTS_MAX
     del cluster.engines[C]
@@ -227,10 +227,10 @@ def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
 
 
 def test_forged_members_are_not_passed_to_starting_nodes() -> None:
-    """A starting node treats the endpoints from its shadow round and its saved peers as confirmed members."""
+    """Forged members are not passed on, because a starting node would treat them as confirmed members."""
     cluster = make_converged_cluster(3)
     del cluster.engines[C]
-    send_rumour(cluster, A, state(ATTACKER, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
+    send_rumour(cluster, A, make_state(ATTACKER, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
     syn = GossipDigestSyn(Sender("test", 1, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
     for _ in range(2):  # Check before and after the forged member is marked down.
         reply_effect = next(
@@ -245,7 +245,7 @@ def test_forged_members_are_not_passed_to_starting_nodes() -> None:
 def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
     cluster = make_converged_cluster(3)
     now = int(cluster.now.wall)
-    forged_states = [state(f"10.1.0.{n}:7", now, 1, {"STATUS": "NORMAL", "HOST_ID": f"{n}"}) for n in range(50)]
+    forged_states = [make_state(f"10.1.0.{n}:7", now, 1, {"STATUS": "NORMAL", "HOST_ID": f"{n}"}) for n in range(50)]
     send_rumour(cluster, A, *forged_states)
     cluster.run(30)
     for engine in cluster.engines.values():

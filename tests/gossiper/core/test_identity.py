@@ -95,7 +95,7 @@ def test_expiry_is_absolute_with_fallback_for_missing_or_implausible_values() ->
 
 
 def test_partial_state_of_purged_member_is_purged_again() -> None:
-    """A delayed delta of a replaced node reaches a node that has restarted and no longer knows of the replacement."""
+    """A replaced node is purged again if its delayed delta reaches a peer that has restarted since the replacement."""
     cluster = make_converged_cluster(4)
     generation = cluster.engines[A].generation - 50
     shutdown = (("STATUS", VersionedValue(96, "shutdown,true")),)

@@ -63,7 +63,7 @@ def test_only_one_of_two_mutual_monitors_sends_probes() -> None:
 
 
 def test_new_monitor_uses_normal_timeout() -> None:
-    """The time at which a target was assigned is not a sample of the interval between its replies."""
+    """A new monitor does not count the time since the assignment as an interval between the target's replies."""
     cluster = make_monitored_cluster(6)
     monitors = [engine.monitors for engine in cluster.engines.values()]
     timeouts = [seconds for monitor in monitors for seconds in monitor.timeout_seconds(np.array([*monitor.targets]))]
@@ -108,7 +108,7 @@ def test_closed_connections_reveal_crash_within_one_second(size: int) -> None:
 
 
 def test_passive_monitor_learns_latest_heartbeat_without_digests() -> None:
-    """If a suspicion carried an old heartbeat, any node that knows a newer one would consider the endpoint alive."""
+    """A passive monitor keeps its target's heartbeat current, because peers ignore a suspicion based on an old one."""
     cluster = make_monitored_cluster(12)
     cluster.dropped_request_types.add(GossipDigestSyn)
     cluster.run(5)

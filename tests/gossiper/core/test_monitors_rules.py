@@ -48,7 +48,7 @@ class FixedPhase(Random):
 
 
 class MonitorDriver(StateDriver):
-    """The local node as a monitor of live `peers`. Its first interval starts at `START`."""
+    """A test driver that runs the local node as a monitor of live `peers`, starting at `START`."""
 
     def __init__(self, peers: Iterable[str] = (A, B, C, D), interval: float = 1.0, **policy: Any) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ def select_requests(effects: list[Effect], kind: type) -> dict[str, Any]:
 
 
 def disqualify(node: MonitorDriver, endpoint: str, reason: str) -> None:
-    """Make a live member down, suspect, unknown or forgotten, or give it the status `reason`."""
+    """Make a live member ineligible by marking it down, suspect, unknown or forgotten, or by setting its status."""
     if reason == "down":
         node.state.mark_dead(node.slot(endpoint), "convicted")
     elif reason == "suspect":
@@ -129,7 +129,7 @@ def disqualify(node: MonitorDriver, endpoint: str, reason: str) -> None:
 # -- conviction --------------------------------------------------------------------------------------------------------
 
 
-def test_the_third_observer_convicts() -> None:
+def test_suspicions_from_three_observers_cause_a_conviction() -> None:
     node = MonitorDriver()
     node.receive(build_suspicion(B), build_suspicion(C), build_suspicion(C))
     assert (node.monitors.decide(), node.view().liveness) == ([], Liveness.SUSPECT)
@@ -229,7 +229,7 @@ def test_an_irrelevant_suspicion_is_skipped(ignored: Suspicion) -> None:
     assert (node.monitors.suspects(), node.view(A).liveness) == ([C], Liveness.ALIVE)
 
 
-def test_a_suspicion_is_new_once_per_observer_and_generation() -> None:
+def test_suspicions_are_deduplicated_by_observer_and_generation() -> None:
     node = MonitorDriver()
     assert node.receive(build_suspicion(B), build_suspicion(B), build_suspicion(C), hops=1) == (
         [build_suspicion(B), build_suspicion(C)],
@@ -451,7 +451,7 @@ def test_the_timeout_grows_when_most_probes_fail(silent: tuple[str, ...], factor
     )
 
 
-def test_a_new_monitor_counts_at_most_three_times_its_own_observation() -> None:
+def test_a_new_monitor_caps_silence_at_three_times_its_observation_period() -> None:
     node = MonitorDriver()
     node.advance(10)
     node.step()
@@ -479,7 +479,7 @@ def test_silence_starts_at_the_last_reply_or_heartbeat(is_direct: bool) -> None:
     assert (opinion.silence_seconds, opinion.direct_silence_seconds) == (3, 3 if is_direct else 5)
 
 
-def test_without_monitors_silence_follows_the_heartbeats_alone() -> None:
+def test_silence_is_measured_from_heartbeats_without_monitors() -> None:
     node = MonitorDriver(count=0)
     node.monitors.health.record_delay(START.monotonic, START.monotonic + 5)
     assert node.monitors.silent_since()[node.slot()] == START.monotonic
@@ -586,7 +586,7 @@ def test_a_suspicion_names_the_heartbeat_at_the_last_incoming_probe() -> None:
     assert messages[B].suspicions == (build_suspicion(LOCAL, heartbeat=HEARTBEAT + 3),)
 
 
-def test_a_heartbeat_after_the_last_reply_is_the_one_in_the_suspicion() -> None:
+def test_a_suspicion_carries_a_heartbeat_received_after_the_last_reply() -> None:
     node = MonitorDriver()
     node.step()
     node.advance(3)

@@ -66,7 +66,7 @@ def make_histories() -> list[list[EndpointState]]:
 @settings(max_examples=40, deadline=None)
 @given(rng=st.randoms(use_true_random=False))
 def test_roster_is_independent_of_learning_order(rng: Random) -> None:
-    """Endpoints are interleaved at random. Each one's states stay in order, because an older state would be ignored."""
+    """The roster is the same for any interleaving of the endpoints, as long as each one's states arrive in order."""
     nodes = [make_engine(A), make_engine(A)]
     for node in nodes:
         histories = [list(one) for one in make_histories()]

@@ -115,7 +115,7 @@ def test_owner_deletes_expired_values_and_purges_old_tombstones() -> None:
 
 @pytest.mark.parametrize("observer", [A, B])
 def test_expiry_is_reported_once_with_previous_value(observer: str) -> None:
-    """This also holds at A, where the owner's deletion arrives before the next local round."""
+    """Each node reports the expiry once, including A, which receives the owner's deletion before its next round."""
     cluster = make_converged_cluster(2)
     expires_at_ms = round((cluster.now.wall + 5) * 1000)
     cluster.dispatch(B, Publish({"lease": "mine"}, 1, expires_at_ms))

@@ -139,7 +139,7 @@ def test_address_of_dead_node_is_free_once_member_contacts_new_node() -> None:
 
 
 def test_restart_preserves_replaces_value() -> None:
-    """The replacement may restart before all nodes learn of it. The rest would then keep the dead node forever."""
+    """A restarted replacement still publishes REPLACES. Otherwise, peers that missed it would keep the dead node."""
     cluster = make_running_cluster()
     generation = cluster.engines.pop(C).generation
     cluster.run(40)
@@ -239,7 +239,7 @@ DAY = 86_400.0
 
 
 def make_skewed_round(*offsets_seconds: float, silent_peers: tuple[str, ...] = (), **changes: Any) -> ShadowRound:
-    """Return a shadow round with one reply per offset, which is how far the local clock is ahead of that peer's."""
+    """Return a shadow round with one reply per offset. An offset is the local clock's lead over that peer's clock."""
     replying_peers = tuple(f"10.0.0.{n}:7000" for n in range(len(offsets_seconds)))
     shadow_round = ShadowRound(make_config(D, seeds=replying_peers + silent_peers, **changes), Now(0.0, WALL))
     shadow_round.poll(Now(0.0, WALL))

@@ -582,7 +582,7 @@ def test_a_down_endpoint_loses_its_host_id_even_to_an_older_generation(node: Sta
     assert (node.state.find_endpoint("id"), A in node.table) == (B, False)
 
 
-def test_between_unverified_claims_the_first_keeps_the_host_id(node: StateDriver) -> None:
+def test_the_first_unverified_claim_keeps_the_host_id(node: StateDriver) -> None:
     node.apply(A, {"HOST_ID": "id"})
     node.apply(B, {"key": "x"}, generation=GENERATION - 2)
     node.apply(B, {"HOST_ID": "id"}, 20, generation=GENERATION - 2)
@@ -800,7 +800,7 @@ def test_a_restored_address_expires_without_an_event(forget_seconds: int, second
     assert node.state.drain_events() == []
 
 
-def test_an_unconfirmed_stopped_endpoint_is_silent_from_when_it_became_known(node: StateDriver) -> None:
+def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: StateDriver) -> None:
     node.apply(A, {"STATUS": SHUTDOWN})
     assert_forgotten_after(node, 300)
 
@@ -862,7 +862,7 @@ def test_a_reply_advances_only_a_newer_possible_heartbeat(node: StateDriver, hea
     assert node.table.replied_at[slot] == START.monotonic + 1
 
 
-def test_the_age_in_a_reply_dates_the_heartbeat(node: StateDriver) -> None:
+def test_the_age_in_a_reply_determines_the_heartbeat_time(node: StateDriver) -> None:
     slot = node.add_member()
     node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT + 1, 0.25)
     assert node.table.generated_at[slot] == START.monotonic - 0.25

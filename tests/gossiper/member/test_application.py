@@ -236,7 +236,7 @@ def test_member_can_start_after_a_fork_but_cannot_be_inherited_while_running() -
 
 
 def test_green_threads_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With green threads, ``start`` would hang forever."""
+    """Green threads are rejected with an error, because ``start`` would otherwise hang forever."""
     monkeypatch.setattr("gossiper.member.protocol_loop._loops", {})
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: 0)
     with pytest.raises(LifecycleError, match="gthread"):
@@ -279,7 +279,7 @@ async def test_services_run_in_the_application_event_loop() -> None:
 
 
 async def test_message_rejected_by_the_application_is_freed_immediately() -> None:
-    """As with gossip messages, unknown peers could otherwise exhaust memory before the garbage collector runs."""
+    """A rejected message is freed without the garbage collector, so unknown peers cannot exhaust memory."""
 
     async def reject(_request: bytes, context: Any) -> bytes:
         return cast("bytes", await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no"))
@@ -311,7 +311,7 @@ async def test_message_rejected_by_the_application_is_freed_immediately() -> Non
 
 
 async def test_application_can_safely_use_a_cancelled_call() -> None:
-    """A busy event loop learns of the cancellation after gRPC has freed the call, so a direct access would crash."""
+    """A handler can still use its context after gRPC has freed the cancelled call, without crashing the process."""
     outcomes: list[str] = []
     call_started, call_cancelled, done = threading.Event(), threading.Event(), asyncio.Event()
 

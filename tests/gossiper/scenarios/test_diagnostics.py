@@ -72,7 +72,7 @@ async def test_clock_set_back_after_start_is_reported(
 
 @cluster_of(0)
 async def test_clock_correction_after_start_does_not_expire_members(cluster: Members) -> None:
-    """Machines without a real-time clock start in the past, until NTP corrects the time."""
+    """No member expires when NTP corrects a clock that started in the past, as happens without a real-time clock."""
     clocks = [VirtualClock(offset_seconds=-10_000 * DAY_SECONDS) for _ in range(3)]
     _, _, c = [await cluster.start_node(clock=clock.now) for clock in clocks]
     await cluster.converged()

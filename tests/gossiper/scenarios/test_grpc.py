@@ -126,7 +126,7 @@ async def test_members_reconnect_after_partition() -> None:
 
 
 async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
-    """The load balancer may route a request back to its sender, and one member starts alone."""
+    """The members form one cluster even if the first starts alone and requests are routed back to their senders."""
     async with AsyncExitStack() as stack:
         ports = [find_free_port() for _ in range(3)]
         balancer = Relay(ports[0])
@@ -140,7 +140,7 @@ async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
 
 
 async def test_members_that_swap_addresses_are_found_once_names_are_updated(tmp_path: Path) -> None:
-    """Existing connections still lead to the addresses that the names resolved to earlier."""
+    """Members find each other again, although existing connections still lead to the previously resolved addresses."""
     async with AsyncExitStack() as stack:
         ports = [find_free_port() for _ in range(3)]
         names = [Relay(port) for port in ports]

@@ -56,7 +56,7 @@ async def test_host_id_is_case_insensitive(cluster: Members) -> None:
 async def test_process_without_data_directory_rejoins_at_same_address(
     cluster: Members, size: int, exit_mode: str, after_seconds: float, expected_events: list[str]
 ) -> None:
-    """This models a container without a volume, which peers see as a new node at a known address."""
+    """A container without a volume rejoins within seconds, and peers see it as a new node at a known address."""
     for _ in range(size):
         node = await cluster.start_node(data_dir=None, host_id=None)
     await cluster.converged()
@@ -83,7 +83,7 @@ async def test_seed_from_another_cluster_is_ignored(cluster: Members) -> None:
 
 @cluster_of(2)
 async def test_older_of_two_nodes_with_same_host_id_stops(cluster: Members) -> None:
-    """A data directory is copied, and the copy starts while it cannot reach the original."""
+    """When a node starts from a copy of another's data directory, the original stops once they can communicate."""
     a, original = cluster.nodes
     for node in (a, original):
         cluster.network.cut(NEW_ENDPOINT, node.endpoint)

@@ -173,7 +173,7 @@ async def test_member_that_restarts_before_learning_of_its_removal_stays(cluster
 @pytest.mark.parametrize("departure", ["left", "removed"])
 @cluster_of(4)
 async def test_departed_member_expires_at_same_time_on_all_nodes(cluster: Members, departure: str) -> None:
-    """This includes nodes that restart before or after the expiry."""
+    """All nodes forget a departed member at the same time, including those that restart before or after the expiry."""
     a, b, c, d = cluster.nodes
     if departure == "left":
         await c.leave()
@@ -200,7 +200,7 @@ async def test_departed_member_expires_at_same_time_on_all_nodes(cluster: Member
 @pytest.mark.parametrize("departure", ["replaced", "removed"])
 @cluster_of(3)
 async def test_member_removed_while_hung_rejoins(cluster: Members, departure: str) -> None:
-    """By the time the member resumes, its peers have forgotten it."""
+    """A member that resumes after its peers have removed and forgotten it becomes a normal member again."""
     a, b, c = cluster.nodes
     cluster.network.hang(c.endpoint)
     await cluster.wait_for_view(c, "down")
@@ -223,7 +223,7 @@ async def test_member_removed_while_hung_rejoins(cluster: Members, departure: st
 
 @cluster_of(3, forget_seconds=150.0)
 async def test_replaced_pods_are_forgotten(cluster: Members) -> None:
-    """Pods are repeatedly replaced at new addresses, so soon no running node has seen the dead ones alive."""
+    """The member list stays bounded as pods are replaced at new addresses, and a dead pod is forgotten only once."""
     for number in range(11):
         old = cluster.nodes[1]
         await (cluster.stop(old) if number % 2 else cluster.kill(old))
@@ -258,7 +258,7 @@ async def restart_all(cluster: Members, nodes: list[AsyncGossiper]) -> list[Asyn
 
 @cluster_of(3)
 async def test_member_known_only_from_disk_can_be_removed(cluster: Members) -> None:
-    """The removal is rejected at first, because gossip about the member may still arrive."""
+    """The removal succeeds after a delay. It is rejected at first, because gossip about the member may still arrive."""
     a, b, c = cluster.nodes
     await cluster.crash(c)
     a, b = await restart_all(cluster, [a, b])
@@ -275,7 +275,7 @@ async def test_member_known_only_from_disk_can_be_removed(cluster: Members) -> N
 
 @cluster_of(3)
 async def test_member_known_only_from_disk_can_be_replaced(cluster: Members) -> None:
-    """This works even after the other members have restarted twice."""
+    """A dead member can be replaced even after all other members have restarted twice."""
     a, b, c = cluster.nodes
     await cluster.crash(c)
     for _ in range(2):

@@ -57,7 +57,7 @@ def read_files(member: AsyncGossiper) -> dict[str, bytes]:
 async def test_interrupted_start_releases_all_resources(
     cluster: Members, tmp_path: Path, turns: int, interruption: str
 ) -> None:
-    """The address and the data directory are free afterwards, no matter how far the start had progressed."""
+    """An interrupted start releases the address and the data directory, no matter how far it had progressed."""
     member = create_member(
         cluster, tmp_path, seeds=("10.0.0.2:7000",)
     )  # the seed is unreachable, which delays the start
@@ -272,8 +272,8 @@ class SilentTransport:
         finally:
             self.in_flight[kind] -= 1
 
-    def introduce(self, first: int, count: int) -> None:
-        """Deliver gossip from 10.0.0.2 about ``count`` endpoints, starting at 10.1.0.``first``."""
+    def deliver_gossip(self, first: int, count: int) -> None:
+        """Deliver gossip from 10.0.0.2 about ``count`` endpoints in 10.1.0.x, with host numbers from ``first``."""
         generation, version = int(START_WALL_SECONDS), version_of(1, 0)
         values = (("STATUS", VersionedValue(version, "NORMAL")),)
         states = tuple(
@@ -295,7 +295,7 @@ def create_silent_member(**settings: float) -> tuple[SilentTransport, AsyncGossi
 async def test_in_flight_requests_per_peer_and_kind_are_bounded(cluster: Members) -> None:
     transport, member = create_silent_member(interval_seconds=0.1, rpc_timeout_seconds=5.0)
     async with member:
-        transport.introduce(1, 1)
+        transport.deliver_gossip(1, 1)
         await asyncio.sleep(20)
         assert transport.in_flight_peak_per_kind == SENDS_IN_FLIGHT_PER_PEER_MAX
         assert transport.sent[GossipDigestSyn] <= 20 / 5 * SENDS_IN_FLIGHT_PER_PEER_MAX
@@ -307,7 +307,7 @@ async def test_total_in_flight_requests_are_bounded(cluster: Members) -> None:
     transport, member = create_silent_member(interval_seconds=0.1, rpc_timeout_seconds=30.0)
     async with member:
         for block in range(6):
-            transport.introduce(1 + 40 * block, 40)
+            transport.deliver_gossip(1 + 40 * block, 40)
             await asyncio.sleep(1)
         assert transport.in_flight.total() == PROBES_IN_FLIGHT_MAX
         await asyncio.sleep(25)
@@ -319,7 +319,7 @@ async def test_total_in_flight_requests_are_bounded(cluster: Members) -> None:
 
 @cluster_of(0)
 async def test_member_with_cancelled_tasks_rejects_requests(cluster: Members) -> None:
-    """All tasks are cancelled in this way when an event loop shuts down."""
+    """A member rejects requests once its tasks have been cancelled, as happens when the event loop shuts down."""
     transport, member = create_silent_member()
     await member.start()
     for task in get_other_tasks():
@@ -327,7 +327,7 @@ async def test_member_with_cancelled_tasks_rejects_requests(cluster: Members) ->
     for number in range(1, 10):
         await asyncio.sleep(0)
         with pytest.raises(PeerProtocolError, match="not_running"):
-            transport.introduce(number, 1)
+            transport.deliver_gossip(number, 1)
     await member.stop()
 
 
@@ -336,7 +336,7 @@ async def test_transport_bug_is_counted_and_gossip_continues(cluster: Members) -
     transport, member = create_silent_member()
     transport.is_broken = True
     async with member:
-        transport.introduce(1, 1)
+        transport.deliver_gossip(1, 1)
         await asyncio.sleep(10.5)
         assert member.info().gossip_active
         assert member.metrics.value("gossiper_rounds_total") == 11

@@ -9,7 +9,7 @@ from gossiper.testing import MemoryCluster, run
 
 
 def test_new_node_remembers_members_that_died_before_it_joined() -> None:
-    """Otherwise it would count fewer nodes than its peers do, and mistake a minority for a majority."""
+    """A new node counts dead members as its peers do, so that it cannot mistake a minority for a majority."""
 
     async def main() -> None:
         async with MemoryCluster() as cluster:

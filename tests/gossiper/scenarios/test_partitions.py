@@ -12,7 +12,7 @@ CONVICTION_AND_RECOVERY_EVENTS = ["joined", "alive", "dead: convicted", "alive"]
 
 @cluster_of(4, push_fanout=0)
 async def test_both_sides_converge_after_partition(cluster: Members) -> None:
-    """They also agree on values published or deleted during the partition, and on a member that restarted."""
+    """After healing, both sides agree on the values changed and the member restarted during the partition."""
     a, b, c, d = cluster.nodes
     await a.publish({"color": "red", "size": "1"})
     await cluster.converged()

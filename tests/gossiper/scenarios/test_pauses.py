@@ -31,7 +31,7 @@ async def test_long_pause_convicts_only_the_paused_member(cluster: Members) -> N
 
 @cluster_of(3)
 async def test_short_pause_causes_no_conviction(cluster: Members) -> None:
-    """This models a garbage collection pause."""
+    """A short pause, such as one for garbage collection, does not cause any member to be convicted."""
     c = cluster.nodes[2]
     await asyncio.sleep(10)
     cluster.pause(c)
@@ -89,7 +89,7 @@ async def test_rounds_stay_on_schedule(cluster: Members) -> None:
 async def test_gossip_continues_when_wrong_clocks_are_corrected(
     cluster: Members, days: float, corrected_count: int
 ) -> None:
-    """Machines without a real-time clock have the wrong time until NTP corrects it."""
+    """Gossip continues when NTP corrects the wall clocks, as it does on machines without a real-time clock."""
     for number in range(1, 4):
         clock = VirtualClock(offset_seconds=days * 86_400)
         cluster.clocks[f"10.0.0.{number}:7000"] = clock

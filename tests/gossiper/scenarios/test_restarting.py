@@ -33,7 +33,7 @@ async def test_all_members_detect_crash_and_restart(cluster: Members) -> None:
 
 @cluster_of(3)
 async def test_graceful_stop_is_known_immediately_and_remembered(cluster: Members) -> None:
-    """A member that restarts afterwards, and so never saw the node alive, also learns of the shutdown."""
+    """Peers learn of a shutdown immediately, and so does a member that restarts later and never saw the node alive."""
     a, b, c = cluster.nodes
     await cluster.stop(c)
     await cluster.wait_for_view(c, "down", "shutdown", within_seconds=1)
@@ -129,7 +129,7 @@ async def test_member_restarts_at_new_address(cluster: Members) -> None:
 
 @cluster_of(3)
 async def test_two_members_restart_with_swapped_addresses(cluster: Members) -> None:
-    """This can happen to pods. Both members keep their identities."""
+    """Both members keep their identities when they swap addresses, as pods can."""
     a, b, c = cluster.nodes
     await cluster.crash(b, c)
     at_c = await cluster.restart(b, listen=c.endpoint, states=(("name", "b"),))
@@ -183,7 +183,7 @@ async def test_duplicate_messages_do_not_count_as_heartbeats(cluster: Members, c
 
 @cluster_of(5)
 async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Members) -> None:
-    """After a corrupt message or a restored snapshot, peers wait for heartbeats that the member has not reached."""
+    """A member recovers when peers hold a heartbeat that it has not reached, such as after a snapshot is restored."""
     receiver, sender_node, _, target, _ = cluster.nodes
     generation = target.generation
     state = sender_node._runner.engine.state

@@ -33,7 +33,7 @@ def write_later(path: Path, text: str, seconds: float) -> None:
 @pytest.mark.parametrize("seed_is_up", [False, True])
 @cluster_of(3)
 async def test_members_reconnect_after_full_cluster_restart(cluster: Members, seed_is_up: bool) -> None:
-    """The members use the peers that they saved on disk. Node ``a`` is the only seed."""
+    """Members reconnect through the peers that they saved on disk, although ``a`` is the only seed."""
     a, b, c = cluster.nodes
     await asyncio.sleep(25)
     for node in (a, b, c):
@@ -50,7 +50,7 @@ async def test_members_reconnect_after_full_cluster_restart(cluster: Members, se
 
 @cluster_of(2)
 async def test_members_that_all_move_reconnect_through_seed_file(cluster: Members, tmp_path: Path) -> None:
-    """All saved peer addresses are stale, and the seed file only appears after a delay."""
+    """Members reconnect once the seed file appears, although all their saved peer addresses are stale."""
     members = cluster.nodes
     await asyncio.sleep(3)
     for member in members:
@@ -67,7 +67,7 @@ async def test_members_that_all_move_reconnect_through_seed_file(cluster: Member
 
 @cluster_of(3)
 async def test_removed_member_cannot_rejoin_while_others_restart(cluster: Members) -> None:
-    """The member reaches no peer at first and waits, because its peers may know more than its own files do."""
+    """A removed member that reaches no peer waits instead of starting alone, and so still learns of its removal."""
     a, b, removed = cluster.nodes
     await cluster.crash(removed)
     a.remove(removed.host_id)
@@ -106,7 +106,7 @@ async def test_seeds_are_reloaded_from_file(cluster: Members, tmp_path: Path) ->
 async def test_node_does_not_start_new_cluster_while_seed_file_is_unreadable(
     cluster: Members, tmp_path: Path, back_after_seconds: float
 ) -> None:
-    """Starting a new cluster would split the existing one."""
+    """The node waits until the seed file is readable, because starting alone would split the existing cluster."""
     await cluster.kill(cluster.nodes[1])
     source = tmp_path / "seeds"
     write_later(source, A, back_after_seconds)
@@ -206,7 +206,7 @@ def create_named_member(cluster: Members, listen: str, advertise: str, *seeds: s
 async def test_nodes_that_advertise_names_form_cluster_from_address_list(
     cluster: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This is always the case with ``dns:`` seeds."""
+    """Nodes that advertise host names form a cluster from seeds given as IP addresses, as ``dns:`` seeds always are."""
     nodes = [
         create_named_member(cluster, listen, f"node-{n}:7000", A, B, C) for n, listen in enumerate((A, B, C), start=1)
     ]
@@ -223,26 +223,28 @@ BalancingPolicy = Callable[[str, list[str]], str]
 """A load balancing policy, which takes the sender and all listening endpoints, and returns the destination."""
 
 
-class BalancedTransport(MemoryTransport):
+class LoadBalancedTransport(MemoryTransport):
     """A transport on which ``app:7000`` is a load balancer."""
 
-    def __init__(self, network: MemoryNetwork, endpoint: str, balance: BalancingPolicy) -> None:
+    def __init__(self, network: MemoryNetwork, endpoint: str, pick_backend: BalancingPolicy) -> None:
         super().__init__(network, endpoint)
-        self._balance = balance
+        self._pick_backend = pick_backend
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
         if peer == "app:7000":
             listeners = [node for node in (A, B, C, D) if self._network.is_serving(node, SERVICE)]
-            peer = self._balance(self._endpoint, listeners)
+            peer = self._pick_backend(self._endpoint, listeners)
         return await super().send(peer, request, timeout_seconds)
 
 
-def create_balanced_members(cluster: Members, balance: BalancingPolicy, seed: int, *listen: str) -> list[AsyncGossiper]:
+def create_load_balanced_members(
+    cluster: Members, pick_backend: BalancingPolicy, seed: int, *listen: str
+) -> list[AsyncGossiper]:
     """Create unstarted members whose only seed is the load balancer."""
     return [
         AsyncGossiper(
             GossipConfig(cluster_name="test", listen=endpoint, seeds=("app:7000",), random_seed=seed),
-            transport=BalancedTransport(cluster.network, endpoint, balance),
+            transport=LoadBalancedTransport(cluster.network, endpoint, pick_backend),
             clock=VirtualClock().now,
         )
         for endpoint in listen
@@ -255,13 +257,13 @@ def create_balanced_members(cluster: Members, balance: BalancingPolicy, seed: in
 async def test_members_seeded_by_load_balancer_form_one_cluster(
     cluster: Members, caplog: pytest.LogCaptureFixture, together: bool, hairpin: bool, seed: int
 ) -> None:
-    """With ``hairpin``, the load balancer may route a request back to its sender."""
+    """The members form one cluster, even if the load balancer routes requests back to their senders (``hairpin``)."""
     rng = Random(seed)
 
-    def balance(sender: str, listeners: list[str]) -> str:
+    def pick_backend(sender: str, listeners: list[str]) -> str:
         return rng.choice([node for node in listeners if hairpin or node != sender] or ["nobody:1"])
 
-    nodes = create_balanced_members(cluster, balance, seed, A, B, C, D)
+    nodes = create_load_balanced_members(cluster, pick_backend, seed, A, B, C, D)
     async with AsyncExitStack() as stack:
         if together:
             await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
@@ -277,10 +279,13 @@ async def test_members_seeded_by_load_balancer_form_one_cluster(
 async def test_members_that_started_separately_merge_behind_round_robin_load_balancer(
     cluster: Members, order: tuple[str, str]
 ) -> None:
-    """The members run in lockstep. If they contacted the seed in every round, one order would always hairpin."""
+    """Two members that run in lockstep merge for any round-robin order.
+
+    If they contacted the seed in every round, one order would always route each request back to its sender.
+    """
     turns = itertools.cycle(order)
     is_isolated = True
-    a, b = create_balanced_members(cluster, lambda sender, _: sender if is_isolated else next(turns), 1, A, B)
+    a, b = create_load_balanced_members(cluster, lambda sender, _: sender if is_isolated else next(turns), 1, A, B)
     async with a, b:
         assert len(a.members()) == len(b.members()) == 1
         is_isolated = False
@@ -328,7 +333,7 @@ async def start_two_clusters(
 async def test_address_reused_by_other_cluster_does_not_merge_clusters(
     cluster: Members, caplog: pytest.LogCaptureFixture, settled_seconds: float, after_seconds: float
 ) -> None:
-    """Container addresses are reused like this. A node is not a member merely because it has a member's address."""
+    """A node of another cluster does not become a member by reusing a dead member's address, as containers can."""
     first_cluster, second_cluster = await start_two_clusters(cluster, (A, B))
     await asyncio.sleep(settled_seconds)
     await cluster.kill(first_cluster.pop(1))
@@ -347,7 +352,7 @@ async def test_address_reused_by_other_cluster_does_not_merge_clusters(
 async def test_seed_address_reused_by_other_cluster_merges_clusters_with_warning(
     cluster: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """By configuration, any node at a seed address belongs to the cluster, so the merge is only logged."""
+    """The clusters merge and log a warning, because any node at a seed address belongs to the cluster by definition."""
     first_cluster, second_cluster = await start_two_clusters(cluster, (A,))
     await asyncio.sleep(70)
     await cluster.kill(first_cluster.pop(0))
@@ -359,7 +364,7 @@ async def test_seed_address_reused_by_other_cluster_merges_clusters_with_warning
 @pytest.mark.parametrize("seeds", [(A,), (A, B)])
 @cluster_of(0)
 async def test_seed_that_lost_its_files_rejoins(cluster: Members, seeds: tuple[str, ...]) -> None:
-    """The seed starts a new cluster on its own, and then its former peers find it."""
+    """A seed that lost its files starts alone, and rejoins the cluster when its former peers contact it."""
     first_cluster = [await cluster.start_node(seeds=seeds, data_dir=None, host_id=None) for _ in range(3)]
     await cluster.converged()
     await asyncio.sleep(1)  # generations have a resolution of one second

@@ -341,7 +341,7 @@ def test_real_io_is_rejected(name: str, operation: Any) -> None:
 
 
 def test_every_io_method_of_abstract_loop_is_overridden() -> None:
-    """A method that is neither implemented nor explicitly rejected would fail without a helpful message."""
+    """Every I/O method is implemented or explicitly rejected, so that none fails without a helpful message."""
     keywords = (
         "sock_",
         "connect",
@@ -407,7 +407,7 @@ def loop() -> Iterator[VirtualEventLoop]:
 
 
 def test_base_event_loop_internals_are_unchanged(loop: VirtualEventLoop) -> None:
-    """If a new Python version breaks one of these assumptions, only ``virtual_loop.py`` needs to change."""
+    """The asyncio internals that ``virtual_loop.py`` relies on are unchanged in this Python version."""
     assert isinstance(loop._ready, deque)
     assert isinstance(loop._clock_resolution, float)
     source = inspect.getsource(vars(base_events.BaseEventLoop)["_run_once"])
@@ -463,7 +463,7 @@ def find_python(version: str) -> str | None:
 
 @pytest.mark.parametrize("version", PYTHON_VERSIONS)
 def test_loop_works_on_every_supported_python(version: str) -> None:
-    """Run the module under each installed Python version. Versions that are not installed are skipped."""
+    """The virtual loop works under each supported Python version. Versions that are not installed are skipped."""
     python = find_python(version)
     if python is None:
         pytest.skip(f"Python {version} is not installed")

@@ -156,7 +156,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
 
 
 async def test_new_certificates_are_used_without_a_restart(authority: Authority) -> None:
-    """This includes CA rotation: trust both CAs, reissue all certificates, and then drop the old CA."""
+    """Running members adopt new certificates, including during a CA rotation (trust both, reissue, drop the old CA)."""
     trusted = authority.directory / "ca.crt"
     a_tls, b_tls = authority.issue("a"), authority.issue("b")
     old = make_credentials(b_tls)

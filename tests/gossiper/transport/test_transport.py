@@ -397,7 +397,7 @@ async def test_concurrent_calls_all_succeed(harness: Harness) -> None:
 async def raw_channel(
     grpc_harness: GrpcHarness,
 ) -> AsyncIterator[tuple[grpc.aio.Channel, GossipMetrics, list[Request]]]:
-    """Yield a channel for sending raw bytes to a transport, its metrics, and the requests that its handler got."""
+    """Yield a raw-bytes channel to a transport, the transport's metrics, and the requests that it has handled."""
     requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
@@ -433,7 +433,7 @@ async def test_garbage_is_rejected_and_counted(raw_channel: RawChannel, method: 
 
 
 async def test_rejected_message_is_freed_immediately(raw_channel: RawChannel) -> None:
-    """Otherwise a peer that sends many large messages could exhaust memory before the garbage collector runs."""
+    """A rejected message is freed without the garbage collector, so a peer cannot exhaust memory with large ones."""
     channel, _, _ = raw_channel
     data = b"\xff" * 1_234_567
     gc.collect()
@@ -455,7 +455,7 @@ async def test_rejected_message_is_freed_immediately(raw_channel: RawChannel) ->
 async def test_oversized_message_rejected_by_grpc_is_counted(
     raw_channel: RawChannel, compression: grpc.Compression
 ) -> None:
-    """The limit also applies to a compressed message, which is small until it is decompressed."""
+    """An oversized message is counted, even if it exceeds the limit only after decompression."""
     channel, metrics, requests = raw_channel
     call: Any = channel.unary_unary(EXCHANGE)
     for _ in range(5):  # Occasionally gRPC ends the call before the handler sees it.

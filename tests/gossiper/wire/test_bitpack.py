@@ -57,7 +57,7 @@ def test_incompressible_column_is_stored_raw() -> None:
 
 
 def test_low_bits_are_stored_as_separate_planes() -> None:
-    """With eight equally frequent symbols, a purely unary code would need 4.5 bits per symbol."""
+    """Eight equally frequent symbols take fewer than the 4.5 bits each that a purely unary code would need."""
     column = np.tile(np.arange(8, dtype=np.uint8), 100)
     alphabet, rice, bits = pack(column)
     assert rice in {1, 2}

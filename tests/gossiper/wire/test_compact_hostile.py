@@ -1,4 +1,4 @@
-"""Tests that clock skew, hash collisions and hostile peers cost compact digests bandwidth but never correctness."""
+"""Tests that clock skew, hash collisions and hostile peers can enlarge a compact exchange but never corrupt it."""
 
 from __future__ import annotations
 
@@ -268,7 +268,7 @@ def hostile_replies(draw: st.DrawFn, request_digests: CompactDigests) -> Compact
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_hostile_replies_change_nothing_but_heartbeats(data: st.DataObject) -> None:
-    """The ACK2 that follows must also contain only endpoints that were already known."""
+    """A hostile reply changes only heartbeats, and the ACK2 that follows contains only already known endpoints."""
     one, _ = copy.deepcopy(_PAIR)
     push_states(one, [make_state(number, heartbeat=300) for number in range(20, 50)])
     one.state.table.set_liveness(one.state.table.find_slots((make_endpoint(21),))[0], LivenessCode.DOWN)
@@ -379,7 +379,7 @@ def make_slot_swapper(node: GossipEngine, old: str, newcomer: Any) -> Callable[[
 
 @pytest.mark.parametrize("form", ["heartbeat", "request", "behind", "states", "roster"])
 def test_late_reply_does_not_affect_the_new_owner_of_a_slot(form: str) -> None:
-    """The newcomer has the same generation as the dropped endpoint, so only the address distinguishes them."""
+    """A late reply is not applied to a slot's new owner, even if it has the same generation as the previous one."""
     one, other = make_pair(SIZE)
     match form:
         case "heartbeat":
@@ -424,7 +424,7 @@ def test_plain_digests_are_used_if_either_side_lacks_compact_support(sender: str
 
 
 def test_peer_that_ignores_compact_columns_replies_with_all_states() -> None:
-    """The peer was downgraded without the sender's knowledge, so it sees only a short list of plain digests."""
+    """A peer that was downgraded sees only a short list of plain digests, and so replies with all its states."""
     one, other = make_pair(SIZE)
     push_states(one, [make_state(7, values=[("x", "1")], tick=50)])
     push_states(other, [make_state(8, values=[("x", "1")], tick=50)])

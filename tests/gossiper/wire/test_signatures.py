@@ -1,4 +1,4 @@
-"""Tests for each clause that decides who may sign a state or a removal."""
+"""Tests for the rules that determine who may sign a state or a removal."""
 
 from __future__ import annotations
 
