@@ -89,9 +89,9 @@ def _build_channel_options(timeout_seconds: float) -> dict[str, int]:
     }
 
 
-def _load_tls(directory: Path | None) -> Tls | None:
+def _load_tls(directory: str | Path | None) -> Tls | None:
     try:
-        return None if directory is None else Tls(directory)
+        return None if directory is None else Tls(Path(directory))
     except TlsError as error:
         raise InvalidRequestError(str(error)) from None
 
@@ -135,7 +135,7 @@ class KeyValueClient:
     """
 
     def __init__(
-        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: Path | None = None
+        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: str | Path | None = None
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
@@ -315,7 +315,7 @@ class AsyncKeyValueClient:
     """
 
     def __init__(
-        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: Path | None = None
+        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: str | Path | None = None
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
