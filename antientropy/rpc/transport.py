@@ -246,7 +246,10 @@ class GrpcConnection:
             call = self._make_stub(method, channel.unary_unary)(request, timeout=timeout_seconds)
             # If the caller is cancelled, let the call run until its deadline, because grpc.aio leaks cancelled calls
             # (https://github.com/grpc/grpc/issues/43360).
-            return cast("Message", await asyncio.shield(call))
+            task = asyncio.ensure_future(call)
+            # Nobody awaits an abandoned call, so asyncio would log its failure as an unhandled error.
+            task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
+            return cast("Message", await asyncio.shield(task))
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
