@@ -85,7 +85,8 @@ class RepairStatistics:
 
     Attributes:
         rows_differing: The number of rows that were not identical on all participating replicas.
-        rows_moved: The number of row copies that were streamed.
+        rows_moved: The number of row copies that were streamed. Rows that the receiver did not acknowledge are
+            subtracted when their stream ends, so this is a lower bound if a stream was interrupted.
         rows_optimal: The number of streamed copies that changed the receiving replica. This is the lower bound for
             ``rows_moved``.
         rows_conflicting: The number of rows that had the same version but different content on two replicas.

@@ -307,4 +307,6 @@ class RepairCoordinator:
         if self.context.options.mode is RepairMode.PREVIEW:
             return f"{differences_text}, nothing was moved"
         unit = "row copy" if statistics.rows_moved == 1 else "row copies"
-        return f"{differences_text}, {statistics.rows_moved:,} {unit} moved"
+        # A replica that failed may have applied rows without acknowledging them.
+        qualifier = "at least " if self._failed_peers or self._skipped_ranges else ""
+        return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"

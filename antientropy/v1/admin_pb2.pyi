@@ -343,7 +343,9 @@ class RepairStatistics(_message.Message):
     rows_differing: _builtins.int
     """The number of rows that were not identical on all participating replicas."""
     rows_moved: _builtins.int
-    """The number of row copies that were streamed."""
+    """The number of row copies that were streamed. It is a lower bound if a stream was interrupted, because rows that
+    the receiver did not acknowledge are not counted.
+    """
     rows_optimal: _builtins.int
     """The minimum number of row copies that had to be streamed."""
     find_bytes: _builtins.int

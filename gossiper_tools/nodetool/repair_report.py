@@ -315,14 +315,16 @@ def format_byte_count(count: int) -> str:
     return f"{count:,} ({format_bytes(count)})" if count >= 1024 else str(count)
 
 
-def format_statistics(statistics: RepairStatistics, mode: str) -> list[str]:
+def format_statistics(statistics: RepairStatistics, mode: str, *, is_complete: bool) -> list[str]:
     """Format the statistics of a repair as labeled lines. Rare conditions are only listed if they occurred."""
+    # An interrupted stream may have delivered rows that were never acknowledged.
+    qualifier = "" if is_complete else "at least "
     streams_rows = mode in {"repair", "pull"}
     rows = [("Rows that differed", f"{statistics.rows_differing:,}")]
     if streams_rows:
         rows += [
-            ("Rows streamed", f"{statistics.rows_moved:,}"),
-            ("Minimum possible", f"{statistics.rows_optimal:,}"),
+            ("Rows streamed", f"{qualifier}{statistics.rows_moved:,}"),
+            ("Minimum possible", f"{qualifier}{statistics.rows_optimal:,}"),
         ]
     if statistics.rows_conflicting:
         rows.append(("Conflicting rows", f"{statistics.rows_conflicting:,} (same version, different content)"))
@@ -351,7 +353,7 @@ def format_repair_summary(update: RepairUpdate, mode: str) -> str:
         "cancelled": f"{title} was cancelled at {format_percent(update.progress)}",
     }[state]
     lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
-    lines += format_statistics(statistics, mode)
+    lines += format_statistics(statistics, mode, is_complete=state == "completed")
     lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
     if state in {"completed", "partial"}:
         if mode == "preview":

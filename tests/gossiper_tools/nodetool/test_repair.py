@@ -332,6 +332,7 @@ async def test_partial_failed_and_cancelled_outcomes(
     assert f"\n{head} in 1.2 s\n  Rows that differed   : 600\n" in result.out
     assert json_result.status == status
     assert json_result.json["outcome"] == state.value
+    assert re.search(r"Rows streamed +: at least \d", result.out)
 
 
 @pytest.mark.parametrize(
