@@ -130,7 +130,7 @@ def test_blocking_api_works_across_threads(observer: Gossiper) -> None:
         reader = threading.Thread(target=lambda: seen.extend(type(event).__name__ for event in node.events()))
         reader.start()
         wait_until_all_alive(observer, node)
-        with pytest.raises(PublishError, match="gossiper itself"):
+        with pytest.raises(PublishError, match="reserved"):
             node.publish({"STATUS": "NORMAL"})
         version = observer.publish({"role": "worker"})
         update = next(node.watch("role"))
@@ -318,7 +318,7 @@ async def test_application_can_safely_use_a_cancelled_call() -> None:
     async def handle_slowly(request: bytes, context: Any) -> bytes:
         call_started.set()
         call_cancelled.wait(30)
-        wait_until(lambda: context.ended, "the server sees the cancellation", 30)
+        wait_until(lambda: context.is_finished, "the server sees the cancellation", 30)
         for _ in range(10):  # Let the protocol loop finish the call.
             node._loop.call(lambda: None)
         assert context.peer().startswith("ipv4:127.0.0.1:")

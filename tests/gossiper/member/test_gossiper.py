@@ -151,7 +151,7 @@ async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, cap
 
 async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:
     node = await start()
-    with pytest.raises(PublishError, match="gossiper itself"):
+    with pytest.raises(PublishError, match="reserved"):
         await node.publish({"STATUS": "NORMAL"})
     await asyncio.gather(node.stop(), node.stop())
     with pytest.raises(LocalStateError, match="already been started"):

@@ -143,7 +143,7 @@ def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -
     cluster.run(6)
     assert cluster.get_view(D)[C][2]["STATUS"].startswith("removed,")
     assert late_node.state.saved_peers.all() == []
-    with pytest.raises(LifecycleError, match="gone already"):
+    with pytest.raises(LifecycleError, match="already gone"):
         cluster.dispatch(D, RemoveRequested(HOST_C))
 
 
