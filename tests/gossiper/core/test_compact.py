@@ -117,7 +117,7 @@ def make_random_pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine
     tables = [node.state.table for node in nodes]
     for node, table, slot in ((nodes[0], tables[1], nodes[1].state.local_slot), (nodes[1], tables[0], 0)):
         if rng.random() < 0.9 or node is nodes[0]:
-            values = tuple(table.tables[slot].items())
+            values = tuple(table.states[slot].items())
             version, generation = int(table.states_version[slot]), int(table.generation[slot])
             heartbeat = max(1, int(table.heartbeat[slot]) - rng.randrange(5))
             push_states(

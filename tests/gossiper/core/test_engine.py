@@ -133,7 +133,7 @@ def test_late_heartbeat_of_dead_peer_triggers_one_probe_per_node() -> None:
 )
 def test_invalid_sender_is_rejected(sender: Sender, reason: str) -> None:
     with pytest.raises(PeerProtocolError, match=reason):
-        Cluster(1).do(A, RequestReceived(EchoRequest(sender, 1)))
+        Cluster(1).dispatch(A, RequestReceived(EchoRequest(sender, 1)))
 
 
 def test_future_generations_from_all_peers_warn_about_local_clock() -> None:

@@ -125,7 +125,7 @@ def test_removing_an_edge_breaks_the_scenario_that_uses_it(
 
 
 @pytest.mark.parametrize(("old", "new"), sorted(set(permutations(Liveness, 2)) - EDGES))
-def test_an_unlisted_transition_is_rejected(old: Liveness, new: Liveness) -> None:
+def test_unlisted_transition_is_rejected(old: Liveness, new: Liveness) -> None:
     table = create_state(*PATHS[old]).table
     with pytest.raises(LivenessTransitionError, match=PEER):
         table.set_liveness(PEER_SLOT, LIVENESS.index(new))
@@ -141,7 +141,7 @@ def test_no_step_makes_an_unlisted_transition(old: Liveness, step: Step) -> None
     assert new is old or (old, new) in EDGES
 
 
-def test_the_column_stays_read_only() -> None:
+def test_liveness_column_stays_read_only() -> None:
     def assert_read_only() -> None:
         with pytest.raises(ValueError, match="read-only"):
             table.liveness[:] = LivenessCode.SUSPECT

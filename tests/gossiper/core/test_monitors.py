@@ -209,11 +209,13 @@ def test_paused_observer_convicts_no_peer() -> None:
 
 def test_partitions_convict_each_other_and_recover() -> None:
     cluster = make_monitored_cluster(9)
-    links = {(one, other) for one in cluster.engines for other in cluster.engines if one < "10.0.0.4" <= other}
-    links |= {(other, one) for one, other in links}
+    links = {
+        (source, target) for source in cluster.engines for target in cluster.engines if source < "10.0.0.4" <= target
+    }
+    links |= {(target, source) for source, target in links}
     cluster.cut_links |= links
     cluster.run(25)
-    assert all(cluster.get_view(one)[other][1] == "down" for one, other in links)
+    assert all(cluster.get_view(source)[target][1] == "down" for source, target in links)
     cluster.cut_links.clear()
     cluster.run(10)
     assert cluster.is_converged()
@@ -222,7 +224,7 @@ def test_partitions_convict_each_other_and_recover() -> None:
 def test_majority_policy_prevents_conviction_by_minority() -> None:
     cluster = make_monitored_cluster(5, MonitorPolicy(majority=True))
     outgoing_links = {(A, other) for other in cluster.engines if other != A}
-    cluster.cut_links |= outgoing_links | {(other, one) for one, other in outgoing_links}
+    cluster.cut_links |= outgoing_links | {(target, source) for source, target in outgoing_links}
     cluster.run(15)
     assert {view[1] for name, view in cluster.get_view(A).items() if name != A} == {"suspect"}, (
         "a minority must not convict"

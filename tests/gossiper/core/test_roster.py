@@ -69,7 +69,7 @@ def test_roster_is_independent_of_learning_order(rng: Random) -> None:
     """Endpoints are interleaved at random. Each one's states stay in order, because an older state would be ignored."""
     nodes = [make_engine(A), make_engine(A)]
     for node in nodes:
-        histories = [list(one) for one in make_histories()]
+        histories = [list(history) for history in make_histories()]
         while histories:
             history = rng.choice(histories)
             push_states(node, [history.pop(0)])
@@ -78,9 +78,9 @@ def test_roster_is_independent_of_learning_order(rng: Random) -> None:
             if rng.random() < 0.2:
                 get_roster(node)  # A roster that is cached here must be invalidated later.
     for cut_ms in (CUT_MS, CUT_MS - 32_000, CUT_MS + 16_000, AS_OF_MS - 100_000):
-        one, other = (get_roster(node, cut_ms) for node in nodes)
-        assert one.digest == other.digest
-        assert np.array_equal(one.content, other.content)
+        first, second = (get_roster(node, cut_ms) for node in nodes)
+        assert first.digest == second.digest
+        assert np.array_equal(first.content, second.content)
     assert get_known_states(nodes[0]) == get_known_states(nodes[1])
 
 

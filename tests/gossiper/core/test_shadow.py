@@ -90,10 +90,10 @@ def test_seed_starts_alone_after_other_seeds_time_out() -> None:
 
 def test_seeds_starting_together_do_not_wait_for_each_other() -> None:
     now = Now(0.0, WALL)
-    one, other = make_config(A, seeds=(B,), is_seed=True), make_config(B, seeds=(A,), is_seed=True)
-    shadow_round = ShadowRound(one, now)
+    local_config, peer_config = make_config(A, seeds=(B,), is_seed=True), make_config(B, seeds=(A,), is_seed=True)
+    shadow_round = ShadowRound(local_config, now)
     [(_, syn)] = shadow_round.poll(now)
-    ack = build_shadow_ack(other, syn, now)
+    ack = build_shadow_ack(peer_config, syn, now)
     assert ack is not None
     shadow_round.handle_ack(B, ack, now)
     result = shadow_round.decide(now)

@@ -132,19 +132,19 @@ def histories(draw: st.DrawFn) -> tuple[Owner, list[EndpointState]]:
 @given(histories(), st.data())
 def test_merge_is_commutative_and_idempotent(history: tuple[Owner, list[EndpointState]], data: st.DataObject) -> None:
     owner, messages = history
-    one, other = make_observer(), make_observer()
+    first, second = make_observer(), make_observer()
     for message in messages:
-        one.apply([message], OWNER)
-        check_no_gap(one, owner)
+        first.apply([message], OWNER)
+        check_no_gap(first, owner)
     shuffled = data.draw(st.permutations(messages)) + data.draw(st.lists(st.sampled_from(messages), max_size=5))
     for message in shuffled:
-        before = get_owner_state(other)
-        other.apply([message], OWNER)
-        check_no_gap(other, owner)
-        after = get_owner_state(other)
+        before = get_owner_state(second)
+        second.apply([message], OWNER)
+        check_no_gap(second, owner)
+        after = get_owner_state(second)
         assert after is not None
         assert before is None or before[:2] <= after[:2], "generation and heartbeat must not decrease"
-    assert get_owner_state(one) == get_owner_state(other)
+    assert get_owner_state(first) == get_owner_state(second)
 
 
 @given(histories(), st.data())

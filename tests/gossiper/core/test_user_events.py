@@ -296,7 +296,7 @@ async def serve(node: AsyncGossiper, received_events: list[UserEvent]) -> None:
     async for event in node.events():
         if isinstance(event, UserEvent):
             received_events.append(event)
-        elif isinstance(event, Query) and event.name != "nobody answers this":
+        elif isinstance(event, Query) and event.name != "ignored":
             assert await node.answer(event, event.payload + node.endpoint.encode())
             assert not await node.answer(event, b"twice")
 
