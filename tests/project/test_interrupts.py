@@ -31,6 +31,8 @@ if moment == "exit":
     atexit.register(interrupt)
 runpy.run_module(package, run_name="__main__", alter_sys=True)
 """
+#: The package that implements each command.
+PACKAGES = {"gossiper": "gossiper", "kvstore": "gossiper_tools.kvstore", "nodetool": "gossiper_tools.nodetool"}
 NODETOOL = ("nodetool", "status", "-p", "1", "--timeout", "1")
 KVSTORE = ("kvstore", "get", "key", "--node", "127.0.0.1:1")
 VERSION = ("gossiper", "--version")
@@ -39,7 +41,7 @@ RUN = ("gossiper", "run", "--cluster-name", "test", "--listen", "127.0.0.1:0")
 
 def run_with_interrupt(moment: str, command: tuple[str, ...], *prefix: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [*prefix, sys.executable, "-c", DRIVER, moment, *command],
+        [*prefix, sys.executable, "-c", DRIVER, moment, PACKAGES[command[0]], *command[1:]],
         capture_output=True,
         text=True,
         timeout=50,
@@ -109,8 +111,9 @@ def test_external_sigint_interrupts_a_pending_request() -> None:
 
 @pytest.mark.parametrize("command", ["nodetool help", "kvstore --version", "gossiper --version"])
 def test_unwritable_output_is_reported_in_one_line(command: str) -> None:
+    program, argument = command.split()
     result = subprocess.run(
-        ["sh", "-c", f'exec "$0" -m {command} >/dev/full', sys.executable],
+        ["sh", "-c", f'exec "$0" -m {PACKAGES[program]} {argument} >/dev/full', sys.executable],
         stderr=subprocess.PIPE,
         text=True,
         check=False,
@@ -118,5 +121,5 @@ def test_unwritable_output_is_reported_in_one_line(command: str) -> None:
     )
     (line,) = result.stderr.splitlines()
     assert result.returncode == 1
-    assert line.startswith(f"{command.split(maxsplit=1)[0]}: ")
+    assert line.startswith(f"{program}: ")
     assert "No space left on device" in line
