@@ -271,5 +271,5 @@ def test_router_skips_hung_draining_and_dead_servers(
     (first,) = find_used_servers()
     assert first not in {other, "nobody"}
     servers[0].process.kill()
-    eventually(lambda: get_server_states() == ["draining", "down"], "the killed server is marked down")
+    eventually(lambda: get_server_states() == ["down", "draining"], "the killed server is marked down")
     assert find_used_servers() == {"nobody"}
