@@ -25,7 +25,7 @@ EXIT_USAGE: Final = 2
 #: The exit status when the output pipe is closed, as in ``nodetool status | head -1``. Shells use it for SIGPIPE.
 EXIT_BROKEN_PIPE: Final = 141
 #: The version of the JSON output. Increment it when a key is renamed, removed or redefined, but not when one is added.
-SCHEMA_VERSION: Final = 1
+SCHEMA_VERSION: Final = 2
 #: The minimum similarity (0 to 1) between an unknown command and the command that is suggested instead.
 _SIMILARITY_MIN: Final = 0.65
 #: The longest duration that an option accepts, because gRPC stores milliseconds in 32 bits.

@@ -149,7 +149,7 @@ def test_generation_show_prints_the_identity(run: CommandRunner, data_dir: Path)
         "host id:    00000000-0000-4000-8000-000000000001",
     ]
     assert json.loads(run(*command, "--output", "json").out) == {
-        "schema_version": 1,
+        "schema_version": 2,
         "generation": 1_700_000_000,
         "generation_time": "2023-11-14T22:13:20.000Z",
         "host_id": "00000000-0000-4000-8000-000000000001",
@@ -181,7 +181,7 @@ def test_corrupt_identity_is_reported_and_can_be_reset(run: CommandRunner, data_
     assert f"{file}.corrupt" in run(*reset.split()[1:]).out
     assert not file.exists()
     assert "nothing to reset" in run(*reset.split()[1:]).out
-    assert json.loads(run(*reset.split()[1:], "--output", "json").out) == {"schema_version": 1, "moved_to": None}
+    assert json.loads(run(*reset.split()[1:], "--output", "json").out) == {"schema_version": 2, "moved_to": None}
 
 
 # -- event output ------------------------------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ def test_every_event_is_one_line(event: Event, line: str) -> None:
     record = {"time": "2026-01-02T03:04:05.678Z", **event_to_dict(event)}
     assert format_text_line(record) == f"2026-01-02T03:04:05.678Z {line}"
     content = json.loads(format_json_line(record))
-    assert (content["schema_version"], content["event"]) == (1, line.split(maxsplit=1)[0])
+    assert (content["schema_version"], content["event"]) == (2, line.split(maxsplit=1)[0])
 
 
 @pytest.fixture

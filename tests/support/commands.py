@@ -29,7 +29,7 @@ class CommandResult:
     def json(self) -> dict[str, Any]:
         """The JSON object on stdout, without its ``schema_version`` and ``time`` fields."""
         content: dict[str, Any] = json.loads(self.out)
-        assert content.pop("schema_version") == 1
+        assert content.pop("schema_version") == 2
         assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", content.pop("time"))
         return content
 

@@ -118,8 +118,8 @@ def test_long_reason_is_truncated() -> None:
 
 def test_json_starts_with_the_schema_version_and_replaces_non_finite_numbers() -> None:
     text = format_json_line({"phi": float("inf"), "list": [float("nan"), 1.5], "large": 2**63, "none": None})
-    assert text.startswith('{"schema_version": 1,')
-    assert json.loads(text) == {"schema_version": 1, "phi": None, "list": [None, 1.5], "large": 2**63, "none": None}
+    assert text.startswith('{"schema_version": 2,')
+    assert json.loads(text) == {"schema_version": 2, "phi": None, "list": [None, 1.5], "large": 2**63, "none": None}
 
 
 def test_json_escapes_non_ascii_characters() -> None:
