@@ -128,7 +128,7 @@ def is_healthy(cluster: Cluster, size: int) -> bool:
 
 
 @pytest.fixture(scope="module", params=["compact", "plain"])
-def members(request: pytest.FixtureRequest) -> Cluster:
+def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
     """Return a cluster of four members. With compact digests, it has run long enough to have a roster."""
     cluster = Cluster(0)
     for member in (A, B, C, D):

@@ -392,7 +392,7 @@ def test_invalid_or_late_calls_are_rejected() -> None:
                 await node.broadcast("")
             with pytest.raises(PublishError, match=r"60 s.*61"):
                 node.query("x", timeout_seconds=61)
-            with pytest.raises(PublishError, match="65 endpoints"):
+            with pytest.raises(PublishError, match=r"endpoints.*65"):
                 node.query("x", endpoints=[f"10.0.0.{n}:1" for n in range(65)])
             with pytest.raises(PublishError, match="invalid key 'a b'"):
                 node.query("x", where=("a b", ""))

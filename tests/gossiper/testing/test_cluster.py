@@ -232,7 +232,7 @@ def test_differences_reports_liveness_version_and_generation() -> None:
             await cluster.converged()
             await cluster.kill(second)
             await cluster.restart(second)
-            assert any(f"up to generation {second.generation} " in line for line in cluster.differences())
+            assert any(f"at generation {second.generation} " in line for line in cluster.differences())
 
     run(scenario())
 
