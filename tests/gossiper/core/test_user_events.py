@@ -398,7 +398,7 @@ def test_invalid_or_late_calls_are_rejected() -> None:
                 node.query("x", where=("a b", ""))
             with pytest.raises(PublishError, match="value in `where`"):
                 node.query("x", where=("a", "x" * 1025))
-            with pytest.raises(ValueError, match="not host:port"):
+            with pytest.raises(ValueError, match="host:port"):
                 node.query("x", endpoints=["10.0.0.1"])
             answers = node.query("x", timeout_seconds=1.0)
             query = await anext(events)
