@@ -27,7 +27,7 @@ from antientropy.core import tombstones
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import PeerMessageError
-from antientropy.limits import HISTORY_REPAIRS_MAX, HISTORY_LINES_MAX, REPAIRED_RANGES_MAX
+from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
 from antientropy.membership import Membership, ReplicatedRange
 from antientropy.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
 from antientropy.rpc import codec
