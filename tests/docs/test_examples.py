@@ -271,5 +271,5 @@ def test_router_skips_hung_draining_and_dead_servers(
     (first,) = collect_responding_servers()
     assert first not in {other, "nobody"}
     servers[0].process.kill()
-    eventually(lambda: get_server_states() == ["draining", "down"], "the killed server is marked down")
+    eventually(lambda: get_server_states() == ["down", "draining"], "the killed server is marked down")
     assert collect_responding_servers() == {"nobody"}

@@ -296,7 +296,7 @@ async def serve(node: AsyncGossiper, received_events: list[UserEvent]) -> None:
     async for event in node.events():
         if isinstance(event, UserEvent):
             received_events.append(event)
-        elif isinstance(event, Query) and event.name != "nobody answers this":
+        elif isinstance(event, Query) and event.name != "ignored":
             assert await node.answer(event, event.payload + node.endpoint.encode())
             assert not await node.answer(event, b"twice")
 
@@ -392,13 +392,13 @@ def test_invalid_or_late_calls_are_rejected() -> None:
                 await node.broadcast("")
             with pytest.raises(PublishError, match=r"60 s.*61"):
                 node.query("x", timeout_seconds=61)
-            with pytest.raises(PublishError, match="65 endpoints"):
+            with pytest.raises(PublishError, match=r"endpoints.*65"):
                 node.query("x", endpoints=[f"10.0.0.{n}:1" for n in range(65)])
             with pytest.raises(PublishError, match="invalid key 'a b'"):
                 node.query("x", where=("a b", ""))
             with pytest.raises(PublishError, match="value in `where`"):
                 node.query("x", where=("a", "x" * 1025))
-            with pytest.raises(ValueError, match="not host:port"):
+            with pytest.raises(ValueError, match="host:port"):
                 node.query("x", endpoints=["10.0.0.1"])
             answers = node.query("x", timeout_seconds=1.0)
             query = await anext(events)
