@@ -202,7 +202,7 @@ def test_summary_uses_latest_of_overlapping_repairs() -> None:
         make_entry(TokenRange(MIDDLE_TOKEN, MIDDLE_TOKEN), 20.0),
     ]
     assert summarize_ranges("kv", local_ranges, parts, purge_watermarks)[0].repaired_at == 20.0, (
-        "the oldest subrange sets the time"
+        "the repair time should be that of the oldest subrange"
     )
 
 

@@ -250,7 +250,7 @@ async def test_rows_replace_purgeable_tombstones_during_concurrent_writes() -> N
 
 
 async def test_forced_repair_also_streams_to_peers_equal_to_coordinator() -> None:
-    """A forced repair makes all replicas equal after tombstones have expired by age without a repair."""
+    """A forced repair makes all replicas equal even if their purge watermarks are ahead of their last repair."""
     stores = [MemoryRowStore() for _ in range(3)]
     for store in stores:
         store.apply([*make_rows(20), Row(b"gone", 0, b"", deleted=True)])

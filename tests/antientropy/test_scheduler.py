@@ -95,7 +95,9 @@ def test_ranges_become_due_together_late_in_their_period() -> None:
         1_010.0,
     )
     assert schedule.get_due_ranges(1_069.0) == []
-    assert [entry.keyspace for entry in schedule.get_due_ranges(1_082.0)] == ["other"], "the oldest keyspace goes first"
+    assert [entry.keyspace for entry in schedule.get_due_ranges(1_082.0)] == ["other"], (
+        "the least recently repaired keyspace should be due first"
+    )
     schedule.observe([make_planned_range(LOW, 1_000.0), make_planned_range(HIGH, 1_001.0)], 1_082.0)
     assert [entry.token_range for entry in schedule.get_due_ranges(1_082.0)] == [LOW, HIGH]
 
@@ -203,7 +205,9 @@ async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(t
         await wait_until(lambda: all(entry.status().ranges[0].repaired_at is not None for entry in schedulers))
         summaries = schedulers[0].annotate(await cluster[0].service.summarize("kv", ask_peers=True))
         assert all(entry.repaired_at is not None and not entry.stalled for entry in summaries)
-        assert [entry.due_at is None for entry in summaries] == [False, True], "the other node repairs the other half"
+        assert [entry.due_at is None for entry in summaries] == [False, True], (
+            "the second range should be left to the other node"
+        )
         await schedulers[0].stop()
         await cluster.restart(0)
         restarted = make_scheduler(cluster, 0)

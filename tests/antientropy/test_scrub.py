@@ -1,4 +1,4 @@
-"""Tests that scrubbing quarantines corrupt rows for repair to restore, and rebuilds an index that has drifted."""
+"""Tests that scrubbing quarantines corrupt rows so that repair can restore them, and rebuilds an incorrect index."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ async def test_service_scrubs_in_background_and_repair_restores_corrupt_rows(tmp
 
 @pytest.mark.parametrize("coordinator", [0, 1, 2])
 async def test_corrupt_rows_found_during_repair_do_not_block_other_rows(tmp_path: Path, coordinator: int) -> None:
-    """An empty replica receives every row even if one of its two sources is corrupt."""
+    """An empty replica receives every row even if one of its two sources has corrupt rows."""
     corrupt_keys = [b"key%d" % number for number in range(0, 900, 90)]
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply(ROWS)

@@ -17,7 +17,7 @@ DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "digests.md").read_te
 
 
 def parse_table(header: str) -> list[list[str]]:
-    """Return the rows, as lists of cells, of the only table that has this header."""
+    """Find the only table with the given header and return its rows as lists of cells."""
     found = re.findall(rf"(?m)^\| {re.escape(header)} \|\n\|[-|]+\|\n((?:\|.*\|\n)+)", DOCUMENT)
     assert len(found) == 1, header
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in found[0].splitlines()]

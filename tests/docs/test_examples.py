@@ -119,7 +119,9 @@ def test_fastapi_workers_partition_the_counters_by_key(programs: Programs, event
     after = count("stuvwxyz")
     surviving_workers = {after[name]["worker"] for name in after if after[name]["count"] == 4}
     restarted_workers = {after[name]["worker"] for name in after if after[name]["count"] < 4}
-    assert len(surviving_workers) == len(restarted_workers) == 1, "only the counters of the killed worker are reset"
+    assert len(surviving_workers) == len(restarted_workers) == 1, (
+        "only the counters of the killed worker should be reset"
+    )
     assert {name: response["worker"] for name, response in after.items()} == {
         name: response["worker"] for name, response in before.items()
     }

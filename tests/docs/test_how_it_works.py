@@ -19,7 +19,7 @@ STATUS_COLUMNS = ("status", "may become", "begins a generation", "dead", "stoppe
 
 
 def parse_table(*header: str) -> list[list[str]]:
-    """Return the rows, as lists of cells, of the table that has this header."""
+    """Find the table with the given header and return its rows as lists of cells."""
     rows = re.findall(rf"(?m)^\| {re.escape(' | '.join(header))} \|\n\|[-|]+\|\n((?:\|.*\|\n)+)", DOCUMENT)[0]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in rows.splitlines()]
 

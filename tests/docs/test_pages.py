@@ -80,4 +80,4 @@ def test_documented_commands_and_options_exist(name: str) -> None:
         try:
             check_command(program, words)
         except click.UsageError as error:
-            pytest.fail(f"{line}: {error.message}")
+            pytest.fail(f"invalid command {line!r}: {error.message}")

@@ -44,7 +44,7 @@ def explain_endpoint(cluster: Cluster, endpoint: str = C, observer: str = A) -> 
 
 
 def get_verdict(explanation: Explanation) -> str:
-    """Return the verdict paragraph, after checking that the text fits and has the same words at every width."""
+    """Return the verdict paragraph, after checking that the text wraps correctly at every width."""
     texts = {width: format_explanation(explanation, width) for width in (WIDTH_MIN, 80, WIDTH_MAX)}
     assert all(len(line) <= width for width, text in texts.items() for line in text.splitlines())
     words = {" ".join(re.sub(r"(?m)^.*full block: .*$", "", text).split()) for text in texts.values()}
@@ -151,7 +151,7 @@ def test_node_without_any_replies_reports_that_it_is_isolated() -> None:
     cluster = make_settled_cluster()
     crash_node(cluster)
     explanation = add_remote_results(
-        explain_endpoint(cluster), ProbeResult(answered=False, reason="deadline"), (Opinion(B), Opinion(D))
+        explain_endpoint(cluster), ProbeResult(succeeded=False, reason="deadline"), (Opinion(B), Opinion(D))
     )
     assert "isolated" in get_verdict(explanation)
     assert "removenode" not in format_explanation(explanation)
@@ -181,11 +181,11 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     cluster.cut_links.add((C, A))
     cluster.run(20)
     explanation = explain_endpoint(cluster)
-    assert explanation.direct_age_seconds is not None
-    assert explanation.direct_age_seconds > 19
+    assert explanation.reply_age_seconds is not None
+    assert explanation.reply_age_seconds > 19
     assert "replies to 10.0.0." in parse_rows(explanation)["No reply"]
     assert not explanation.suspected_by
-    with_probe_reply = replace(explanation, asked=ProbeResult(answered=True))
+    with_probe_reply = replace(explanation, live_probe=ProbeResult(succeeded=True))
     assert "reply in time" in get_verdict(with_probe_reply)
     assert "replied" in get_verdict(explain_endpoint(cluster, observer=B))
 
@@ -195,15 +195,15 @@ def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_heartbeat() -> None
     cluster.cut_links |= {(other, A) for other in cluster.engines}
     cluster.run(36)
     explanation = explain_endpoint(cluster)
-    assert explanation.liveness is Liveness.SUSPECT, "on the smaller side of a partition no node is convicted"
+    assert explanation.liveness is Liveness.SUSPECT, "the minority side of a partition should not convict any node"
     assert re.search("is SUSPECT: .*too few", get_verdict(explanation))
     assert explanation.suspected_by == (A,)
     assert explanation.health is not None
-    assert explanation.health.patience_factor > 1
+    assert explanation.health.timeout_multiplier > 1
     assert "4 of 4" in parse_rows(explanation)["This node"]
     cluster.cut_links = {(C, A)}
     cluster.run(3)
-    refutations = [change for change in explain_endpoint(cluster).changes if change.what == "trusted"]
+    refutations = [change for change in explain_endpoint(cluster).changes if change.kind == "trusted"]
     assert refutations[0].peers[0] in {B, D, E}
 
 
@@ -263,7 +263,7 @@ def test_flapping_endpoint_has_a_history() -> None:
         cluster.run(8)
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.ALIVE
-    assert [change.what for change in explanation.changes].count("dead") == 3
+    assert [change.kind for change in explanation.changes].count("dead") == 3
     assert explanation.level is not None
     assert max(explanation.level.silence_curve) > 5, "the curve must show the outages"
 
@@ -341,7 +341,7 @@ def test_peer_opinions_are_grouped_by_liveness() -> None:
         replace(
             explain_endpoint(make_settled_cluster()),
             opinions=opinions,
-            asked=ProbeResult(False, "unavailable: refused"),
+            live_probe=ProbeResult(False, "unavailable: refused"),
         )
     )
     assert text["Live probe"] == "no reply (unavailable: refused)"
@@ -359,18 +359,18 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
         first, second, third = [await memory_cluster.start_node(failure_detection="monitors") for _ in range(3)]
         await memory_cluster.converged()
         explanation = await first.explain(third.endpoint)
-        assert explanation.asked == ProbeResult(answered=True)
+        assert explanation.live_probe == ProbeResult(succeeded=True)
         assert [(opinion.peer, opinion.liveness) for opinion in explanation.opinions] == [
             (second.endpoint, Liveness.ALIVE)
         ]
         own_explanation = await first.explain(first.endpoint)
-        assert own_explanation.asked is None
+        assert own_explanation.live_probe is None
         assert [opinion.peer for opinion in own_explanation.opinions] == [second.endpoint, third.endpoint]
         memory_cluster.network.hang(third.endpoint)
         for _ in range(12):
             explanation = await first.explain(third.endpoint, timeout_seconds=2.0)
-            assert explanation.asked is not None
-            assert not explanation.asked.answered
+            assert explanation.live_probe is not None
+            assert not explanation.live_probe.succeeded
             assert {opinion.liveness for opinion in explanation.opinions} == {explanation.liveness}, (
                 "all views must be from the same time"
             )
@@ -379,9 +379,11 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
         with pytest.raises(ValueError, match="host id"):
             await first.explain("a b")
         await first.disable_gossip()
-        assert (await first.explain(second.endpoint)).asked == ProbeResult(answered=True), "probing must still work"
+        assert (await first.explain(second.endpoint)).live_probe == ProbeResult(succeeded=True), (
+            "probing must still work"
+        )
         await first.stop()
-        assert (await first.explain(second.endpoint)).asked is None
+        assert (await first.explain(second.endpoint)).live_probe is None
 
     run_virtual(scenario())
 
@@ -421,7 +423,7 @@ def test_clock_jump_changes_neither_verdicts_nor_ages(
         await asyncio.sleep(20.0)
         for observer, endpoint in ((first, second.endpoint), (second, first.endpoint)):
             explanation = await observer.explain(endpoint)
-            assert [change.what for change in explanation.changes] == ["alive"]
+            assert [change.kind for change in explanation.changes] == ["alive"]
             assert explanation.since_seconds is not None
             assert 19 < explanation.since_seconds < 30
         await memory_cluster.kill(third)
@@ -466,7 +468,7 @@ def test_history_is_bounded_and_keeps_the_last_of_each_kind() -> None:
         history.add(A, HistoryRecord(number, "alive"))
     records = history.get(A)
     assert len(records) == RECORDS_MAX
-    assert (records[0].what, records[-1].monotonic) == ("dead", 99)
+    assert (records[0].kind, records[-1].monotonic) == ("dead", 99)
     for number in range(ENDPOINTS_MAX):
         history.add(str(number), HistoryRecord(0, "alive"))
     assert not history.get(A)

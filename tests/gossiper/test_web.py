@@ -119,7 +119,7 @@ def test_page_serves_live_events_explanations_and_health_checks() -> None:
     ],
 )
 def test_cross_site_requests_are_rejected(listen: str, headers: dict[str, str], status: int) -> None:
-    """Another site can read the page neither with a cross-origin request nor through DNS rebinding."""
+    """Other sites cannot read the page through a cross-origin request or DNS rebinding."""
     member = Gossiper(GossipConfig(cluster_name="web", listen="127.0.0.1:0"))
     with closing(WebListener(WebPage(member), f"{listen}:0")) as listener:
         browser = Browser(listener.address.replace("0.0.0.0", "127.0.0.1"))

@@ -112,7 +112,7 @@ async def test_malformed_message_is_rejected_counted_and_logged_once(
         assert "protobuf" in str(caught.value.details())
     assert harness.malformed_counts == {method: 3}
     assert len(harness.peer.requests) == (3 if method == PUSH else 0), (
-        "only messages before the malformed one are handled"
+        "only messages before the malformed one should be handled"
     )
     (line,) = caplog.messages
     assert method in line
@@ -194,7 +194,7 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
 
 
 async def test_large_messages_are_queued_without_blocking_small_ones(harness: Harness) -> None:
-    """Small messages are handled while large ones wait for the byte budget, instead of occupying 96 MB together."""
+    """Small messages are still handled while large messages that exceed the byte budget are queued."""
     harness.peer.can_respond.clear()
     large_request = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
     compare: Any = harness.channel.unary_unary(COMPARE)

@@ -147,7 +147,7 @@ async def call_method(channel: Any, method: MethodDescriptor, data: bytes) -> gr
 
 
 class DirectCaller:
-    """Captures the handlers of a node's servers, so that they can be called without the network."""
+    """A helper that captures the handlers of a node's servers and calls them without using the network."""
 
     def __init__(self) -> None:
         self.handlers: list[grpc.GenericRpcHandler] = []

@@ -46,8 +46,8 @@ def test_control_characters_in_log_arguments_are_escaped(caplog: pytest.LogCaptu
     escaping_logger.warning("%s from %r: %d of %s", hostile_text, "a\nb", 5, ValueError(hostile_text))
     LogLimiter().log(escaping_logger, logging.WARNING, "key", "peer %s", hostile_text)
     assert all(message.isprintable() for message in caplog.messages)
-    assert caplog.messages[0].endswith("\\x202e"), "the text is escaped, not truncated"
-    assert caplog.records[0].msg == "%s from %r: %d of %s", "records can still be grouped by their format string"
+    assert caplog.messages[0].endswith("\\x202e"), "the text should be escaped rather than truncated"
+    assert caplog.records[0].msg == "%s from %r: %d of %s", "the record should keep its original format string"
 
 
 def test_json_format_writes_one_object_per_record(capsys: pytest.CaptureFixture[str]) -> None:

@@ -41,7 +41,7 @@ def collect_problems(values: dict[str, object]) -> list[str]:
 
 
 def assert_problems(problems: list[str], *patterns: str) -> None:
-    """Assert that each problem starts with a match of the corresponding pattern."""
+    """Assert that the start of each problem message matches the corresponding pattern."""
     for problem, pattern in zip(problems, patterns, strict=True):
         assert re.match(pattern, problem), problem
 

@@ -54,7 +54,7 @@ def test_files_are_synced_with_fullfsync_if_supported(
     assert (tmp_path / "identity").read_bytes() == b"host id"
     assert calls == [51]
     assert len(synced_descriptors) == (1 if is_supported else 2), (
-        "fsync is used for the directory, and as a fallback for the file"
+        "fsync should be used for the directory and as a fallback for the file"
     )
 
 

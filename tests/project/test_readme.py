@@ -52,7 +52,7 @@ def read_until(process: subprocess.Popen[str], text: str) -> str:
         lines.append(line)
         if text in line:
             return line
-    raise AssertionError(f"the process exited without printing {text!r}: {lines}")
+    raise AssertionError(f"the process exited without printing {text!r} (output: {lines})")
 
 
 def stop(process: subprocess.Popen[str], signal_number: int = signal.SIGINT) -> str:
@@ -146,7 +146,9 @@ def test_documented_commands_succeed_in_order(
             words += ["--lag", "0"]
         status = PROGRAMS[program](words)
         out, err = capfdbinary.readouterr()
-        assert status == (3 if line.startswith("antientropy compare") else 0), f"{line}: {err.decode()}{out.decode()}"
+        assert status == (3 if line.startswith("antientropy compare") else 0), (
+            f"{line!r} exited with status {status} (stderr: {err.decode()!r}, stdout: {out.decode()!r})"
+        )
         outputs[line] = out
     assert outputs["nodetool status"].count(b"\nUN ") == 3
     assert outputs.get("kvstore get city", b"Paris\n") == b"Paris\n"

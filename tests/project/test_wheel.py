@@ -80,7 +80,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
         check=False,
         timeout=240,
     )
-    assert result.returncode == 0, f"pip could not install the wheel (is there a network?): {result.stderr}"
+    assert result.returncode == 0, f"pip could not install the wheel (check the network connection): {result.stderr}"
     return target
 
 

@@ -143,7 +143,7 @@ class Scenario:
                 row = self.store(node).get(tombstone.key)
                 is_older = row is not None and row.version < tombstone.version
                 assert not is_older or watermarks[node].repaired[bucket] < purge_watermarks[bucket], (
-                    f"{row} outlives {tombstone}"
+                    f"node {node} is not stale but still has {row}, which is older than the purged {tombstone}"
                 )
 
     async def replace(self, node: int, store: MemoryRowStore, seen_versions: dict[bytes, int]) -> None:
@@ -171,11 +171,13 @@ class Scenario:
         return bool((tombstones.merge_versions(*others) < purge_watermarks[node]).any())
 
     def check_no_resurrection(self) -> None:
-        """Assert that no store has a live row older than a version that it held before."""
+        """Assert that no store has a live row that is older than an earlier observed version of the same key."""
         for node in ALL_NODES:
             for row in self.store(node).scan():
                 before = self.seen_versions[node].get(row.key, 0)
-                assert row.deleted or row.version >= before, f"{row} was resurrected on node {node}; {self.outcomes}"
+                assert row.deleted or row.version >= before, (
+                    f"{row} was resurrected on node {node} (repair outcomes: {self.outcomes})"
+                )
                 self.seen_versions[node][row.key] = max(before, row.version)
 
     async def heal(self) -> None:
@@ -224,7 +226,9 @@ async def test_late_writes_do_not_resurrect_purged_rows(scenario: Scenario) -> N
     for node in ALL_NODES:
         scenario.store(node).apply([late_write, delete])
     assert cluster.is_converged()
-    assert [node.store.rows_rejected for node in cluster.nodes] == [1, 1, 1], "the superseded delete is not counted"
+    assert [node.store.rows_rejected for node in cluster.nodes] == [1, 1, 1], (
+        "the superseded delete should not be counted as rejected"
+    )
     await scenario.heal()
 
 
@@ -282,7 +286,7 @@ async def test_forced_repair_admits_stale_replica_and_may_resurrect_rows(scenari
     await scenario.restore()
     scenario.seen_versions = [{}, {}, {}]
     assert await scenario.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
-    assert not cluster[0].rows()[KEYS[0]].deleted, "resurrection is the documented risk of force"
+    assert not cluster[0].rows()[KEYS[0]].deleted, "a forced repair should resurrect the row, as documented"
     assert cluster.is_converged()
 
 

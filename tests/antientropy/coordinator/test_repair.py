@@ -289,7 +289,7 @@ async def test_large_difference_is_repaired_in_several_passes() -> None:
 async def test_preview_and_pull_are_partial_when_difference_exceeds_limit(
     monkeypatch: pytest.MonkeyPatch, mode: RepairMode
 ) -> None:
-    """These modes never stream to the peer, so a difference above the limit remains and is reported."""
+    """Preview and pull repairs never stream to the peer, so they report an oversized difference as unresolved."""
     stores = make_stores(2, 0)
     stores[0].apply(make_rows(3_000))
     async with memory_cluster(*stores) as cluster:
@@ -501,7 +501,9 @@ async def test_participants_are_selected_by_peer_data_center_and_liveness() -> N
         assert (await cluster[0].service.summarize("kv"))[0].repaired_at is None
         assert await find_participants(RepairOptions(peers=tuple(endpoints[1:]))) == set(endpoints[1:])
         assert [info.restricted for info in await cluster[0].service.history()] == [False, True]
-        assert (await cluster[0].service.summarize("kv"))[0].repaired_at is not None, "all replicas participated"
+        assert (await cluster[0].service.summarize("kv"))[0].repaired_at is not None, (
+            "a repair with all replicas should set the repair time"
+        )
         assert await find_participants(RepairOptions(datacenters=("a",))) == {endpoints[1]}
         assert await find_participants(RepairOptions()) == set(endpoints[1:])
         cluster.ring.dead.add(endpoints[2])

@@ -237,7 +237,7 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
 def test_repeated_passes_converge(
     seed: int, share: float, conflicts: int, collisions: int, strategy: Strategy, rows_max: int, rows_per_reply: int
 ) -> None:
-    """Every small pass makes progress on a mix of missing rows, updates, conflicts and token collisions."""
+    """Each size-limited pass makes progress on a mix of missing rows, updates, conflicts and token collisions."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(index, "ROWS_LISTED_PER_REPLY_MAX", rows_per_reply)
         local_rows, remote_rows = make_diverged_rows(200, seed, share)

@@ -152,7 +152,7 @@ def test_row_count_detects_rows_whose_digests_cancel_out() -> None:
 
 
 def test_node_hashes_are_not_linear() -> None:
-    """With linear hashes, changes to two rows could cancel out on the wire even though the trees differ."""
+    """Node hashes must not be linear, or changes to two rows could cancel out and hide a difference."""
     rng = np.random.default_rng(7)
     high, low, other = (rng.integers(0, 2**64, 1_000, dtype=np.uint64) for _ in range(3))
     counts = np.ones(1_000, np.int64)

@@ -174,7 +174,7 @@ def test_session_is_incomplete_if_part_of_the_range_was_not_searched() -> None:
 def test_recent_rows_are_streamed_after_a_wait() -> None:
     session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
     step = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
-    assert isinstance(step, Stream), "version 99 is older than the in-flight window of 0.5 s"
+    assert isinstance(step, Stream), "version 99 should be streamed because it is older than the 0.5 s in-flight window"
     session = SessionStateMachine(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
     stream = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(stream, Stream)

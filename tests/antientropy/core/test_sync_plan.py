@@ -23,7 +23,7 @@ def to_digests(rows: Replica) -> RowDigests:
 
 
 def strip_digests(diff: Difference) -> Difference:
-    """Return the difference as a sketch finds it: without digests, and without rows of equal version."""
+    """Return the difference as a sketch would report it, omitting digests and rows with equal versions."""
     keep = (diff.local.present != diff.remote.present) | (diff.local.versions != diff.remote.versions)
 
     def clear_digests(states: RowStates) -> RowStates:

@@ -52,7 +52,9 @@ def test_watermarks_only_increase_and_repaired_never_exceeds_the_fence() -> None
     assert (watermarks.repaired == make_versions(b3=10)).all()
     assert (watermarks.with_fence(5, np.ones(BUCKETS, np.bool_)).fence[3:5] == [10, 5]).all()
     adopted = watermarks.with_confirmed_repair(tombstones.zero_versions(), make_versions(b3=9, b4=9))
-    assert (adopted.purge_watermarks == make_versions(b3=9)).all(), "capped at the local repaired watermark"
+    assert (adopted.purge_watermarks == make_versions(b3=9)).all(), (
+        "the purge watermark should be capped at the local repaired watermark"
+    )
 
 
 def test_purge_watermark_is_limited_by_the_purge_mode() -> None:

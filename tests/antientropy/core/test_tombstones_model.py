@@ -99,7 +99,7 @@ def advance(model: Model, steps: int) -> None:
 
 
 def repair(model: Model, coordinator: str) -> None:
-    """Run a session through confirmation and purge permission, but do not purge."""
+    """Run a repair session and all its follow-up steps, without purging any tombstones."""
     model.start_session(coordinator, restricted=False)
     while model.session is not None:
         model.advance()

@@ -230,7 +230,7 @@ def test_epoch_of_a_rebuild_is_persisted(store: Store) -> None:
 
 
 def test_writes_continue_while_the_index_is_rebuilt(store: Store) -> None:
-    """Snapshots match their rows while four threads write and rebuilds change the depth and epoch."""
+    """Snapshots match their rows while four threads write and the index is rebuilt with new depths and epochs."""
     store.apply(make_rows(2_000))
     stop = threading.Event()
 

@@ -52,7 +52,10 @@ class FullStore(MemoryRowStore):
 
 
 async def repair_with_full_disk(node: int, first: int, count: int) -> list[str]:
-    """Fail `count` writes on `node` from write `first` of a repair, repair again, and return the rejected writes."""
+    """Run a repair in which `count` writes on `node` fail, starting at write number `first`.
+
+    Then repair again with a working disk, and return the rejected writes.
+    """
     stores = [FullStore() for _ in range(3)]
     for store in stores:
         store.apply(make_rows(300, version=10))

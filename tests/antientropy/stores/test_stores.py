@@ -298,7 +298,7 @@ def test_store_cannot_be_opened_twice(tmp_path: Path) -> None:
 
 
 def test_forked_child_cannot_use_the_parent_store(tmp_path: Path) -> None:
-    """A forked child is rejected, because it does not hold the lock and the parent would miss its writes."""
+    """A forked child cannot use the store, because it does not hold the lock and the parent would miss its writes."""
     script = """
 import os, sys
 from antientropy import StoreError

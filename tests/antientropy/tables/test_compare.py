@@ -1,4 +1,4 @@
-"""Tests for comparing SQL tables under different privileges, keys, settings, standbys and concurrent writes."""
+"""Tests for comparing SQL tables with various privileges, keys and settings, on standbys, and during writes."""
 
 from __future__ import annotations
 

@@ -366,7 +366,7 @@ def test_concurrent_application_writes_are_not_lost(new_database: NewDatabase) -
     counts = Counter[int]()
 
     def increment_rows(side: int) -> None:
-        """Increment random rows in one database. The two databases update disjoint rows."""
+        """Increment column `n` of random rows in one database. The two writers never update the same row."""
         rng = random.Random(side)
         with psycopg.connect(urls[side], autocommit=True) as connection:
             while not stopped.is_set():

@@ -149,7 +149,7 @@ def test_future_generations_from_all_peers_warn_about_local_clock() -> None:
 
 
 def test_request_for_older_generation_returns_full_state() -> None:
-    """The reply is the full state, whereas Cassandra sends a delta from the old generation that leaves a gap."""
+    """The reply contains the full state. Cassandra sends a delta instead, which leaves a gap."""
     cluster = Cluster(2)
     cluster.run(4)
     engine = cluster.engines[A]

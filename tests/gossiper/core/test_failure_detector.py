@@ -143,7 +143,11 @@ def test_phi_matches_cassandra_arrival_window_test() -> None:
 
 
 def test_timeout_of_each_model() -> None:
-    """The exponential model waits 36.8 s after one heartbeat. With 1 s intervals, the models wait 18.4 and 4.3 s."""
+    """The timeout of each model matches its expected value.
+
+    The exponential model times out after 36.8 s if it has seen only one heartbeat. With heartbeats every second, it
+    times out after 18.4 s, and the normal model after 4.3 s.
+    """
     assert make_detector(ExponentialModel(), 100.0).timeout_seconds(SLOT)[0] == pytest.approx(36.84, abs=0.01)
     every_second = [float(second) for second in range(1001)]
     assert make_detector(ExponentialModel(), *every_second).timeout_seconds(SLOT)[0] == pytest.approx(18.42, abs=0.01)
@@ -235,7 +239,10 @@ def test_one_probe_reply_corrects_clock_origin() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 40), st.floats(0, 100)), min_size=1, max_size=60))
 def test_estimated_heartbeat_time_is_bounded_and_monotonic(steps: list[tuple[int, float]]) -> None:
-    """The estimate lies between generation and arrival. Its error is at most the least delay of the last 64 ticks."""
+    """The estimate lies between the time a heartbeat was generated and the time it arrived.
+
+    The error is at most the minimum delay over the last 64 ticks.
+    """
     clocks = ClockColumns()
     delays: list[tuple[int, float]] = []
     heartbeat, now, previous_time = 0, START, -math.inf

@@ -25,7 +25,7 @@ DAY = 86_400
 
 
 def build_windows(*intervals: float, size: int = 100, first: float = 1.0, maximum: float = 2.0) -> ArrivalWindows:
-    """Return windows in which slot 0 holds the assumed first interval, then `intervals`."""
+    """Return windows in which slot 0 holds the initial interval estimate followed by `intervals`."""
     windows = ArrivalWindows(size=size, first_interval_seconds=first, interval_seconds_max=maximum)
     for now in np.cumsum([0.0, *intervals]).tolist():
         windows.report(FIRST_SLOT, now)

@@ -94,7 +94,9 @@ def test_failed_generation_write_is_retried() -> None:
 def test_late_write_failure_of_older_generation_is_ignored() -> None:
     node = make_engine()
     report_higher_generation(node, GENERATION + 10)
-    assert report_higher_generation(node, GENERATION + 15, make_time(1)) == [], "at most one new generation in 2 s"
+    assert report_higher_generation(node, GENERATION + 15, make_time(1)) == [], (
+        "at most one new generation should be requested within 2 s"
+    )
     assert report_higher_generation(node, GENERATION + 20, make_time(2)) == [GENERATION + 22]
     # The higher generation is written first, so the write of the lower one is rejected.
     node.handle(GenerationPersisted(GENERATION + 22), make_time(2))

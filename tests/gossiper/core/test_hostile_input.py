@@ -172,7 +172,7 @@ def sign_as_attacker(cluster: Cluster, forged_state: EndpointState) -> EndpointS
 
 
 def attach_old_signature(cluster: Cluster, forged_state: EndpointState) -> EndpointState:
-    """Attach the victim's certificate and its signature of the values that it really published."""
+    """Attach the victim's certificate and a genuine signature of the values that the victim published."""
     states = cluster.engines[C].state.table.states[cluster.engines[C].state.local_slot]
     proof = {key: replace(states[key], version=forged_state.states_version) for key in ("CERTIFICATE", "SIGNATURE")}
     return replace(forged_state, values=(*forged_state.values, *proof.items()))
@@ -260,7 +260,7 @@ def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
 
 
 def test_node_never_adopts_generation_that_peers_would_reject() -> None:
-    """The bound holds no matter how often the node receives a higher generation for itself."""
+    """The generation stays within the accepted range, however often peers report a higher one for this node."""
     cluster = make_converged_cluster(3)
     for _ in range(30):
         send_rumour(cluster, C, forge_future_generation(cluster, C))

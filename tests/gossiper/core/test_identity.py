@@ -165,7 +165,7 @@ def test_value_expiring_after_leave_adds_no_version() -> None:
 
 
 def retire_replacement(cluster: Cluster, replacement: str, departure: str) -> None:
-    """Take the node that replaced ``C`` out of the cluster in the way that ``departure`` names."""
+    """Remove the replacement for ``C`` from the cluster, using the method given by ``departure``."""
     match departure:
         case "left":
             cluster.dispatch(replacement, LeaveRequested())

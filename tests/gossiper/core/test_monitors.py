@@ -1,4 +1,4 @@
-"""Tests for monitor assignment, and that a faulty link or observer never gets a healthy node convicted."""
+"""Tests that monitors are assigned correctly and that a faulty link or observer cannot convict a healthy node."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_closed_connections_reveal_crash_within_one_second(size: int) -> None:
 
 
 def test_passive_monitor_learns_latest_heartbeat_without_digests() -> None:
-    """A passive monitor keeps its target's heartbeat current, because peers ignore a suspicion based on an old one."""
+    """A passive monitor tracks its target's latest heartbeat, because peers ignore suspicions that cite an old one."""
     cluster = make_monitored_cluster(12)
     cluster.dropped_request_types.add(GossipDigestSyn)
     cluster.run(5)

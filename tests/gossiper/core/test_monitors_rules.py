@@ -106,12 +106,12 @@ def build_suspicion(
 
 
 def select_requests(effects: list[Effect], kind: type) -> dict[str, Any]:
-    """Return the requests of one type by recipient."""
+    """Return the requests of the given type, keyed by recipient."""
     return {send.peer: send.request for send in effects if isinstance(send, Send) and isinstance(send.request, kind)}
 
 
 def disqualify(node: MonitorDriver, endpoint: str, reason: str) -> None:
-    """Make a live member ineligible by marking it down, suspect, unknown or forgotten, or by setting its status."""
+    """Make a live member ineligible: mark it down or suspect, restart it, forget it, or change its status."""
     if reason == "down":
         node.state.mark_dead(node.slot(endpoint), "convicted")
     elif reason == "suspect":

@@ -23,7 +23,7 @@ endpoints = st.lists(st.integers(0, 60).map("10.0.0.{}:7000".format), min_size=1
 @settings(max_examples=40, deadline=None)
 @given(endpoints, st.data())
 def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: st.DataObject) -> None:
-    """By symmetry, keys move only to a joining member, and never between existing members."""
+    """Only the keys of a lost member move. By symmetry, a join moves keys only to the new member."""
     lost_member = data.draw(st.sampled_from(members))
     remaining_members = [member for member in members if member != lost_member]
     # Different nodes may list the members in different orders.

@@ -44,7 +44,7 @@ def test_seed_probability_is_ratio_of_seeds_to_peers() -> None:
     selector = make_selector(2)
     target_counts = Counter(len(selector.choose(list(range(1, 9)), [9], ["s:1"])) for _ in range(9000))
     share = target_counts[3] / 9000
-    assert 0.09 < share < 0.13, f"expected 1/9, got {share}"
+    assert 0.09 < share < 0.13, f"expected about 1/9 of the rounds to have three targets, got {share}"
 
 
 def test_extra_seed_may_be_chosen_if_seeds_outnumber_live_peers() -> None:
@@ -70,7 +70,9 @@ def test_dead_partner_is_replaced_immediately_and_tried_as_unreachable() -> None
     targets = [selector.choose(live, [dead_partner], []) for _ in range(50)]
     assert {target[1] for target in targets} == {dead_partner}
     assert dead_partner not in {target[0] for target in targets}
-    assert len(initial_partners & {target[0] for target in targets}) >= 6, "all others but the oldest should remain"
+    assert len(initial_partners & {target[0] for target in targets}) >= 6, (
+        "at least 6 of the initial partners should still be chosen"
+    )
 
 
 def test_partners_setting_is_validated() -> None:

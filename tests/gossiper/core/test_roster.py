@@ -1,4 +1,4 @@
-"""Tests that a roster depends only on what a node knows, and not on the order in which it learned it."""
+"""Tests that a roster depends only on the states that a node has received, and not on their order of arrival."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def make_histories() -> list[list[EndpointState]]:
 @settings(max_examples=40, deadline=None)
 @given(rng=st.randoms(use_true_random=False))
 def test_roster_is_independent_of_learning_order(rng: Random) -> None:
-    """The roster is the same for any interleaving of the endpoints, as long as each one's states arrive in order."""
+    """The roster is the same for any interleaving of updates, as long as each endpoint's states arrive in order."""
     nodes = [make_engine(A), make_engine(A)]
     for node in nodes:
         histories = [list(history) for history in make_histories()]

@@ -127,7 +127,7 @@ def test_address_of_dead_node_is_free_once_heartbeat_stops(caller: Sender | None
     generation = cluster.engines.pop(C).generation
     started_at = cluster.time
     assert run_shadow_round(cluster, make_config(C, host_id="new"), caller=caller).endpoint_generation == generation
-    assert 10 <= cluster.time - started_at <= 13, "the last heartbeat may arrive late"
+    assert 10 <= cluster.time - started_at <= 13, "the shadow round should take between 10 and 13 s"
 
 
 def test_address_of_dead_node_is_free_once_member_contacts_new_node() -> None:

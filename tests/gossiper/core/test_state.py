@@ -99,11 +99,15 @@ def check_no_gap(state: ClusterState, owner: Owner) -> None:
     stored_values = state.table.states[slot]
     for key, value in expected_values.items():
         if not value.deleted:
-            assert key in stored_values, f"{key} was published at {value.version} and is missing below {known_version}"
+            assert key in stored_values, (
+                f"{key} (version {value.version}) is missing although the states version is {known_version}"
+            )
             assert stored_values[key].version >= value.version
     for key, value in stored_values.items():
         if value.version <= known_version and not value.deleted:
-            assert expected_values.get(key) == value, f"{key} at {value.version} does not exist at {known_version}"
+            assert expected_values.get(key) == value, (
+                f"{key} (version {value.version}) does not match the owner's state at version {known_version}"
+            )
 
 
 actions = st.one_of(
@@ -179,7 +183,9 @@ def test_pushed_value_does_not_hide_missing_value() -> None:
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     assert set(state.table.states[slot]) == {"STATUS", "b"}
-    assert int(state.table.states_version[slot]) == known_version, "b must not advance the version past a"
+    assert int(state.table.states_version[slot]) == known_version, (
+        "receiving 'b' must not advance the version while 'a' is missing"
+    )
     state.apply([owner.build_delta(known_version)], OWNER)
     assert set(state.table.states[slot]) == {"STATUS", "a", "b"}
     assert int(state.table.states_version[slot]) == owner.list_versions()[-1]
@@ -350,7 +356,9 @@ def test_table_records_heartbeat_source_and_reply_time() -> None:
     assert table.received_from[slot] == third_slot
     state.now = Now(1002.0, WALL)
     state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
-    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), "only a reply is direct evidence"
+    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), (
+        "only a probe reply should count as direct evidence"
+    )
     state.now = Now(1003.0, WALL)
     state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
     assert table.received_at[slot] == 1002.0, "a duplicate heartbeat should be ignored"

@@ -709,7 +709,7 @@ def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: 
 
 
 def assert_forgotten_after(node: StateDriver, seconds: float) -> None:
-    """Assert that `A` is still known after `seconds` and is forgotten a moment later."""
+    """Assert that `A` is still known after `seconds` and is forgotten immediately afterwards."""
     for step, is_known in [(seconds, True), (2**-8, False)]:
         node.advance(step)
         node.state.remove_expired()

@@ -199,7 +199,7 @@ class RespondingCluster(Cluster):
         return sorted(response.answer.peer for response in responses)
 
     def get_unresponsive_peers(self, ticket: int) -> list[tuple[str, ...]]:
-        """Return the unresponsive peers of each completion of the query. The list is empty while it is running."""
+        """Return one entry per completion of the query, listing the peers that did not respond."""
         return [
             effect.unresponsive
             for effect in self.effects

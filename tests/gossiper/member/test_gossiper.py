@@ -47,7 +47,7 @@ async def wait_until_true(description: str, condition: Callable[[], bool]) -> No
             while not condition():
                 await asyncio.sleep(0.02)
     except TimeoutError:
-        pytest.fail(f"did not happen within {DEADLINE_SECONDS} s: {description}")
+        pytest.fail(f"timed out after {DEADLINE_SECONDS} s waiting for: {description}")
 
 
 def has_liveness(node: AsyncGossiper, endpoint: str, liveness: str) -> bool:
@@ -116,7 +116,9 @@ async def test_join_publish_leave_over_grpc(start: NodeFactory) -> None:
 async def test_restart_increases_the_generation_and_keeps_the_host_id(start: NodeFactory, tmp_path: Path) -> None:
     seed = await start()
     first = await start(seeds=(seed.endpoint,), data_dir=tmp_path)
-    assert str(first.generation) in (tmp_path / "gossip.identity").read_text(), "must be persisted at startup"
+    assert str(first.generation) in (tmp_path / "gossip.identity").read_text(), (
+        "the generation must be persisted at startup"
+    )
     with pytest.raises(LocalStateError, match=str(tmp_path)):
         await start(data_dir=tmp_path)
     await wait_until_true("the node joins", lambda: has_liveness(seed, first.endpoint, "alive"))
@@ -146,7 +148,7 @@ async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, cap
     assert [view.endpoint for view in seed.members()] == [seed.endpoint]
     assert [view.endpoint for view in foreign_node.members()] == [foreign_node.endpoint]
     lines = [record.getMessage() for record in caplog.records if "cluster" in record.getMessage()]
-    assert 1 <= len(lines) <= 2, f"expected at most one line per node, not one per round: {lines}"
+    assert 1 <= len(lines) <= 2, f"expected one or two log lines, got {lines}"
 
 
 async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:
@@ -261,7 +263,9 @@ def test_clock_skew_at_startup_is_rejected_or_logged(tmp_path: Path, caplog: pyt
             with pytest.raises(LocalStateError, match=r"3\.0 days ahead.*`gossiper generation reset`"):
                 await cluster.start_node(data_dir=future_directory, host_id=None)
             lone_node = await cluster.start_node(data_dir=future_directory, host_id=None, seeds=())
-            assert lone_node.generation > START_WALL_SECONDS + 86_400, "there is no peer to reject it"
+            assert lone_node.generation > START_WALL_SECONDS + 86_400, (
+                "a node without peers should accept a future generation"
+            )
 
     run(scenario())
     assert "300 s ahead" in caplog.text

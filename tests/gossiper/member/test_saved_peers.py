@@ -80,7 +80,7 @@ def test_saved_peers_are_sent_only_in_a_shadow_round() -> None:
     cluster = make_restarted_cluster()
     assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == [C]
     assert get_saved_endpoints(send_syn(cluster, make_shadow_syn((C, GENERATION_C, 0, 0)))) == [], (
-        "the sender already has it"
+        "a saved peer that the sender already knows should not be sent"
     )
     running_sender = Sender("test", 1, D, int(WALL))
     ack = send_syn(cluster, GossipDigestSyn(running_sender, 0, DigestColumns.empty()))

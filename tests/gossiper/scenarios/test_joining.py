@@ -83,7 +83,7 @@ async def test_seed_from_another_cluster_is_ignored(cluster: Members) -> None:
 
 @cluster_of(2)
 async def test_older_of_two_nodes_with_same_host_id_stops(cluster: Members) -> None:
-    """When a node starts from a copy of another's data directory, the original stops once they can communicate."""
+    """If a second node starts from a copy of a data directory, the original node stops once the two can communicate."""
     a, original = cluster.nodes
     for node in (a, original):
         cluster.network.cut(NEW_ENDPOINT, node.endpoint)

@@ -1,4 +1,4 @@
-"""Leaving, removal and replacement: every member learns of it, the node stays gone, and it is eventually forgotten."""
+"""Scenarios in which a node leaves, is removed or is replaced, and all members eventually forget it."""
 
 from __future__ import annotations
 
@@ -249,7 +249,7 @@ async def test_members_that_forgot_each_other_reconnect(cluster: Members) -> Non
 
 
 async def restart_all(cluster: Members, nodes: list[AsyncGossiper]) -> list[AsyncGossiper]:
-    """Kill ``nodes`` and restart them concurrently, leaving the other members as they are."""
+    """Kill ``nodes`` and restart them concurrently, without affecting the other members."""
     await asyncio.sleep(25)  # let them save their peers to disk
     for node in nodes:
         await cluster.kill(node)
@@ -258,7 +258,7 @@ async def restart_all(cluster: Members, nodes: list[AsyncGossiper]) -> list[Asyn
 
 @cluster_of(3)
 async def test_member_known_only_from_disk_can_be_removed(cluster: Members) -> None:
-    """The removal succeeds after a delay. It is rejected at first, because gossip about the member may still arrive."""
+    """Removal is rejected at first, because gossip about the member may still arrive, and succeeds after a delay."""
     a, b, c = cluster.nodes
     await cluster.crash(c)
     a, b = await restart_all(cluster, [a, b])

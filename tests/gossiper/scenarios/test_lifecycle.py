@@ -273,7 +273,7 @@ class SilentTransport:
             self.in_flight[kind] -= 1
 
     def deliver_gossip(self, first: int, count: int) -> None:
-        """Deliver gossip from 10.0.0.2 about ``count`` endpoints in 10.1.0.x, with host numbers from ``first``."""
+        """Deliver gossip from 10.0.0.2 about ``count`` endpoints in 10.1.0.x, starting at host number ``first``."""
         generation, version = int(START_WALL_SECONDS), version_of(1, 0)
         values = (("STATUS", VersionedValue(version, "NORMAL")),)
         states = tuple(

@@ -1,4 +1,4 @@
-"""A new node's view of members that died before it started."""
+"""Tests for a new node's view of members that died before it started."""
 
 from __future__ import annotations
 

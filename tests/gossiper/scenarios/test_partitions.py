@@ -12,7 +12,7 @@ CONVICTION_AND_RECOVERY_EVENTS = ["joined", "alive", "dead: convicted", "alive"]
 
 @cluster_of(4, push_fanout=0)
 async def test_both_sides_converge_after_partition(cluster: Members) -> None:
-    """After healing, both sides agree on the values changed and the member restarted during the partition."""
+    """After a partition heals, both sides learn of the value changes and the restart that happened during it."""
     a, b, c, d = cluster.nodes
     await a.publish({"color": "red", "size": "1"})
     await cluster.converged()

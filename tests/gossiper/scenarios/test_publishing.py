@@ -14,7 +14,7 @@ from gossiper.limits import EVENT_QUEUE_MAX, STATES_PER_ENDPOINT_MAX, VALUE_BYTE
 
 
 def publish_concurrently(member: AsyncGossiper, count: int = 40) -> list[asyncio.Task[int]]:
-    """Start more publish calls than fit into one interval, so that some must wait for the next."""
+    """Start more publish calls than one interval allows, so that some must wait for the next interval."""
     return [asyncio.create_task(member.publish({f"key{n}": str(n)})) for n in range(count)]
 
 

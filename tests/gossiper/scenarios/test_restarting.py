@@ -183,7 +183,7 @@ async def test_duplicate_messages_do_not_count_as_heartbeats(cluster: Members, c
 
 @cluster_of(5)
 async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Members) -> None:
-    """A member recovers when peers hold a heartbeat that it has not reached, such as after a snapshot is restored."""
+    """A member recovers when peers store a heartbeat higher than its own, for example after a snapshot restore."""
     receiver, sender_node, _, target, _ = cluster.nodes
     generation = target.generation
     state = sender_node._runner.engine.state
@@ -205,7 +205,7 @@ async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Membe
 @pytest.mark.parametrize("lost", ["probes one way", "entire link"])
 @cluster_of(3)
 async def test_member_is_marked_alive_as_soon_as_it_replies_to_probe(cluster: Members, lost: str) -> None:
-    """Lost probes leave no state behind that would keep the member marked down."""
+    """Lost probes do not prevent the member from being marked alive when it later replies."""
     a, b, c = cluster.nodes
     await cluster.crash(c)
     if lost == "entire link":

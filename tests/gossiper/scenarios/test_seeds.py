@@ -1,4 +1,4 @@
-"""Peer discovery at startup, through saved peers and through seeds that fail, move or are host names."""
+"""Tests for peer discovery at startup, using saved peers, host names, and seeds that fail or change address."""
 
 from __future__ import annotations
 
@@ -321,7 +321,7 @@ def count_log_records(caplog: pytest.LogCaptureFixture, text: str) -> int:
 async def start_two_clusters(
     cluster: Members, seeds: tuple[str, ...]
 ) -> tuple[list[AsyncGossiper], list[AsyncGossiper]]:
-    """Start one cluster at A, B and C, and a separate cluster of three members with the same name."""
+    """Start two separate three-member clusters that have the same name. The first runs at A, B and C."""
     first_cluster = [await cluster.start_node(seeds=seeds) for _ in range(3)]
     second_cluster = [await cluster.start_node(seeds=(D,)) for _ in range(3)]
     await cluster.converged(*first_cluster)

@@ -89,7 +89,7 @@ def get_other_tasks() -> set[asyncio.Task[Any]]:
 
 
 async def is_unavailable(client: Transport, peer: str, timeout_seconds: float = TIMEOUT_SECONDS) -> bool:
-    """Return True if ``peer`` is unavailable or refuses the connection, and raise any other failure."""
+    """Return True if ``peer`` is unavailable or refuses the connection. Other errors propagate."""
     try:
         assert await client.send(peer, ECHO, timeout_seconds) == ECHO_REPLY
     except TransportError as error:

@@ -85,7 +85,7 @@ def run_and_compare_with_plain(one: GossipEngine, other: GossipEngine, now: Now,
 @pytest.mark.parametrize("years", [-40, -3, -1 / 365, -1e-4, 1e-4, 1 / 365, 3, 200])
 @pytest.mark.parametrize("skewed_side", ["sender", "receiver"])
 def test_clock_skew_of_years_does_not_change_the_result(years: float, skewed_side: str) -> None:
-    """Skew only costs bytes, because both sides use the cut and the base that the sender derives from its clock."""
+    """Clock skew only increases the message size, because both sides use the sender's cut and base."""
     one, other = make_pair(SIZE)
     push_states(
         one, [make_state(number, heartbeat=1003 + number, values=[("x", "1")], tick=990) for number in range(5)]
@@ -379,7 +379,7 @@ def make_slot_swapper(node: GossipEngine, old: str, newcomer: Any) -> Callable[[
 
 @pytest.mark.parametrize("form", ["heartbeat", "request", "behind", "states", "roster"])
 def test_late_reply_does_not_affect_the_new_owner_of_a_slot(form: str) -> None:
-    """A late reply is not applied to a slot's new owner, even if it has the same generation as the previous one."""
+    """A late reply is not applied to a slot's new owner, even if the old and new owners have the same generation."""
     one, other = make_pair(SIZE)
     match form:
         case "heartbeat":

@@ -155,18 +155,26 @@ def test_log_reports_what_blocks_the_bootstrap(caplog: pytest.LogCaptureFixture)
 
 async def test_missing_rows_are_detected_at_startup() -> None:
     store = MemoryRowStore()
-    assert not (await initialize_bootstrap(store, 1, last_known=0)).reason, "a new node"
+    assert not (await initialize_bootstrap(store, 1, last_known=0)).reason, "a new node should not need to bootstrap"
     store.apply([Row(b"key", 1, b"")])
     backup = MemoryRowStore()
     backup.write_metadata(CHECKPOINT_KEY, store.read_metadata(CHECKPOINT_KEY) or b"")
-    assert not (await initialize_bootstrap(store, 2, last_known=1)).reason, "a restart"
-    assert (await initialize_bootstrap(backup, 3, last_known=2)).reason, "the backup of an earlier run"
+    assert not (await initialize_bootstrap(store, 2, last_known=1)).reason, (
+        "a restarted node should not need to bootstrap"
+    )
+    assert (await initialize_bootstrap(backup, 3, last_known=2)).reason, (
+        "a node restored from an older backup should bootstrap"
+    )
     foreign_store = MemoryRowStore()
     foreign_store.write_metadata(CHECKPOINT_KEY, store.read_metadata(CHECKPOINT_KEY) or b"")
-    assert (await initialize_bootstrap(foreign_store, 3, last_known=2, host_id="b")).reason, "the rows of another node"
-    assert (await initialize_bootstrap(MemoryRowStore(), 3, last_known=2)).reason, "a new disk"
+    assert (await initialize_bootstrap(foreign_store, 3, last_known=2, host_id="b")).reason, (
+        "a node with another node's rows should bootstrap"
+    )
+    assert (await initialize_bootstrap(MemoryRowStore(), 3, last_known=2)).reason, (
+        "a node with an empty disk should bootstrap"
+    )
     await (await initialize_bootstrap(store, 3, last_known=2)).record_departure()
-    assert (await initialize_bootstrap(store, 4, last_known=3)).reason, "a node that had left the cluster"
+    assert (await initialize_bootstrap(store, 4, last_known=3)).reason, "a node that left the cluster should bootstrap"
 
 
 async def test_failed_checkpoint_write_makes_the_next_start_bootstrap_again(

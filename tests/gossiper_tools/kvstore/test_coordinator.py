@@ -291,7 +291,7 @@ async def test_read_queries_a_majority_and_a_spare_replica_if_one_is_slow_or_fai
 
 
 async def test_quorum_reads_are_monotonic(cluster: Cluster) -> None:
-    """Once a quorum read returns a row that a failed write left on one replica, later reads return it too."""
+    """If a failed write leaves a row on one replica and a quorum read returns it, later reads return it too."""
     old, new = Row(b"city", 1, b"old"), Row(b"city", 2, b"new")
     for endpoint in ALL:
         cluster.store(endpoint).apply([new if endpoint == TWO else old])

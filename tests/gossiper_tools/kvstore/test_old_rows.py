@@ -63,7 +63,7 @@ def test_temporary_clock_jump_does_not_hide_an_outdated_backup() -> None:
 
 
 def test_clean_shutdown_writes_a_final_checkpoint() -> None:
-    """A snapshot that was taken only seconds before the shutdown must also be detected as outdated."""
+    """A node restored from a snapshot bootstraps, even if the snapshot was taken seconds before a clean shutdown."""
 
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -80,7 +80,7 @@ def test_clean_shutdown_writes_a_final_checkpoint() -> None:
 
 
 def test_node_bootstraps_if_replace_is_given_on_a_later_start() -> None:
-    """A node bootstraps even if --replace is given only on its second start and its clock was ahead."""
+    """A node bootstraps even if --replace is passed only on its second start, after its clock has been set back."""
 
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)

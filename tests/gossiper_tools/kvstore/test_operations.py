@@ -28,7 +28,7 @@ async def get_statuses(nodes: InProcessNodes, node: KvStoreNode) -> dict[str, st
 
 
 async def get_start_error(nodes: InProcessNodes, name: str, **settings: Any) -> str:
-    """Try to start a node, and return the reason why it failed to start."""
+    """Try to start a node, and return the reason for the failure."""
     with pytest.raises(StartError) as exc_info:
         await nodes.start(name, **settings)
     assert "\n" not in str(exc_info.value)

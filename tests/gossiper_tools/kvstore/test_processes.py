@@ -158,12 +158,14 @@ def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
         assert three.ready["generation"] > generation
         assert (read_value(client, b"key005"), read_value(client, b"key025")) == (b"new", None)
     assert scan_local_rows(one) == scan_local_rows(two) != scan_local_rows(three), (
-        "neither gossip nor reads heal a replica"
+        "the third replica should remain out of sync until it is repaired"
     )
 
     report = nodetool(one, "repair")
     assert report["outcome"] == "completed"
-    assert report["rows_moved"] == report["rows_optimal"] >= 28, "all 30 rows except the two that were read"
+    assert report["rows_moved"] == report["rows_optimal"] >= 28, (
+        "the repair should stream the optimal number of rows (at least 28)"
+    )
     assert scan_local_rows(one) == scan_local_rows(two) == scan_local_rows(three)
     assert nodetool(three, "repair")["rows_differing"] == 0
 

@@ -109,9 +109,9 @@ def make_explanation(reason: str = "convicted") -> gossip_pb2.ExplainResponse:
             reason=reason,
             since_seconds=0.0,
             level=gossip_pb2.SuspicionLevel(detector="monitors", phi=8.123456, silence_curve=[1e-200, 8.123456]),
-            health=gossip_pb2.ObserverHealth(patience_factor=1.0),
-            echos=[gossip_pb2.HistoryEntry(age_seconds=1.0, what="asked", peers=["10.0.0.3:7000"])],
-            asked=gossip_pb2.ProbeResult(answered=True),
+            health=gossip_pb2.ObserverHealth(timeout_multiplier=1.0),
+            probe_history=[gossip_pb2.HistoryEntry(age_seconds=1.0, kind="asked", peers=["10.0.0.3:7000"])],
+            live_probe=gossip_pb2.ProbeResult(succeeded=True),
             opinions=[gossip_pb2.PeerOpinion(peer="10.0.0.3:7000")],
         ),
     )
@@ -431,7 +431,7 @@ async def test_status_watch_runs_until_ctrl_c(is_terminal: bool) -> None:
             _, errors = await process.communicate()
     os.close(reader)
     assert (process.returncode, errors) == (0, b"")
-    assert output.count("10.0.0.9") == 1 or is_terminal, "a pipe must only receive changes"
+    assert output.count("10.0.0.9") == 1 or is_terminal, "piped output must contain only changes"
 
 
 async def test_control_characters_from_peers_are_escaped(run: Run) -> None:
@@ -476,11 +476,13 @@ async def test_why_json(run: Run) -> None:
         "convicted",
         1_700_000_000.123456,
     )
-    assert (content["since_seconds"], content["gossip_off_seconds"], content["host_id"]) == (0.0, None, None)
+    assert (content["since_seconds"], content["gossip_disabled_seconds"], content["host_id"]) == (0.0, None, None)
     assert content["level"]["silence_curve"] == [0.0, 8.123456]
     assert content["summary"].startswith("10.0.0.2:7000 is DOWN: ")
     assert content["opinions"][0]["liveness"] is None
-    assert content["echos"] == [{"age_seconds": 1.0, "what": "asked", "reason": None, "peers": ["10.0.0.3:7000"]}]
+    assert content["probe_history"] == [
+        {"age_seconds": 1.0, "kind": "asked", "reason": None, "peers": ["10.0.0.3:7000"]}
+    ]
 
 
 async def test_why_fails_for_an_unknown_endpoint(run: Run) -> None:
@@ -546,7 +548,7 @@ def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossi
                 sample_count=7,
                 silence_seconds=-1.0 if index else 0.3,
                 liveness=gossip_pb2.LIVENESS_ALIVE,
-                patience_seconds=4.5,
+                timeout_seconds=4.5,
                 detector="monitors",
             )
             for index, endpoint in enumerate(endpoints)
@@ -986,5 +988,5 @@ async def test_json_output_mirrors_the_response_fields(run: Run) -> None:
     assert (endpoint["liveness"], endpoint["interval_seconds"]) == ("up", 1.0)
     assert endpoint["states"][0] == {"key": "STATUS", "version": 22, "value": "NORMAL,5"}
     assert (phi[0]["phi"], phi[0]["liveness"]) == (0.123457, "up")
-    assert phi[1]["silence_seconds"] is None, "no heartbeat was ever received"
+    assert phi[1]["silence_seconds"] is None, "silence_seconds should be null if no heartbeat was received"
     assert cluster["node_counts"] == {"live": 1, "joining": 1, "moving": 0, "leaving": 0, "unreachable": 2}

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.process
 
 @dataclass
 class Operator:
-    """Runs nodetool processes against the first node of a cluster."""
+    """A helper that runs nodetool processes against the first node of a cluster."""
 
     cluster: Cluster
     port: int

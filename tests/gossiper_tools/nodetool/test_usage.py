@@ -1,4 +1,4 @@
-"""Tests of nodetool's help and usage errors, which print one line and exit with 2. These tests need no node."""
+"""Tests of nodetool's help and usage errors. A usage error prints one line and exits with status 2."""
 
 from __future__ import annotations
 
@@ -80,7 +80,9 @@ def test_every_command_supports_json_output() -> None:
 def test_every_help_page_has_examples_and_fits_80_columns(name: str, context: click.Context) -> None:
     text = context.get_help()
     assert max(map(len, text.splitlines())) <= 80
-    assert "..." not in text.partition("\nCommands:")[2].partition("\n\n")[0], "a description is truncated"
+    assert "..." not in text.partition("\nCommands:")[2].partition("\n\n")[0], (
+        "command descriptions must not be truncated"
+    )
     assert f"  {name.split(maxsplit=1)[0]} " in text.partition("Examples:\n")[2]
 
 
