@@ -45,7 +45,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
-    """Return False for gRPC's errors about an earlier test's closed event loop, which would pollute the current log."""
+    """Return False for gRPC errors about an earlier test's closed event loop, so that they stay out of the log."""
     return not ("PollerCompletionQueue" in record.getMessage() and "is closed" in str(record.exc_info))
 
 

@@ -188,12 +188,14 @@ class Clients:
         else:
             raise Violation(
                 "never_purged",
-                f"{tombstone_counts} tombstones remain after {_PURGE_ATTEMPTS_MAX} repairs of all ranges",
+                f"tombstones remain after {_PURGE_ATTEMPTS_MAX} repairs of all ranges (per node: {tombstone_counts})",
             )
         contents = [{row.key: row for row in _get_running_node(machine)[0].store.scan()} for machine in self._machines]
         for machine, content in zip(self._machines, contents, strict=True):
             if content != contents[0]:
-                raise Violation("replicas_differ", f"{machine.endpoint} and {self._machines[0].endpoint}")
+                raise Violation(
+                    "replicas_differ", f"{machine.endpoint} and {self._machines[0].endpoint} hold different rows"
+                )
             for key in self._rows.keys:
                 self._rows.check_read(
                     key, content.get(key), self._rows.get_expected_ranks(key), f"end at {machine.endpoint}"
@@ -212,4 +214,6 @@ class Clients:
                     return last_update
                 outcome = "no updates" if last_update is None else f"{last_update.state.value}: {last_update.message}"
             await asyncio.sleep(_REPAIR_PAUSE_SECONDS)
-        raise Violation("never_repaired", f"{machine.endpoint}, after the last fault: {outcome}")
+        raise Violation(
+            "never_repaired", f"repair on {machine.endpoint} keeps failing after the fault phase ({outcome})"
+        )

@@ -90,7 +90,10 @@ def _find_lagging_peers(
             slot = table.find_slot(endpoint)
             known_version = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
             if slot is None or known_version < target_version:
-                yield "core_unknown", f"{observer} knows {endpoint} up to {known_version}, expected {target_version}"
+                yield (
+                    "core_unknown",
+                    f"{observer} has {endpoint} at (generation, version) {known_version}, expected {target_version}",
+                )
             elif endpoint != observer and table.liveness[slot] != LivenessCode.ALIVE:
                 yield "core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"
 
@@ -106,7 +109,7 @@ def _find_unequal_views(engines: list[GossipEngine]) -> Iterator[Difference]:
 
 
 def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, VersionedValue]]]:
-    """Return each endpoint's generation, version and values, omitting tombstones, which engines may keep longer."""
+    """Return each endpoint's generation, version and values. Tombstones are omitted, because purge times vary."""
     table = engine.state.table
     return {
         table.get_endpoint(slot): (

@@ -1,4 +1,4 @@
-"""Fault injection and concurrent application and operator actions, with every choice derived from the seed.
+"""Fault injection, and the application and operator actions that run alongside it. The seed drives every choice.
 
 Each kind of fault is a function, named after its rate in ``options``, that injects the fault, waits, and then undoes
 it. When the fault phase ends, ``heal`` undoes the active faults on a subset of the machines, called the core. Faults on
@@ -85,7 +85,9 @@ async def heal(world: World, core: list[Machine]) -> None:
             await asyncio.gather(*(_revive(world, machine) for machine in core), _remove_retired(world, core))
     except TimeoutError:
         raise Violation(
-            "core_not_running", ", ".join(candidate.endpoint for candidate in core if candidate.node is None)
+            "core_not_running",
+            "timed out healing the core; nodes not running: "
+            + ", ".join(candidate.endpoint for candidate in core if candidate.node is None),
         ) from None
 
 
@@ -290,7 +292,7 @@ async def join(world: World, _machine: Machine, _rng: Random, _seconds: float) -
 
 
 async def leave(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
-    """Make the node leave permanently, unless it is a seed, whose address other nodes need in order to start."""
+    """Make the node leave permanently. Seeds never leave, because other nodes need them in order to start."""
     gossiper, process = machine.member, machine.process
     if gossiper is None or process is None or world.is_seed(machine) or not world.can_retire_machine():
         return
@@ -363,7 +365,7 @@ async def replace_alive(world: World, machine: Machine, rng: Random, _seconds: f
 
 
 async def half_writes(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
-    """Drop the rows that the node sends, as if large packets were lost, so its writes apply only locally and fail."""
+    """Drop the rows that the node sends, so that its writes are applied locally but fail to reach other replicas."""
     assert isinstance(machine, StoreMachine)
     machine.sends_rows = False
     try:

@@ -64,7 +64,7 @@ class Machine:
         """The running node, or None if the machine is idle or the node is still starting."""
         self.process: Process | None = None
         self.replaces: str | None = None
-        """The endpoint or host id of the node that the next node to start here replaces."""
+        """The endpoint or host id to replace when a node next starts on this machine."""
         self.paused = False
         self.network = network
         self.rng = rng

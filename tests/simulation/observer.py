@@ -73,7 +73,7 @@ def observe_engines(owners: Owners, report: Report) -> Iterator[dict[str, Observ
         except GossipError:
             raise
         except Exception as error:
-            report(Violation("internal_error", f"{endpoint}, {type(event).__name__}: {error!r}"))
+            report(Violation("internal_error", f"{endpoint} failed to handle {type(event).__name__}: {error!r}"))
             raise
         return effects
 
@@ -93,7 +93,7 @@ class EndpointView:
     stopped: bool = False
     """Whether the endpoint has announced its shutdown in this generation."""
     last_alive_at: float = -math.inf
-    """The time when the endpoint produced its latest known heartbeat, or when its latest probe reply arrived."""
+    """The time of the endpoint's latest known heartbeat or probe reply."""
 
 
 class Observer:
@@ -158,7 +158,9 @@ class Observer:
         if isinstance(event, Publish):
             self._publishes[event.ticket] = event
         if isinstance(event, SendFailed) and event.reason not in EXPECTED_SEND_FAILURES:
-            raise Violation("honest_message_refused", f"{event.peer} to {self._name}: {event.reason}")
+            raise Violation(
+                "honest_message_refused", f"{self._name}: exchange with {event.peer} failed ({event.reason})"
+            )
         if sum(type(effect) is SendReply for effect in effects) != isinstance(event, RequestReceived):
             raise Violation("one_answer", f"{self._name}: wrong number of replies to {type(event).__name__}")
         published: dict[int, dict[str, str | None]] = {}
@@ -167,7 +169,9 @@ class Observer:
                 published.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
             elif isinstance(effect, Count):
                 if effect.name == "gossiper_refused_entries_total" and effect.label not in EXPECTED_ENTRY_REJECTIONS:
-                    raise Violation("honest_entry_refused", f"{self._name}: {effect.label}")
+                    raise Violation(
+                        "honest_entry_refused", f"{self._name} rejected a valid entry (reason: {effect.label})"
+                    )
             elif isinstance(effect, Send) and isinstance(effect.request, GossipDigestAck2):
                 for suspicion in effect.request.suspicions:
                     if suspicion.observer == self._name:
@@ -181,9 +185,9 @@ class Observer:
             value = self._table.states[self.engine.state.local_slot].get(key)
             expected = (text or "", text is None)
             if value is None or value.version < version:
-                raise Violation("publish_lost", f"{self._name} {key} is {_format_value(value)}, not {text!r}")
+                raise Violation("publish_lost", f"{self._name}: {key} is {_format_value(value)}, expected {text!r}")
             if value.version == version and (value.value, value.deleted) != expected:
-                raise Violation("publish_lost", f"{self._name} {key} is {_format_value(value)}, not {text!r}")
+                raise Violation("publish_lost", f"{self._name}: {key} is {_format_value(value)}, expected {text!r}")
 
     # -- the local slot ----------------------------------------------------------------------------------------------
 
@@ -200,7 +204,7 @@ class Observer:
             int(self._table.heartbeat[slot]),
         )
         if truth is None or heartbeat < truth.heartbeat:
-            raise Violation("owner_went_back", f"{self._name}: heartbeat {heartbeat}")
+            raise Violation("owner_went_back", f"{self._name}: the local heartbeat decreased to {heartbeat}")
         truth.record_heartbeat(heartbeat, now)
 
     def record_local_slot(self) -> None:
@@ -228,22 +232,27 @@ class Observer:
         generation, liveness = int(table.generation[slot]), int(table.liveness[slot])
         if not generation:  # a peer saved by an earlier run, with no known state
             if liveness == LivenessCode.ALIVE:
-                raise Violation("saved_endpoint_lives", f"{self._name}: {endpoint}")
+                raise Violation(
+                    "saved_endpoint_lives", f"{self._name}: saved peer {endpoint} is alive but has no state"
+                )
             return
         location = f"{self._name}: {endpoint} generation {generation}"
         view = self._views.get(endpoint)
         if view is None or generation != view.generation:
             if view is None and generation <= self._retired_generations.get(endpoint, 0):
-                raise Violation("removed_generation_lives", location)
+                raise Violation("removed_generation_lives", f"{location} reappeared after it was replaced or expired")
             if generation < self._highest_generations.get(endpoint, 0):
-                raise Violation("generation_went_back", f"{location}, after {self._highest_generations[endpoint]}")
+                raise Violation(
+                    "generation_went_back",
+                    f"{location} is older than known generation {self._highest_generations[endpoint]}",
+                )
             if isinstance(event, RemoveRequested | AssassinateRequested):
                 self._owners.record_removal(endpoint, generation, int(table.heartbeat[slot]), table.states[slot])
             self._highest_generations[endpoint] = generation
             view = self._views[endpoint] = EndpointView(generation)
         truth = self._owners.get_generation(endpoint, generation)
         if truth is None:
-            raise Violation("generation_invented", location)
+            raise Violation("generation_invented", f"{location} was never started by its owner")
         self._check_heartbeat(view, int(table.heartbeat[slot]), truth, location)
         self._check_states(slot, view, truth, location)
         if liveness != view.liveness:
@@ -254,35 +263,49 @@ class Observer:
         if heartbeat == view.heartbeat:
             return
         if heartbeat < view.heartbeat:
-            raise Violation("heartbeat_went_back", f"{location}: {view.heartbeat} to {heartbeat}")
+            raise Violation("heartbeat_went_back", f"{location}: heartbeat fell from {view.heartbeat} to {heartbeat}")
         if heartbeat > truth.heartbeat:
-            raise Violation("heartbeat_invented", f"{location}: {heartbeat}, its owner is at {truth.heartbeat}")
+            raise Violation(
+                "heartbeat_invented", f"{location}: heartbeat {heartbeat} is ahead of the owner's ({truth.heartbeat})"
+            )
         if view.stopped:
-            raise Violation("stopped_generation_lives", f"{location}: heartbeat {view.heartbeat} to {heartbeat}")
+            raise Violation(
+                "stopped_generation_lives",
+                f"{location}: heartbeat rose from {view.heartbeat} to {heartbeat} after shutdown",
+            )
         view.heartbeat = heartbeat
         view.last_alive_at = max(view.last_alive_at, truth.heartbeat_times.get(heartbeat, -math.inf))
 
     def _check_states(self, slot: int, view: EndpointView, truth: Generation, location: str) -> None:
-        """Check that the values are complete up to states_version, and that the owner wrote each value beyond it."""
+        """Check that the owner wrote every value, and that none is missing up to ``states_version``."""
         table = self._table
         version, states = int(table.states_version[slot]), table.states[slot]
         if version == view.states_version and states is view.states:
             return
         if version < view.states_version:
-            raise Violation("states_version_went_back", f"{location}: {view.states_version} to {version}")
+            raise Violation(
+                "states_version_went_back", f"{location}: states_version fell from {view.states_version} to {version}"
+            )
         if version > truth.states_version:
-            raise Violation("version_invented", f"{location}: {version}, its owner is at {truth.states_version}")
+            raise Violation(
+                "version_invented", f"{location}: version {version} is ahead of the owner's ({truth.states_version})"
+            )
         if len(states) > STATES_PER_ENDPOINT_MAX or len(table) > ENDPOINTS_MAX:
-            raise Violation("limit_exceeded", f"{location}: {len(states)} values, {len(table)} endpoints")
+            raise Violation(
+                "limit_exceeded", f"{location}: too many values ({len(states)}) or endpoints ({len(table)})"
+            )
         if tick_of(max(version, *(value.version for value in states.values()), 0)) > view.heartbeat:
-            raise Violation("version_ahead_of_tick", f"{location}: heartbeat {view.heartbeat}")
+            raise Violation("version_ahead_of_tick", f"{location}: a version is ahead of heartbeat {view.heartbeat}")
         for key, value in states.items():
             if truth.get_value_at(key, value.version) != value:
-                raise Violation("value_invented", f"{location}: {key} is {_format_value(value)}")
+                raise Violation(
+                    "value_invented", f"{location}: {key} is {_format_value(value)}, which the owner never wrote"
+                )
             old = view.states.get(key)
             if old is not None and value.version < old.version:
                 raise Violation(
-                    "version_went_back", f"{location}: {key} from {_format_value(old)} to {_format_value(value)}"
+                    "version_went_back",
+                    f"{location}: {key} reverted from {_format_value(old)} to {_format_value(value)}",
                 )
         status = states.get(ApplicationState.STATUS)
         status_name = "" if status is None or status.deleted else parse_status(status.value)
@@ -295,8 +318,8 @@ class Observer:
             if value_or_none is None or value_or_none.version < latest.version:
                 raise Violation(
                     "no_gap",
-                    f"{location}: complete up to {version}, "
-                    f"but {key} is {_format_value(value_or_none)}, not {_format_value(latest)}",
+                    f"{location}: the state should be complete up to version {version}, "
+                    f"but {key} is {_format_value(value_or_none)} instead of {_format_value(latest)}",
                 )
         view.states_version, view.states = version, states
         view.stopped |= status_name in STOPPED_STATUSES
@@ -316,10 +339,10 @@ class Observer:
         alive = {LivenessCode.ALIVE, LivenessCode.SUSPECT}
         changed = (liveness in alive) != (view.liveness in alive)
         if changed and not any(getattr(notification, "endpoint", "") == endpoint for notification in notifications):
-            raise Violation("event_missing", f"{location}: {LIVENESS[liveness]}")
+            raise Violation("event_missing", f"{location}: liveness changed to {LIVENESS[liveness]} without an event")
         if liveness == LivenessCode.ALIVE:
             if view.stopped:
-                raise Violation("stopped_generation_lives", location)
+                raise Violation("stopped_generation_lives", f"{location} was marked alive after it shut down")
             if view.liveness != LivenessCode.SUSPECT:
                 self._check_confirmed(endpoint, view, event, location)
         if liveness == LivenessCode.DOWN and view.liveness in alive and not view.stopped:
@@ -331,30 +354,36 @@ class Observer:
             self._check_conviction(endpoint, view, dead_event.observers, now, location)
 
     def _check_confirmed(self, endpoint: str, view: EndpointView, event: EngineEvent, location: str) -> None:
-        """Check that the endpoint was marked alive by its own probe reply from the current generation."""
+        """Check that the endpoint was marked alive only because of a probe reply from its current generation."""
         if isinstance(event, ReplyReceived) and isinstance(event.reply, EchoReply):
             sender = event.reply.sender
             if (sender.endpoint, sender.generation) == (endpoint, view.generation):
                 return
-        raise Violation("alive_unconfirmed", f"{location}: marked alive by {type(event).__name__}")
+        raise Violation(
+            "alive_unconfirmed", f"{location} was marked alive without a probe reply (event: {type(event).__name__})"
+        )
 
     def _check_conviction(
         self, endpoint: str, view: EndpointView, observers: tuple[str, ...], now: Now, location: str
     ) -> None:
-        """Check that the endpoint was silent, that this node was not just paused, and that all listed voters voted."""
+        """Check that the endpoint was silent, and that the conviction is not due to a local pause or invented votes."""
         silence = now.monotonic - view.last_alive_at
         truth = self._owners.get_generation(endpoint, view.generation)
         is_running = truth is not None and truth.process is not None and truth.process.alive
         if silence < SILENCE_SECONDS_MIN and is_running:
-            raise Violation("conviction_without_silence", f"{location}: it was alive {silence:.3f} s ago")
+            raise Violation(
+                "conviction_without_silence", f"{location} was convicted after only {silence:.3f} s of silence"
+            )
         if not observers and now.monotonic < self._distrust_until:
-            raise Violation("conviction_after_pause", f"{location}: convicted right after a local pause")
+            raise Violation("conviction_after_pause", f"{location} was convicted right after a local pause")
         for observer in observers:
             if (endpoint, view.generation, observer) not in self._owners.suspicions:
-                raise Violation("conviction_without_agreement", f"{location}: {observer} never suspected it")
+                raise Violation(
+                    "conviction_without_agreement", f"{location} was convicted with a vote that {observer} never cast"
+                )
 
 
 def _format_value(value: VersionedValue | None) -> str:
     if value is None:
         return "absent"
-    return f"{'deleted' if value.deleted else repr(value.value[:24])} at {value.version}"
+    return f"{'deleted' if value.deleted else repr(value.value[:24])} at version {value.version}"

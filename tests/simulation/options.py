@@ -26,7 +26,7 @@ class Options:
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
-    """Whether members have certificates and sign what they publish. This has no effect with ``store``."""
+    """Whether members have certificates and sign their states. Ignored if ``store`` is set."""
     nodes: int | None = None
     """The initial number of nodes, or None to derive it from the seed."""
     seconds: float = 45.0
@@ -98,7 +98,7 @@ class Swarm:
     damage: float
     """The fraction of restarting nodes whose files are lost or corrupted, or whose address changes."""
     plain_digest_fraction: float
-    """The fraction of members that, like an older version, do not support compact digests."""
+    """The fraction of members that emulate an older release without support for compact digests."""
     detection: str
     """The failure detection mode, as in ``GossipConfig.failure_detection``."""
     keys: int

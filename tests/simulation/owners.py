@@ -77,16 +77,23 @@ class Owners:
         location = f"{endpoint} generation {generation}"
         history = self.get_generation(endpoint, generation) or self.start_generation(endpoint, generation)
         if heartbeat < history.heartbeat or states_version < history.states_version or gc_version < history.gc_version:
-            raise Violation("owner_went_back", location)
+            raise Violation("owner_went_back", f"{location}: the heartbeat, states_version or gc_version decreased")
         if tick_of(states_version) > heartbeat:
-            raise Violation("version_ahead_of_tick", f"{location}: version {states_version} at tick {heartbeat}")
+            raise Violation(
+                "version_ahead_of_tick", f"{location}: version {states_version} is ahead of heartbeat {heartbeat}"
+            )
         for key, value in states.items():
             if value.version > states_version:
-                raise Violation("version_ahead", f"{location}: {key} {value.version} above {states_version}")
+                raise Violation(
+                    "version_ahead",
+                    f"{location}: {key} has version {value.version}, above states_version {states_version}",
+                )
             if value.version > history.states_version:
                 history.values_by_key.setdefault(key, []).append(value)
             elif history.get_value_at(key, states_version) != value:
-                raise Violation("owner_rewrote", f"{location}: {key} at version {value.version}")
+                raise Violation(
+                    "owner_rewrote", f"{location}: {key} changed without a new version (got version {value.version})"
+                )
         history.states_version, history.gc_version = states_version, gc_version
 
     def record_removal(self, endpoint: str, generation: int, heartbeat: int, states: States) -> None:

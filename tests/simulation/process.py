@@ -128,7 +128,7 @@ class ProcessLoop(VirtualEventLoop):
         return task
 
     def run_in_executor(self, _executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Schedule a thread job, with a virtual duration that the current process chooses."""
+        """Schedule a thread job whose virtual duration is determined by the current process."""
         process = _PROCESS.get()
         self.thread_seconds = 0.0 if process is None else process.thread_seconds()
         future = super().run_in_executor(_executor, func, *args)

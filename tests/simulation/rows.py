@@ -4,7 +4,7 @@ Each value is derived from the seed and the operation number, so any row can be 
 Rows are ordered by (version, digest), and the last write wins. For each key, in real-time order:
 
 * A write wins over every row that was acknowledged or read before the write started.
-* A quorum read, and the final state, is at least as new as every row that was acknowledged or read before it started.
+* A quorum read is at least as new as every row that was acknowledged or read before it started. So is the final state.
 * A deleted row is resurrected if such a read, or the final state, has a value older than an acknowledged deletion.
 * The row that a replica holds never becomes older, even after its tombstone has been purged.
 * A row that was never written, or whose value differs from the one written, is corrupt.
@@ -72,7 +72,7 @@ class Rows:
         return Mutation(key, generate_value(self._seed, self._operations))
 
     def record_acknowledged(self, mutation: Mutation, version: int, expected: tuple[Rank, Rank]) -> None:
-        """Check and record an acknowledged write against ``expected``, the lower bounds from when it started."""
+        """Check and record an acknowledged write. ``expected`` holds the key's ranks from when the write started."""
         history = self.keys[mutation.key]
         rank = get_rank(Row(mutation.key, version, mutation.value, mutation.deleted))
         if rank <= expected[0]:
@@ -94,7 +94,9 @@ class Rows:
         elif get_rank(row) not in history.issued_rows:
             number = int(row.value[:8]) if row.value[:8].isdigit() else -1
             if row.deleted and not history.deletions:
-                self._report(Violation("phantom_row", f"a replica received a tombstone for undeleted key {row.key!r}"))
+                self._report(
+                    Violation("phantom_row", f"a replica received a tombstone for {row.key!r}, which no client deleted")
+                )
             elif not row.deleted and (
                 number not in history.operations or row.value != generate_value(self._seed, number)
             ):
@@ -106,7 +108,7 @@ class Rows:
             history.issued_rows[get_rank(row)] = row
 
     def check_stored(self, row: Row, highest_rank: Rank) -> None:
-        """Check that a replica's current ``row`` is not older than the newest row it ever held for that key."""
+        """Check that a stored ``row`` does not rank below ``highest_rank``, the replica's previous best for the key."""
         if get_rank(row) < highest_rank:
             detail = f"a replica has version {row.version} of {row.key!r}, but previously had {highest_rank[0]}"
             self._report(Violation("older_row", detail))
@@ -127,15 +129,19 @@ class Rows:
         else:
             rank = get_rank(row)
             if rank not in issued_rows:
-                self._report(Violation("damaged_row", f"{description}, which is not what was written"))
+                self._report(Violation("damaged_row", f"{description}, which matches no row that was written"))
                 return
             if not row.deleted and rank < acknowledged_delete:
                 self._report(
-                    Violation("returned_row", f"{description} again; version {acknowledged_delete[0]} deleted it")
+                    Violation("returned_row", f"{description}, but was deleted at version {acknowledged_delete[0]}")
                 )
                 return
         if rank < acknowledged:
-            self._report(Violation("lost_write", f"{description}; version {acknowledged[0]} was acknowledged or read"))
+            self._report(
+                Violation(
+                    "lost_write", f"{description}, but version {acknowledged[0]} was already acknowledged or read"
+                )
+            )
 
     def record_read(self, row: Row | None) -> None:
         """Record that a client has read ``row``, so that no later read may return an older one."""

@@ -40,7 +40,7 @@ class SeedResult:
     """The number of faults and operations, by kind and outcome."""
     messages: int
     digest: str
-    """A hash of the run, which is equal for identical runs."""
+    """A hash of the run. Identical runs have the same hash."""
     trace: tuple[str, ...]
     """The last lines of the trace."""
 
@@ -103,7 +103,7 @@ async def _run_phases(world: World) -> None:
     await world.network.close()
     leaked_tasks = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
     if len(leaked_tasks) > 2:
-        world.report(Violation("leaked_task", ", ".join(sorted(leaked_tasks))))
+        world.report(Violation("leaked_task", "tasks still running after shutdown: " + ", ".join(sorted(leaked_tasks))))
 
 
 def _get_first_violation(group: BaseExceptionGroup[Violation]) -> Violation:

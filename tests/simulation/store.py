@@ -83,7 +83,7 @@ class StoreMachine(Machine, Environment):
         self.has_all_rows = True
         """Whether the machine still holds, or has recovered, every row that it acknowledged."""
         self.sends_rows = True
-        """Whether the rows of the writes that this node coordinates reach other replicas."""
+        """Whether the writes that this node coordinates are delivered to other replicas."""
         self._rows = rows
         self._lmdb = lmdb
         self._memory = MemoryRowStore()
@@ -211,7 +211,7 @@ class ShortDelayConfig(KvStoreConfig):
 
 
 class SynchronousReplica(Replica):
-    """A replica that rebuilds its index without advancing virtual time, and never because it outgrew its depth.
+    """A replica that rebuilds its index without advancing virtual time. Growth alone never triggers a rebuild.
 
     Waiting for the background thread keeps runs deterministic, because a real thread finishes at an arbitrary time.
     """

@@ -397,7 +397,7 @@ def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch:
 
 
 def test_store_that_lost_its_rows_rejects_reads(apply_patch: ApplyPatch) -> None:
-    """A node without its rows rejects reads. Seeds rarely detect this bug, because the rows are restored quickly."""
+    """A node that lost its rows rejects reads. Random runs rarely test this, because rows are restored quickly."""
     read_results: list[object] = []
 
     async def scenario(nodes: SimulatedNodes) -> None:

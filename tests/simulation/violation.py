@@ -19,4 +19,4 @@ class Violation(Exception):  # noqa: N818 - a finding of the simulation, not an 
 
 
 Report: TypeAlias = Callable[[Violation], None]
-"""A callback that reports a violation from a place where the code under test would catch an exception."""
+"""A callback for reporting a violation where raising it would not work, because the code under test would catch it."""

@@ -64,7 +64,7 @@ class World:
         self._faults_over = asyncio.Event()
 
     def create_rng(self, name: str) -> Random:
-        """Create an independent random number generator for the component ``name``, unaffected by other components."""
+        """Create a random number generator for the component ``name`` that is independent of all others."""
         return Random(f"{self.options.seed}/{name}")
 
     def log(self, line: str) -> None:
@@ -75,7 +75,7 @@ class World:
 
     @property
     def digest(self) -> str:
-        """A hash of the full trace and the message traffic, which is equal for identical runs."""
+        """A hash of the full trace and the message traffic. Identical runs have the same hash."""
         messages = sorted(self.network.message_bytes.items())
         return hashlib.sha256(self._hash.digest() + repr(messages).encode()).hexdigest()[:16]
 
@@ -149,7 +149,7 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Restart the node with a new identity if its gossiper stops by itself, which only a removal may cause."""
+        """Restart the node with a new identity if its gossiper stops. Report a violation unless it was removed."""
         node, gossiper = machine.node, machine.member
         assert gossiper is not None
         await gossiper.wait_stopped()
@@ -158,7 +158,11 @@ class World:
         self.log(f"{machine.endpoint} stopped by itself: {gossiper.failure}")
         self.counts["stopped by itself"] += 1
         if not self.owners.was_removed(machine.endpoint):
-            self.report(Violation("stopped_without_reason", f"{machine.endpoint}: {gossiper.failure}"))
+            self.report(
+                Violation(
+                    "stopped_without_reason", f"{machine.endpoint} stopped without being removed: {gossiper.failure}"
+                )
+            )
         await machine.crash()
         machine.reset_as_new_node()
         await self.revive(machine)

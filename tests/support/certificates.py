@@ -10,7 +10,7 @@ from peerkit.tls.credentials import Tls
 
 
 class Authority:
-    """The certificate authority (CA) of a test cluster, which issues each certificate into its own directory."""
+    """The certificate authority (CA) of a test cluster. Each certificate is written to a separate directory."""
 
     def __init__(self, directory: Path, cluster: str = "shop") -> None:
         self.directory = directory
@@ -19,7 +19,7 @@ class Authority:
     def issue(
         self, name: str, role: str = "node", *, host: str = "127.0.0.1", days: float = 30, host_id: str = ""
     ) -> Path:
-        """Issue a certificate into the directory ``name`` and return its path. A node keeps its host id on renewal."""
+        """Write a certificate to the directory ``name`` and return its path. A node keeps its host id on renewal."""
         target = self.directory / name
         issue_certificate(
             self.directory, target, role, name=host_id if role == "node" else name, hosts=[host], days=days

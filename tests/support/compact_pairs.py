@@ -243,5 +243,5 @@ def get_known_states(node: GossipEngine) -> KnownStates:
 
 
 def make_restarted_state(state: EndpointState, *, age_seconds: int) -> EndpointState:
-    """Return the state that the endpoint has if it restarted ``age_seconds`` ago."""
+    """Return the state that the endpoint would have if it had restarted ``age_seconds`` ago."""
     return replace(state, generation=int(WALL) - age_seconds, heartbeat=max(1, age_seconds))

@@ -80,7 +80,7 @@ class Rules:
 
     fence_before_snapshot = True
     confirms_all_at_once = True
-    """If False, a replica that equals the coordinator records the repair immediately."""
+    """If False, a replica whose rows match the coordinator's records the repair immediately."""
     records_before_purge = True
     pushes_need_their_session = True
     counts_restricted_sessions = False
@@ -123,7 +123,7 @@ class Model:
         self.replicas = {name: Replica(name, watermarks=Watermarks.for_new_store(0)) for name in names}
         self.members = set(self.replicas)
         self.deleted: dict[int, bool] = {}
-        """Whether the write with each version was a delete."""
+        """A mapping from each write's version to whether the write was a delete."""
         self.delayed_writes: list[tuple[str, str, RowState]] = []
         self.delayed_pushes: list[tuple[int, str, str, RowState]] = []
         self.backups: list[tuple[str, Rows, Watermarks, dict[str, int]]] = []
@@ -339,7 +339,7 @@ class Model:
         )
 
     def abandon(self) -> None:
-        """Drop the session on the coordinator only. Peers keep it until the next one, so pushes may still arrive."""
+        """Drop the session on the coordinator only. Peers accept its pushes until the next session starts."""
         self.session = None
 
     def advance(self) -> None:
@@ -480,7 +480,7 @@ class Model:
             replica.watermarks = watermarks
 
     def purge_one(self, name: str) -> None:
-        """Purge one tombstone. Without `records_before_purge`, record the watermark only after the last one."""
+        """Purge one tombstone. If `records_before_purge` is off, record the watermark once no tombstones are left."""
         replica = self.replicas[name]
         for key, (version, deleted) in replica.rows.items():
             if deleted and version < replica.pending_purge[bucket_of(key)]:
@@ -541,7 +541,9 @@ class Model:
                     if row != (version, False):
                         raise LiveRowLostError(f"{replica.name}: key {key} is {row}, expected version {version}")
                 elif row is not None and not row[1]:
-                    raise DeletedRowReturnedError(f"{replica.name}: key {key} is {row}, but was deleted at {version}")
+                    raise DeletedRowReturnedError(
+                        f"{replica.name}: key {key} is {row}, but was deleted at version {version}"
+                    )
 
     def run_full_repair(self, coordinator: str) -> None:
         self.now += 1

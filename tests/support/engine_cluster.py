@@ -49,7 +49,7 @@ class Cluster:
         self.cut_links: set[tuple[str, str]] = set()
         self.dropped_request_types: set[type[Request]] = set()
         self.refused_links: set[tuple[str, str]] = set()
-        """The links that refuse connections. Otherwise, an endpoint without an engine acts as a powered-off host."""
+        """The links that refuse connections. On other links, an endpoint with no engine acts as a powered-off host."""
         self.events: dict[str, list[Event]] = {}
         self.sent_counts: Counter[str] = Counter()
         self.effects: list[Effect] = []

@@ -1,4 +1,4 @@
-"""A fake repair service that behaves like the real one towards the admin API, but streams no rows.
+"""A fake repair service for testing the admin API. It has the real service's interface, but streams no rows.
 
 Each repair is scripted: it yields a list of updates, and then optionally blocks until it is cancelled or resumed.
 """
@@ -175,7 +175,7 @@ class FakeRepairService:
 
     def _check_keyspace(self, keyspace: str) -> None:
         if keyspace not in self.keyspaces:
-            raise UnknownKeyspaceError(f"keyspace {keyspace!r} is not known here")
+            raise UnknownKeyspaceError(f"unknown keyspace {keyspace!r}")
 
     def _set_state(self, repair_id: str, state: RepairState) -> None:
         self.repairs[repair_id] = replace(self.repairs[repair_id], state=state)

@@ -274,9 +274,11 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:
             continue  # the member left or was removed before the subscription started
-        assert (endpoint in generations) != isinstance(event, EndpointJoined), f"must join first, and once: {event}"
+        assert (endpoint in generations) != isinstance(event, EndpointJoined), (
+            f"missing or duplicate join event: {event}"
+        )
         if isinstance(event, EndpointForgotten):
-            assert endpoint not in alive, f"forgotten while alive: {event}"
+            assert endpoint not in alive, f"the endpoint was forgotten while still alive: {event}"
             del generations[endpoint]
             departed_endpoints.discard(endpoint)
             continue
@@ -288,18 +290,20 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
             alive.discard(event.old.endpoint)
             departed_endpoints.discard(event.old.endpoint)
         elif isinstance(event, EndpointRestarted | EndpointReplaced):
-            assert generation > previous_generation, f"no new generation: {event}"
+            assert generation > previous_generation, f"the endpoint restarted without a new generation: {event}"
             departed_endpoints.discard(endpoint)
             if event.new.liveness.value != "down":  # otherwise an EndpointDead event follows
                 alive.discard(endpoint)
         elif isinstance(event, EndpointAlive):
-            assert endpoint not in alive | departed_endpoints, f"marked alive twice, or after departing: {event}"
+            assert endpoint not in alive | departed_endpoints, f"a live or departed endpoint was marked alive: {event}"
             alive.add(endpoint)
         elif isinstance(event, EndpointDead):
-            assert endpoint in alive, f"dead, but was not alive: {event}"
+            assert endpoint in alive, f"an endpoint that was not alive was marked dead: {event}"
             alive.remove(endpoint)
         elif isinstance(event, EndpointLeft | EndpointRemoved):
-            assert endpoint not in alive | departed_endpoints, f"departed twice, or while alive: {event}"
+            assert endpoint not in alive | departed_endpoints, (
+                f"the endpoint departed twice or while still alive: {event}"
+            )
             departed_endpoints.add(endpoint)
         generations[endpoint] = generation
 

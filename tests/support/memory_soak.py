@@ -74,7 +74,9 @@ def main(calls: int) -> None:
                 failure_count += asyncio.run(send_requests(nodes[0].clients, calls // 10))
                 sizes.append([read_private_bytes(node) for node in nodes])
                 megabytes = ", ".join(f"{size / 1e6:.1f}" for size in sizes[-1])
-                click.echo(f"after {tenth * (calls // 10):,} calls: {megabytes} MB; {failure_count} failed")
+                click.echo(
+                    f"after {tenth * (calls // 10):,} calls ({failure_count} failed), memory per node: {megabytes} MB"
+                )
         finally:
             stop_cluster(nodes)
     growth = max(last - first for first, last in zip(sizes[0], sizes[-1], strict=True))

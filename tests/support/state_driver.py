@@ -21,7 +21,7 @@ LOCAL, A, B, C, D = (f"127.0.0.{host}:7000" for host in range(1, 6))
 def build_delta(
     endpoint: str = A, values: dict[str, str | VersionedValue] | None = None, version: int = 10, **fields: Any
 ) -> EndpointState:
-    """Return a state that is complete up to `version`. String values get that version."""
+    """Return a state that is complete up to `version`. Plain strings in `values` are assigned that version."""
     pairs = tuple(
         (key, VersionedValue(version, value) if isinstance(value, str) else value)
         for key, value in (values or {}).items()
@@ -49,7 +49,7 @@ class StateDriver:
     def apply(
         self, endpoint: str = A, values: dict[str, str | VersionedValue] | None = None, version: int = 10, **fields: Any
     ) -> int:
-        """Apply a delta that the endpoint sent itself."""
+        """Apply a delta as if it came directly from the endpoint that it describes."""
         return self.state.apply([build_delta(endpoint, values, version, **fields)], endpoint)
 
     def add_member(self, endpoint: str = A, *, generation: int = GENERATION, **values: str) -> int:
