@@ -61,7 +61,7 @@ def simulate_rounds(
 
 
 def count_heartbeat_gaps(intervals: int, *, pauses: bool, nodes: int = 60) -> tuple[int, int]:
-    """Return the number of gaps between heartbeat updates of healthy endpoints, and how many of them exceed phi 8.
+    """Return the number of heartbeat gaps seen for healthy endpoints, and the number during which phi exceeded 8.
 
     If ``pauses`` is True, each monitored endpoint pauses for up to 30 s about once an hour (at an interval of 1 s).
     """

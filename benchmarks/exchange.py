@@ -63,7 +63,7 @@ class EnginePair:
         for slot in table.used_slots().tolist():
             table.set_liveness(slot, LivenessCode.ALIVE)
         table.needs_probe[:] = False
-        assert len(table) == len(side["view"]), "the engine must accept every endpoint state"
+        assert len(table) == len(side["view"]), f"the engine accepted {len(table)} of {len(side['view'])} endpoints"
         return engine
 
     def reset(self) -> None:
@@ -98,7 +98,7 @@ class EnginePair:
         effects = self._initiator.handle(ReplyReceived(self._responder.config.endpoint, syn, reply), self._now)
         requests = [effect.request for effect in effects if isinstance(effect, Send)]
         assert not any(isinstance(request, GossipDigestSyn) for request in requests), (
-            "expected only one SYN per exchange"
+            "the initiator sent a second SYN in one exchange"
         )
         return [request for request in requests if isinstance(request, GossipDigestAck2)]
 

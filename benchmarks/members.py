@@ -23,7 +23,7 @@ LATENCY_SECONDS: Final = (0.001, 0.005)
 
 
 class _Clock:
-    """A member's clock, which runs ``behind_seconds`` late. Resetting that to 0 after startup simulates uptime."""
+    """A clock that lags by ``behind_seconds``. Resetting the lag to 0 after startup simulates a long uptime."""
 
     def __init__(self, behind_seconds: float) -> None:
         self.behind_seconds = behind_seconds
@@ -57,7 +57,7 @@ class ConvergedCluster(MemoryCluster):
         return Fault(FaultKind.DELAY, self.rng.uniform(*LATENCY_SECONDS))
 
     async def start(self, nodes: int, on_event: Callable[[str, Event], None]) -> list[AsyncGossiper]:
-        """Start all members in isolation within one gossip interval, then inject every member's state into the others.
+        """Start all members in isolation within one gossip interval, then give each the states of all the others.
 
         ``on_event`` is called with the endpoint of the observing member and each subsequent event.
         """
@@ -86,7 +86,7 @@ class ConvergedCluster(MemoryCluster):
         return asyncio.get_running_loop().time()
 
     async def close(self) -> None:
-        """Kill all members, because shutdown announcements between 1,000 members would take minutes."""
+        """Kill all members. A clean shutdown of 1,000 members would take minutes."""
         for member in self.nodes:
             await self.kill(member)
         await super().close()

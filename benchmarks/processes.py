@@ -93,7 +93,7 @@ class Cluster:
     def wait_for_status(
         self, status: str, targets: Sequence[str], observers: Sequence[str], seconds_max: float
     ) -> list[float]:
-        """Wait until all observers report ``status`` for each target, and return those times (infinity on timeout)."""
+        """Wait until all observers report ``status`` for every target. Return each target's time, or inf on timeout."""
         deadline = time.time() + seconds_max
         partial_line = ""
         with self._log.open() as log:
@@ -209,7 +209,7 @@ def build_member_command(library: str, block_seconds: float) -> Command:
 
 
 def measure_import(statement: str) -> Json:
-    """Return the CPU time and memory that an import statement costs in a new process, as the best of five runs."""
+    """Return the CPU time and memory cost of an import statement in a new process (best of five runs)."""
     code = f"import time; {statement}; print(time.process_time(), open('/proc/self/statm').read().split()[1])"
     runs = [subprocess.check_output([sys.executable, "-c", code], text=True).split() for _ in range(5)]
     seconds, pages = (min(map(float, column)) for column in zip(*runs, strict=True))

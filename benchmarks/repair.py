@@ -94,7 +94,7 @@ class Replica:
         await self._service.describe("rows")
 
     async def stop(self) -> None:
-        """Stop the service, the server and the store, which would otherwise keep the process from exiting."""
+        """Stop the service, the server and the store so that the process can exit."""
         if self._service is not None:
             await self._service.stop()
         await self._server.stop(None)
@@ -204,7 +204,7 @@ class Cluster:
         return await asyncio.gather(*(self._call(side, method, *arguments) for side in range(2)))
 
     async def warm_up(self) -> None:
-        """Run several repairs and purge a tombstone, because all later repairs also send the purge watermark."""
+        """Run several repairs and purge a tombstone, so that measurements include sending the purge watermark."""
         deleted = [Row(b"deleted long ago", version_at(1_780_000_000), b"", deleted=True)]
         await self._call_both("apply", deleted)
         for _ in range(4):

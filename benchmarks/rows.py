@@ -57,7 +57,7 @@ def create_stores(paths: list[Path], rows: int) -> None:
 
 
 def build_changes(kind: str, count: int, offset: int, rows: int) -> tuple[list[Row], list[Row]]:
-    """Return the changed rows for the first and for the second store, half of ``count`` each.
+    """Return one set of changed rows for each of the two stores, with ``count`` rows split evenly between them.
 
     ``kind`` is ``missing`` if the other store lacks the row, or ``updated`` if it has an older version. ``offset`` is
     the number of rows that were changed earlier, which ensures that no row changes twice.

@@ -48,7 +48,9 @@ def measure(endpoints: int) -> Json:
             with urllib.request.urlopen(f"http://{listener.address}/metrics") as response:
                 text = response.read().decode()
             times.append(time.perf_counter() - start_time)
-        assert f'gossiper_members{{liveness="alive"}} {endpoints}.0' in text, "every endpoint must be counted as alive"
+        assert f'gossiper_members{{liveness="alive"}} {endpoints}.0' in text, (
+            f"/metrics did not report {endpoints} live members"
+        )
     slowest = max(times)
     return {
         "endpoints": endpoints,

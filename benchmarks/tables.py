@@ -119,7 +119,7 @@ def run(command: Sequence[str | Path], seconds_max: float = 3600) -> CommandResu
 
 
 def _read_peak_mb(pid: int) -> float:
-    """Return the peak memory of a process so far. The figure from ``wait4`` would include the parent's memory."""
+    """Return the peak memory usage of a running process. Unlike ``wait4``, this excludes the parent's memory."""
     match = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     return int(match[1]) / 1024 if match else 0.0
 

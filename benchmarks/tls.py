@@ -63,7 +63,7 @@ def main() -> None:
 
 class _Transport(GrpcTransport):
     async def disconnect(self, peer: str) -> None:
-        """Keep the connection open. The responder reports its endpoint from the snapshot, not its real address."""
+        """Keep the connection open, even though the responder reports a synthetic endpoint instead of its address."""
 
 
 async def _measure_exchanges(ca_directory: Path, turns: int) -> Json:

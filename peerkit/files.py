@@ -36,7 +36,7 @@ def replace_file(path: Path, *parts: bytes) -> None:
 
 
 def read_file(path: Path) -> bytes:
-    """Return the contents of a file. A named pipe at ``path`` reads as empty instead of blocking forever."""
+    """Return the contents of a file. The open is non-blocking, so a named pipe with no writer cannot hang the call."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         return file.read()
 

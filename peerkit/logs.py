@@ -73,7 +73,7 @@ class LogLimiter:
         self._last_logged: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
 
     def acquire(self, key: Hashable) -> int | None:
-        """Return None if ``key`` is rate limited, or else the number of lines suppressed since it was last logged."""
+        """Return the number of lines suppressed since ``key`` was last logged, or None if it is still rate limited."""
         now = self._clock()
         logged_at, suppressed_count = self._last_logged.get(key, (None, 0))
         if logged_at is not None and now - logged_at < self._interval_seconds:

@@ -47,7 +47,7 @@ def run_static_checks() -> list[str]:
 
 
 def install_servers() -> None:
-    """Install PostgreSQL and MariaDB if apt-get is usable. Without them, their table tests are skipped."""
+    """Install PostgreSQL and MariaDB if apt-get is usable. The tests that need these servers are skipped otherwise."""
     server_paths = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd")]
     if all(server_paths) or os.geteuid() != 0 or shutil.which("apt-get") is None:
         return

@@ -59,7 +59,7 @@ LIST_SECTIONS: Final = {"Args", "Attributes", "Raises"}
 
 
 def get_site_path(path: Path) -> Path:
-    """Return the location in the site's sources of a file in the repository."""
+    """Map the path of a repository file to its path in the site's source tree."""
     relative_path = path.relative_to(ROOT)
     if relative_path.parts == ("README.md",):
         return PAGES / "index.md"
@@ -208,7 +208,7 @@ def format_signature(function: Any) -> str:
 
 
 def write_commands(folder: Path) -> None:
-    """Write the page with the help texts of all commands."""
+    """Write the reference page that contains the help text of every command."""
     lines = ["# Commands\n"]
     for tool in (kvstore, nodetool, gossiper, antientropy):
         lines += render_help(tool, click.Context(tool, info_name=tool.name))

@@ -55,7 +55,7 @@ def generate(target: Path) -> list[Path]:
     arguments += [f"--plugin={name}={tools / name}" for name in ("protoc-gen-mypy", "protoc-gen-mypy_grpc")]
     arguments += [f"--mypy_out=quiet:{target}", f"--mypy_grpc_out=quiet:{target}", *sources]
     if protoc.main(arguments) != 0:
-        raise SystemExit("protoc failed")
+        raise SystemExit("protoc failed to compile the files in proto/")
     generated_paths = sorted(
         path.relative_to(target) for path in target.rglob("*_pb2*.py*") if path.suffix in {".py", ".pyi"}
     )

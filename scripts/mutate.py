@@ -1,4 +1,4 @@
-"""Run mutation tests on the modules that hold the safety rules; ``make mutate`` calls this.
+"""Run mutation tests on the safety-critical modules. This script implements ``make mutate``.
 
 Examples:
     make mutate                             100 mutants of each module

@@ -23,7 +23,7 @@ SVG_FORMAT: Final = re.sub(r"@font-face \{\{.*?\}\}", "", CONSOLE_SVG_FORMAT, fl
 
 
 def read_commands() -> list[str]:
-    """Return the commands in ``docs/tables.md``, except for the installation."""
+    """Return the commands in ``docs/tables.md``, excluding the installation step."""
     blocks = re.findall(r"```console\n(.*?)```", (DOCS / "tables.md").read_text(), re.DOTALL)
     return [line for block in blocks for line in block.splitlines() if not line.startswith("pip ")]
 

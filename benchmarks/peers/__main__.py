@@ -82,7 +82,7 @@ def measure_differences(rows: int, counts: list[int], directory: Path) -> list[J
 
 
 def _replace_rows(columns: NDArray[np.uint64], rows: list[Row]) -> NDArray[np.uint64]:
-    """Return a copy of ``columns`` (token, version and two digest columns) with ``rows`` replacing their entries."""
+    """Return a copy of ``columns`` (token, version and two digest columns), updated with the values of ``rows``."""
     packed = b"".join(row.token.to_bytes(8, "big") + row.version.to_bytes(8, "big") + row.digest for row in rows)
     updates = np.frombuffer(packed, ">u8").reshape(-1, 4)
     result = columns.copy()

@@ -153,7 +153,7 @@ class Bootstrap:
             self.generation, self.complete_until = max(self.generation, generation), complete_until
 
     async def wait_initialized(self) -> None:
-        """Wait until :meth:`initialize` has finished. An earlier write could hide the fact that rows are missing."""
+        """Wait until :meth:`initialize` has finished. Writing before then could mask missing rows."""
         if not self._initialized.is_set():
             await self._initialized.wait()
 
@@ -168,7 +168,7 @@ class Bootstrap:
             raise BootstrappingError(self.reason)
 
     async def record_departure(self) -> None:
-        """Record that this node has left the cluster, and will miss all writes that are acknowledged from now on."""
+        """Record that this node has left the cluster and will therefore miss all subsequent writes."""
         self._has_left = True
         with suppress(StoreError):
             await self.write_checkpoint()
@@ -250,7 +250,7 @@ class Bootstrap:
         return frozenset() if last_update.skipped.keys() - peers else peers - last_update.skipped.keys()
 
     def _report_blocker(self, reason: str) -> None:
-        """Log why the bootstrap is blocked and add it to the health reason, in case an operator must intervene."""
+        """Log why the bootstrap is blocked, and include ``reason`` in the node's health status for operators."""
         if self.reason:
             self.reason = f"this node is missing rows: {reason}"[:REASON_LENGTH_MAX]
             self._log_limiter.log(_log, logging.WARNING, reason, "%s", self.reason)

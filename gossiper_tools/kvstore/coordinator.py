@@ -151,11 +151,11 @@ class Replica(Protocol):
     """A local or remote replica. Every method returns or raises :class:`KvStoreError` within a bounded time."""
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return the version of each key. A new row is stored only if its version is higher."""
+        """Return the current version of each key. A write must have a higher version to be stored."""
         ...
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Return the row (or None) for each key. If the response is full, the result is a non-empty prefix."""
+        """Return the row (or None) for each key. The size limit may truncate the result, but never to zero rows."""
         ...
 
     async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
@@ -368,7 +368,7 @@ class Coordinator:
                 return
 
     async def _scan_page(self, consistency: Consistency, after_key: bytes, rows_max: int) -> Page:
-        """Return the next page, merged from a majority of the replicas and truncated to their shortest page."""
+        """Return the next page, merged from a majority of the replicas. It ends at the earliest end of their pages."""
         if consistency is Consistency.LOCAL:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
@@ -474,7 +474,7 @@ def _scan_position(key: bytes) -> tuple[int, bytes]:
 
 
 def _combine_errors(failures: Mapping[str, BaseException], required: int, total: int) -> KvStoreError:
-    """Combine the replicas' errors into one, preserving the type if all share the same pass-through error."""
+    """Combine the replicas' errors into one. If all have the same pass-through type, the result has that type too."""
     details = "; ".join(f"{endpoint}: {error}" for endpoint, error in sorted(failures.items()))
     error_types = {type(error) for error in failures.values()}
     common_type = next(iter(error_types)) if len(error_types) == 1 else ReplicaFailureError

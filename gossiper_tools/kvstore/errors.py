@@ -45,7 +45,7 @@ class NotEnoughReplicasError(KvStoreError):
 
 
 class ReplicaFailureError(KvStoreError):
-    """Too many replicas failed for the request to reach a majority. A write may have reached some of them."""
+    """Too many replicas failed for the request to reach a majority. A write may have been partially applied."""
 
     reason = "replica_failure"
     status = "UNAVAILABLE"
@@ -108,7 +108,7 @@ class StoppingError(KvStoreError):
 
 
 class InputError(KvStoreError):
-    """A file cannot be read or written, or one of its lines is not a valid row."""
+    """A file cannot be read or written, or it contains a line that is not a valid row."""
 
 
 class UnreachableError(KvStoreError):

@@ -69,7 +69,7 @@ def load_file(client: KeyValueClient, path: Path) -> int:
 
 
 def _split_into_batches(rows: Iterator[tuple[str, Mutation]]) -> Iterator[list[Mutation]]:
-    """Group rows into batches that each fit in one call. On an invalid row, yield the pending batch, then raise."""
+    """Group rows into batches that each fit in one call. If a row is invalid, yield the rows before it and raise."""
     batch: list[Mutation] = []
     batch_bytes = 0
     try:

@@ -48,7 +48,7 @@ def list_replica_endpoints(members: Iterable[EndpointView]) -> tuple[str, ...]:
 
 
 def _has_unknown_state(member: EndpointView) -> bool:
-    """Return True if a member is remembered from an earlier run, but its state has not been received yet."""
+    """Return True if a member is known only from a previous run and its state has not been received yet."""
     return member.confirmed and not member.states_version and member.status not in _DEPARTED_STATUSES
 
 
@@ -142,7 +142,7 @@ class ClusterMembership:
         return "" if member is None else member.get(ApplicationState.DC) or ""
 
     def identity(self, endpoint: str) -> str:
-        """Return the host ID of the node at an endpoint, which stays the same if the node changes its address."""
+        """Return the host ID of the node at ``endpoint``. Host IDs are stable across address changes."""
         member = self._get_gossiper().member(endpoint)
         return endpoint if member is None else member.host_id or endpoint
 

@@ -63,13 +63,13 @@ class RemoteReplica:
         return reply.versions
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Fetch the row (or None) for each key. If the response is full, only a prefix of the keys is covered."""
+        """Fetch the row (or None) for each key. The result is truncated if the response reaches its size limit."""
         request = pb.ReadRowsRequest(cluster_name=self._cluster_name, keys=keys)
         reply: pb.ReadRowsResponse = await self._call("ReadRows", request)
         return lookup_results_from_pb(keys, reply.rows)
 
     async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
-        """Store rows durably on the other node, unless it has newer versions."""
+        """Store rows durably on the other node, skipping any for which it has a newer version."""
         request = pb.ApplyRowsRequest(
             cluster_name=self._cluster_name, rows=rows_to_pb(rows), is_read_repair=is_read_repair
         )

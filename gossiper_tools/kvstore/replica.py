@@ -87,7 +87,7 @@ class LocalReplica:
     # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return the version of each key. A new row is stored only if its version is higher.
+        """Return the current version of each key. A write must have a higher version to be stored.
 
         Raises:
             StorageError: The store cannot be read.

@@ -1,4 +1,4 @@
-"""Runs a node as a process, and handles its signals, ready file and exit status."""
+"""Runs a node as a standalone process, with signal handling, a ready file and an exit status."""
 
 from __future__ import annotations
 

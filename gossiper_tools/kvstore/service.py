@@ -71,7 +71,7 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
         pb_grpc.add_KeyValueServiceServicer_to_server(self, server)
 
     def stop(self, message: str = "this node is shutting down; connect to another node") -> None:
-        """Reject new calls with ``message``, but let calls in progress finish. Only the first stop has an effect."""
+        """Reject new calls with ``message``, but let calls in progress finish. Stopping again has no effect."""
         self._rejection_message = self._rejection_message or message
 
     def check_running(self) -> None:

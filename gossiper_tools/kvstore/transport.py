@@ -16,7 +16,7 @@ from peerkit.tls.credentials import Tls
 
 
 class ReplicaTransport:
-    """Sends calls to other replicas over one persistent channel each. Simulation tests override it.
+    """Sends calls to other replicas, using one persistent channel per replica. Simulation tests replace it.
 
     Args:
         tls: The credentials for encrypted connections, or None for plaintext.

@@ -134,7 +134,7 @@ def rows_from_pb(messages: Sequence[pb.Row]) -> list[Row]:
 
 
 def lookup_results_to_pb(rows: Iterable[Row | None]) -> list[pb.Row]:
-    """Convert the results of a lookup by key to protobuf messages. The keys are omitted, as the caller has them."""
+    """Convert lookup results to protobuf messages, omitting the keys because the caller already knows them."""
     return [
         pb.Row() if row is None else pb.Row(version=row.version, value=row.value, deleted=row.deleted) for row in rows
     ]

@@ -107,7 +107,7 @@ class NodeClient:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
-        """Call a ``RepairAdminService`` method. If it is unimplemented, the error refers to it as ``service``."""
+        """Call a ``RepairAdminService`` method. ``service`` is the name to report if the node does not implement it."""
         return self._call(service, method, 0.0, fields)
 
     def _call(self, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
@@ -163,7 +163,7 @@ class NodeClient:
         return self._repair.Repair(request, timeout=timeout_seconds)
 
     def find_repair(self, repair_id: str, timeout_seconds: float) -> repair_pb2.RepairInfo | None:
-        """Return the repair with this full ID, or None if the node does not know it or the call fails."""
+        """Look up a repair by its full ID. Return None if the node has no such repair or the call fails."""
         try:
             active_repairs = self._repair.ListRepairs(repair_pb2.ListRepairsRequest(), timeout=timeout_seconds)
             history = self._repair.ListHistory(repair_pb2.ListHistoryRequest(), timeout=timeout_seconds)

@@ -68,7 +68,7 @@ class NetworkStatistics:
         return count / self.exchange_count if self.exchange_count else 0.0
 
     def sum_counters(self) -> Counter[str]:
-        """Return the counters summed over all message kinds and forms."""
+        """Return the counters summed over all message kinds and encodings."""
         return sum(self.messages.values(), Counter())
 
 

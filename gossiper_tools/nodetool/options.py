@@ -72,7 +72,7 @@ class Options:
         print_result(self.output, {"time": format_rfc3339(time.time()), **content}, text)
 
     def watch(self, poll: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
-        """Call ``poll`` repeatedly until Ctrl-C. Redraw its result on a terminal, or print each change to a pipe."""
+        """Call ``poll`` until Ctrl-C. Redraw the result in place on a terminal. Otherwise, print it when it changes."""
         from rich.live import Live  # noqa: PLC0415 - slow to import
         from rich.text import Text  # noqa: PLC0415 - slow to import
 
@@ -135,7 +135,7 @@ resolve_option: Final = click.option(
 
 
 def node_options(command: _F, *, hidden: bool = False) -> _F:
-    """Add the common options to a command. An option after the command name overrides the same option before it."""
+    """Add the common options to a command. Options given after the command name take precedence."""
     common_kwargs: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
     for option in (
         click.option(

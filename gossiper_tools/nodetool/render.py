@@ -1,4 +1,4 @@
-"""Formats tables, sizes, addresses and JSON. The functions here neither print anything nor contact a node."""
+"""Formats tables, sizes, addresses and JSON, without printing anything or contacting a node."""
 
 from __future__ import annotations
 
@@ -152,12 +152,12 @@ def should_use_color(stream: TextIO) -> bool:
 
 
 def get_terminal_width(stream: TextIO) -> int | None:
-    """Return the width of the terminal, which COLUMNS overrides, or None if ``stream`` is a file or a pipe."""
+    """Return the terminal width, or None if ``stream`` is a file or a pipe. COLUMNS overrides the detected width."""
     return shutil.get_terminal_size().columns if stream.isatty() else None
 
 
 def split_endpoint(endpoint: str) -> tuple[str, str]:
-    """Split a canonical endpoint into its host, without brackets, and its port, which is empty if missing."""
+    """Split a canonical endpoint into ``(host, port)``. IPv6 brackets are removed, and a missing port is empty."""
     host, colon, port = endpoint.rpartition(":")
     if not colon:
         return endpoint, ""
@@ -165,7 +165,7 @@ def split_endpoint(endpoint: str) -> tuple[str, str]:
 
 
 def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
-    """Return a sort key that orders IPv4 addresses numerically, then IPv6 addresses, then names, each by port."""
+    """Return a sort key that orders IPv4 addresses numerically, then IPv6 addresses, then names. Ports break ties."""
     host, port = split_endpoint(endpoint)
     port_number = int(port) if port.isdecimal() else -1
     for rank, family in enumerate((socket.AF_INET, socket.AF_INET6)):

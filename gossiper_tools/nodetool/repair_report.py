@@ -105,7 +105,7 @@ def format_rough_duration(seconds: float) -> str:
 
 
 def format_short_id(repair: RepairInfo | ScheduledRange) -> str:
-    """Return the prefix of a repair's ID, which commands accept in place of the full ID."""
+    """Return the abbreviated repair ID, which commands accept in place of the full ID."""
     return escape_unprintable(repair.repair_id[:SHORT_ID_LENGTH])
 
 
@@ -191,7 +191,7 @@ def _format_state(repair: RepairInfo) -> str:
 
 
 def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_all: bool) -> str:
-    """Format the last repair time of each range. If there are too many, show the least recently repaired ones."""
+    """Format the last repair time of each range. A long list is limited to the least recently repaired ranges."""
     if not ranges:
         return "no stats"
     visible_ranges = ranges
@@ -436,7 +436,7 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
 
 
 def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:
-    """Print the outcome of a repair, and raise an error if it calls for a nonzero exit status.
+    """Print the outcome of a repair, and raise an error if the command should exit with a nonzero status.
 
     Raises:
         BrokenPipeError: The output pipe was closed.

@@ -114,7 +114,7 @@ def format_status(
 
 
 def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
-    """Return the notes below the table, which explain conditions that the two status letters cannot express."""
+    """Return the notes shown below the table, for conditions that the two-letter status code cannot express."""
     notes = []
     info = view.info
     if info.failure and not info.gossip_active:
@@ -183,7 +183,7 @@ def _fetch_status(options: Options, keyspace: str) -> StatusView:
 def _wait_alive(
     options: Options, keyspace: str, alive_count: int, wait_seconds: float
 ) -> tuple[StatusView | None, str]:
-    """Poll until ``alive_count`` nodes are alive. Return the last view and an error message, empty on success."""
+    """Poll until ``alive_count`` nodes are alive. Return the last view and an error message (empty on success)."""
     deadline = time.monotonic() + wait_seconds
     while True:
         view = None

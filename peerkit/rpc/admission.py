@@ -63,7 +63,7 @@ logger = get_logger(__name__)
 
 
 def get_peer_host(peer: str) -> str:
-    """Return the host in ``context.peer()``. The port is dropped because it differs for each connection."""
+    """Extract the host from a ``context.peer()`` string, dropping the port, which differs for each connection."""
     _, _, address = urllib.parse.unquote(peer).partition(":")
     return address.rpartition(":")[0] or peer
 
@@ -241,7 +241,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
 
 class _ReadQueue:
-    """A queue of calls waiting for a read slot and byte budget. Each method has a verified and an unverified queue."""
+    """A queue of calls waiting to read a request. Each method has one for verified and one for unverified callers."""
 
     def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget) -> None:
         self._limiter = limiter
@@ -271,7 +271,7 @@ class _ReadLimiter:
         self._abort_tasks: dict[Any, asyncio.Task[None]] = {}
 
     async def read(self, context: Any, abort: _Abort) -> Any:
-        """Return the first request of a call, or EOF. Call ``abort`` if the read keeps others waiting for too long.
+        """Return the first request of a call, or EOF. Call ``abort`` if the read blocks other calls for too long.
 
         The read itself is never cancelled, because grpc.aio leaks cancelled reads
         (https://github.com/grpc/grpc/issues/43360).
@@ -293,7 +293,7 @@ class _ReadLimiter:
                 await self._abort_tasks.pop(context)
 
     def _check_slow_reads(self, previous_reads: set[Any]) -> None:
-        """Abort the reads that were already in progress at the previous check. Repeat while calls are waiting."""
+        """Abort reads that have been in progress since the previous check, and reschedule if calls are waiting."""
         loop = asyncio.get_running_loop()
         for context in previous_reads.intersection(self._active_reads):
             loop.call_later(_ABORT_GRACE_SECONDS, self._abort_read, context)

@@ -215,7 +215,7 @@ def new_server(
 
 
 def merge_options(defaults: Mapping[str, int], **options: int) -> list[tuple[str, int]]:
-    """Return ``defaults`` updated with ``options`` as a list of gRPC options, adding the ``grpc.`` prefix to each."""
+    """Merge ``options`` into ``defaults`` and return a list of gRPC options with ``grpc.``-prefixed names."""
     return list({**defaults, **{f"grpc.{name}": value for name, value in options.items()}}.items())
 
 
@@ -294,7 +294,7 @@ def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
 
 
 def describe_connection_error(details: str) -> str:
-    """Return a readable explanation, with advice, for the ``details`` of a gRPC connection error."""
+    """Translate the ``details`` of a gRPC connection error into a readable explanation with a suggested fix."""
     if "Connection refused" in details:
         return "connection refused; is the node running?"
     if "Socket closed" in details:
@@ -339,7 +339,7 @@ async def _resolve_host(host: str, port: int) -> list[str]:
 
 
 def _try_to_bind(address: str, port: int) -> None:
-    """Test whether the address can be bound, using a plain socket because gRPC hides the cause of a failure."""
+    """Try to bind the address with a plain socket, because gRPC does not report why a bind failed."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((address, port))
@@ -356,7 +356,7 @@ M = TypeVar("M", bound=Message)
 
 
 def fill_message(message: M, report: object, enum_numbers: Mapping[Any, int]) -> M:
-    """Copy the attributes of ``report`` to the protobuf fields that have the same names, recursively.
+    """Recursively copy the attributes of ``report`` to the fields of the same name in ``message``.
 
     Args:
         message: The message to fill. A field stays unset if the attribute is None or missing.

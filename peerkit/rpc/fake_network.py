@@ -261,7 +261,7 @@ class MemoryNetwork:
             del self._calls[fail]
 
     def _transmit(self, crossing: Crossing, deliver: Callable[[], None], *, may_repeat: bool = False) -> None:
-        """Send a message through the configured faults, and call ``deliver`` if and when it arrives."""
+        """Apply any injected fault to a message, and call ``deliver`` if the message arrives."""
         if (deferred_actions := self._deferred_actions.get(crossing.origin)) is not None:
             deferred_actions.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat))
             return

@@ -24,7 +24,7 @@ _M = TypeVar("_M", bound=Message)
 
 
 def parse(message_type: type[_M], data: bytes) -> _M:
-    """Return the message of type ``message_type`` that ``data`` encodes.
+    """Return ``data`` parsed as a message of type ``message_type``.
 
     Raises:
         DecodeError: If ``data`` is not a valid message of that type, or has too many fields.
@@ -35,7 +35,7 @@ def parse(message_type: type[_M], data: bytes) -> _M:
 
 
 def get_request_parser(method: Any) -> Callable[[bytes], Any]:
-    """Return the request deserializer for a gRPC method, with the field limit of :func:`parse` if it uses protobuf."""
+    """Return the request deserializer for a gRPC method. Protobuf requests get the field limit of :func:`parse`."""
     message_type = getattr(method.request_deserializer, "__self__", None)
     return partial(parse, message_type) if isinstance(message_type, type) else method.request_deserializer or bytes
 
@@ -90,7 +90,7 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 @cache
 def _classify_tags(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
-    """Return the types of the nested messages to descend into, keyed by tag, and the tags of packed lists."""
+    """Return a mapping from tag to type for the nested messages to scan, and the tags of packed repeated fields."""
     fields = {field.number << 3 | 2: field for field in descriptor.fields}
     nested_types = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
     packed_tags = {tag for tag, field in fields.items() if field.is_packed}

@@ -164,7 +164,7 @@ class Tls:
         served_files = self.current_files()
 
         def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """Return the new configuration, or None if unchanged. gRPC's threads call this before each handshake."""
+            """Return the new TLS configuration, or None if it is unchanged. gRPC calls this before each handshake."""
             nonlocal served_files
             current_files = self.current_files()
             if current_files is served_files:
@@ -332,7 +332,7 @@ def _verify_as_peer(directory: Path) -> dict[str, Any]:
 
 
 def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:
-    """Connect to ``endpoint`` as gRPC would, and return the TLS-related reason for a failure, or "" if none."""
+    """Connect to ``endpoint`` as gRPC would. Return the cause of a TLS failure, or "" if TLS is not the problem."""
     host, _, port = endpoint.rpartition(":")
     host = host.strip("[]")
     try:

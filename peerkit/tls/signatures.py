@@ -39,7 +39,7 @@ _CERTIFICATE_CACHE_SIZE: Final = 4096
 
 
 class SignatureError(Exception):
-    """A signature is missing, invalid or unauthorized. The message states which."""
+    """A signature is missing, invalid or unauthorized. The message gives the specific cause."""
 
 
 def get_certificate(tls: Tls) -> str:
@@ -124,7 +124,7 @@ def _get_signing_arguments(key: object) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=8)
 def _load_key_pair(files: TlsFiles) -> tuple[str, Any]:
-    """Return the base64 certificate and the private key in ``files``."""
+    """Return the base64-encoded certificate and the private key from ``files``."""
     certificate = x509.load_pem_x509_certificate(files.contents[CERTIFICATE_FILE])
     encoded_certificate = base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode()
     return encoded_certificate, serialization.load_pem_private_key(files.contents[KEY_FILE], None)

@@ -42,7 +42,7 @@ class Mutant:
     replacement: str
 
     def apply(self, source: str) -> str:
-        """Return ``source`` with this change."""
+        """Return ``source`` with this mutation applied."""
         return source[: self.span[0]] + self.replacement + source[self.span[1] :]
 
     def format_diff(self, source: str) -> str:

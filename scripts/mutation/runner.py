@@ -136,13 +136,13 @@ def _walk_functions(code: CodeType) -> Iterator[CodeType]:
 
 
 def _run_test(item: pytest.Item, following: pytest.Item | None) -> str:
-    """Run one test. Return its failure report, or an empty string."""
+    """Run one test and return its failure report, or an empty string if it passed."""
     reports = runtestprotocol(item, log=False, nextitem=following)
     return "".join(f"{item.nodeid} failed\n{report.longreprtext}" for report in reports if report.failed)
 
 
 class _Plugin:
-    """Replaces pytest's test loop with a callback and turns off hypothesis shrinking."""
+    """A pytest plugin that replaces the test loop with a callback and disables Hypothesis shrinking."""
 
     def __init__(self, callback: Callable[[list[pytest.Item]], None]) -> None:
         self._callback = callback
@@ -192,7 +192,7 @@ class Runner:
             with suppress(ImportError), warnings.catch_warnings(action="ignore"):
                 importlib.import_module(name)
         if _run_forked(partial(self._run_in_new_session, self._source)) != "survived":
-            raise BaselineError("the unmutated tests fail in a second session")
+            raise BaselineError(f"the tests of {self._path.name} failed on unmutated code in a new pytest session")
         outcomes = {}
         for mutant in mutants:
             outcomes[mutant.id] = _classify(_run_forked(partial(self._run_in_new_session, mutant.apply(self._source))))
@@ -204,7 +204,7 @@ class Runner:
             return compile(source, str(self._path), "exec", dont_inherit=True)
 
     def _start_session(self, source: str, tests: list[str], callback: Callable[[list[pytest.Item]], None]) -> None:
-        """Collect ``tests`` with ``source`` in place of the file, and pass them to ``callback``."""
+        """Collect ``tests`` with ``source`` substituted for the file under test, and pass them to ``callback``."""
         get_code, code = SourceFileLoader.get_code, self._compile(source)
 
         def get_replaced_code(loader: SourceFileLoader, name: str) -> CodeType | None:
@@ -220,7 +220,7 @@ class Runner:
             raise plugin.error
 
     def _run_in_shared_session(self, mutants: list[Mutant]) -> tuple[dict[str, str], dict[str, _Baseline], list[str]]:
-        """Return the outcomes of mutants in function bodies, the baselines, and the third-party modules in use."""
+        """Test the mutants in function bodies. Return their outcomes, the baselines and the third-party imports."""
         outcomes: dict[str, str] = {}
 
         def run_mutants(items: list[pytest.Item]) -> None:
@@ -237,7 +237,7 @@ class Runner:
             self._baselines = baselines
             # Reordering or forking must not fail a test, or every mutant would count as killed.
             if _run_forked(partial(self._run_until_failure, items)) != "survived":
-                raise BaselineError("the unmutated tests fail when sorted by duration; make them independent of order")
+                raise BaselineError("the unmutated tests failed when sorted by duration; remove their order dependence")
             for mutant in mutants:
                 codes = list(_walk_functions(self._compile(mutant.apply(self._source))))
                 is_compatible = [code.co_freevars for code in codes] == [code.co_freevars for code in originals]

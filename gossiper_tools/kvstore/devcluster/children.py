@@ -64,7 +64,7 @@ class Child:
         return self.process is not None and self.process.poll() is None
 
     def is_ready(self) -> bool:
-        """Return True if the child has written its ready file. If so, load its contents into :attr:`ready`.
+        """Return True if the child has written its ready file, and load that file into :attr:`ready`.
 
         Raises:
             ChildError: The child is not running.

@@ -123,7 +123,7 @@ class Demo:
         return 0
 
     def _build_changes(self) -> list[Mutation]:
-        """Return overwrites and deletes that are spread evenly over the rows, and record the expected values."""
+        """Return updates and deletes spread evenly across the rows, and record the expected values."""
         keys = list(self._rows)
         changes = []
         for number in range(CHANGED_ROW_COUNT):

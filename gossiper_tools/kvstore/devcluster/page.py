@@ -109,7 +109,7 @@ class ClusterPage:
     # --- Proxying to the nodes ---
 
     def _iter_web_addresses(self) -> Iterator[str]:
-        """Yield the web addresses of the nodes that can respond. Nodes that are cut off come last."""
+        """Yield the web addresses of the nodes that can respond, with isolated nodes last."""
         for name, node in sorted(self._nodes.items(), key=lambda item: item[0] in self._cut_off_nodes):
             try:
                 if name not in self._paused_nodes and node.is_ready():
@@ -132,7 +132,7 @@ class ClusterPage:
         return respond(start_response, "503 Service Unavailable", "text/plain", "no node is responding\n")
 
     def _stream_events(self) -> Iterator[bytes]:
-        """Yield the server-sent events of one responsive node at a time, interleaved with process state updates."""
+        """Relay server-sent events from a responsive node, interleaved with updates on the state of each process."""
         while True:
             yield self._build_nodes_event()
             for address in self._iter_web_addresses():

@@ -55,7 +55,7 @@ class LocalNode(Child):
         return arguments
 
     def check_unused(self) -> None:
-        """Check that no other process is using this node's data directory or ports. Call this before starting it.
+        """Check that no other process is using the node's data directory or ports. Call this before :meth:`start`.
 
         Raises:
             ChildError: The data directory is locked, or a port is in use.
