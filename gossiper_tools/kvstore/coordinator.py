@@ -368,7 +368,7 @@ class Coordinator:
                 return
 
     async def _scan_page(self, consistency: Consistency, after_key: bytes, rows_max: int) -> Page:
-        """Return the next page, merged from a majority of the replicas. It ends at the earliest end of their pages."""
+        """Return the next page, merged from a majority of the replicas and limited to the range they all covered."""
         if consistency is Consistency.LOCAL:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
