@@ -348,7 +348,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
 
 
 def _find_repair(prefix: str, repairs: list[RepairInfo]) -> RepairInfo:
-    """Return the one repair whose ID starts with ``prefix``."""
+    """Return the only repair whose ID starts with ``prefix``."""
     if not 0 < len(prefix) <= REPAIR_ID_LENGTH_MAX or not prefix.isascii() or not prefix.isprintable():
         raise RepairRequestError(
             "invalid repair ID: expected an ID shown by 'nodetool repair_admin list', or a prefix of one"

@@ -40,7 +40,7 @@ class RepairConfig:
             the times at which ranges were repaired.
         lease_seconds: How long a participant keeps a session open without a request from its coordinator. If it is too
             short, a busy disk causes sessions to expire.
-        heartbeat_seconds: The interval between lease renewals. At least three must fit into ``lease_seconds``.
+        heartbeat_seconds: The interval between lease renewals. It must be at most a third of ``lease_seconds``.
         lease_wait_seconds: How long a repair keeps retrying, with random backoff, while another repair holds its range.
         version_at: A function that maps a time in seconds since the epoch to the lowest version written at that time.
             If None, versions are not timestamps, so in-flight writes cannot be recognized and tombstones are never
@@ -65,8 +65,8 @@ class RepairConfig:
             hold on to the disk space of rows that have since changed.
         pass_bytes_max: The maximum number of bytes streamed in one pass, estimated from the average row size.
         scrub_period_seconds: The period over which all rows and the index are reread and verified, at an even pace, or
-            0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If it
-            is too short, the disk is always busy. If it is too long, corruption is detected late.
+            0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If the
+            period is too short, the disk is always busy. If it is too long, corruption is detected late.
         repair_seconds_max: The timeout for an entire repair. A repair that exceeds it fails.
         tls: The directory that contains this node's certificate, or None to use plaintext.
         tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.

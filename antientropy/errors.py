@@ -1,4 +1,4 @@
-"""The exceptions of the repair library. Unless stated otherwise, an operation that raises one has changed nothing."""
+"""The exceptions of the repair library. Unless stated otherwise, a failed operation has no side effects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The limits of the repair library, each with its reason. Input that exceeds a limit is rejected, never truncated."""
+"""The limits of the repair library and their rationale. Input that exceeds a limit is rejected, never truncated."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ class Membership(Protocol):
 class FixedMembership:
     """A :class:`Membership` for a fixed set of replicas, each of which holds every row of every keyspace.
 
-    All replicas are assumed to be alive. A replica that is down fails its part of a repair after a few timeouts.
+    All replicas are assumed to be alive. If a replica is down, the repair marks it as failed after a few timeouts.
 
     Args:
         local_endpoint: The ``host:port`` at which the other replicas reach this node.
@@ -185,8 +185,8 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
     Adjacent ranges with the same replicas are merged, so that they can be validated in a single round trip.
 
     Raises:
-        RepairRequestError: The options select no local range, too many replicas, or a range, peer or data center that
-            does not match the ring.
+        RepairRequestError: The options match no local range, select too many replicas, or name a range, peer or data
+            center that does not match the ring.
     """
     local_ranges = membership.ranges(keyspace)
     matching_ranges = [

@@ -51,7 +51,7 @@ class RepairOptions:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether these options exclude the repair from counting toward tombstone purging."""
+        """Whether these options prevent the repair from counting toward tombstone purging."""
         return self.force or self.mode is not RepairMode.REPAIR
 
 
@@ -186,8 +186,8 @@ class RepairInfo:
         statistics: A copy of the counters at the time of this report.
         detail: A human-readable explanation of why the repair did not complete, or an empty string.
         mode: The mode of the repair.
-        restricted: Whether the repair does not count as a repair of all replicas, because some replicas were not
-            selected or because ``RepairOptions.is_restricted`` is true.
+        restricted: True if some replicas were not selected or ``RepairOptions.is_restricted`` is true. A restricted
+            repair does not count as a repair of all replicas.
     """
 
     repair_id: str
@@ -269,7 +269,7 @@ class ScheduleStatus:
         windows: The times of day in which repairs may start, such as ``22:00-06:00``. If empty, any time is allowed.
         in_window: Whether repairs may start at the current time of day.
         ranges: The scheduled ranges, ordered by due time.
-        stopped: Whether the scheduler is not running, in which case nothing is repaired automatically.
+        stopped: Whether the scheduler is stopped, in which case nothing is repaired automatically.
     """
 
     paused: bool

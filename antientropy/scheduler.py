@@ -28,7 +28,8 @@ REFRESH_TIMEOUT_SECONDS: Final = 2.0
 class RepairScheduler:
     """Repairs each primary range of this node once per period.
 
-    Start and stop the scheduler on the event loop of the service. Start it after the service, and stop it first.
+    Start and stop the scheduler on the event loop of the service. Start it after the service, and stop it before the
+    service.
 
     The time of each range's last repair comes from the histories of all replicas. A restart therefore loses only the
     failure counts, and a range that another node has just repaired is not repaired again. Ranges with a replica that is

@@ -290,7 +290,7 @@ class RepairService:
             UnknownKeyspaceError: The service has no store for this keyspace.
             RepairRequestError: The options are invalid, for example because they name a range that this node does not
                 hold or a peer that is not a replica.
-            RepairRunningError: Another repair on this node covers some of the same tokens and did not finish in time.
+            RepairRunningError: An overlapping repair on this node did not finish in time.
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
             StoreError: The local store failed.
         """

@@ -64,7 +64,7 @@ def repair_tables(
     output: str,
     **options: Any,
 ) -> int:
-    """Make a table equal in two databases.
+    """Synchronize a table between two databases.
 
     Use --source or --newest to choose how conflicts are resolved. A row is written only if it has not changed since it
     was compared.

@@ -106,7 +106,7 @@ class RepairProgress:
     # --- state changes ---
 
     def set_state(self, state: RepairState) -> None:
-        """Enter another phase of the repair. Use :meth:`finish` for a final state."""
+        """Set the state of the running repair. Use :meth:`finish` to enter a final state."""
         self._state = state
 
     def set_fraction_done(self, fraction: float) -> None:
@@ -160,7 +160,7 @@ class RepairProgress:
             counts[strategy.value] = counts.get(strategy.value, 0) + 1
 
     def add_rows_streamed(self, row_count: int) -> None:
-        """Add to the count of streamed rows. ``row_count`` is negative to subtract unacknowledged rows."""
+        """Add to the count of streamed rows. A negative ``row_count`` subtracts unacknowledged rows."""
         self._statistics.rows_moved += row_count
         self._publish("")
 
@@ -194,7 +194,7 @@ class RepairProgress:
             self.report("Too many steps to list, so further steps are omitted; use --trace to see all of them")
 
     def report_call(self, call: CallTrace) -> None:
-        """Report a request to a peer if tracing is on."""
+        """Report a completed peer request, if tracing is enabled."""
         if self._is_tracing:
             self.report(
                 f"{call.method} to {call.endpoint}: {call.find_bytes} bytes, {call.row_bytes} bytes of rows, "

@@ -1,6 +1,6 @@
 """Repairs one range with all of its peers concurrently, by executing the steps from :mod:`antientropy.core.repair`.
 
-A session has the same ID on every replica. On each one it holds a lease on the range, and also a snapshot if rows
+A session has the same ID on every replica. It holds a lease on the range on each replica, plus a snapshot if any rows
 differ. Heartbeats keep the session alive during long steps. All leases and snapshots are released before
 :meth:`RepairSession.run` returns, regardless of the outcome.
 """
@@ -95,7 +95,7 @@ class SessionResult:
 
 @dataclass(slots=True)
 class _ReadinessWait:
-    """The state of a wait for peers that are not ready yet."""
+    """Tracks why peers are not ready yet, and when those reasons last changed."""
 
     reported_at: float = 0.0
     changed_at: float = 0.0
@@ -467,7 +467,7 @@ class RepairSession:
         """The maximum number of differing rows to find in one pass.
 
         A normal repair is also limited in bytes. Previews and pulls use the hard limit, because they leave differences
-        in place, so a later pass would not get any further.
+        in place and a second pass would find the same rows again.
         """
         config = self._context.config
         if self._context.options.mode is not RepairMode.REPAIR:

@@ -128,8 +128,8 @@ class Page:
 def list_rows(snapshot: SearchSnapshot, bits: int, nodes: Indices, token: int) -> Page:
     """Return one page of the rows of `nodes`, starting at `token`.
 
-    Rows that share a token are never split across pages. If a single token has more rows than fit, the page contains
-    only the first of them, which :func:`is_overflowing` detects.
+    Rows that share a token are never split across pages. If a single token has more rows than fit on a page, the
+    listing is truncated. Use :func:`is_overflowing` to detect this.
     """
     rows_max = ROWS_LISTED_PER_REPLY_MAX
     remaining_range = TokenRange(token, TOKEN_MAX).intersection(snapshot.token_range)

@@ -62,7 +62,7 @@ def choose_depth(row_count: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class Level:
-    """One level of a tree, as columns of length 16**level. Only the tree may modify them."""
+    """One level of a tree, as columns of length 16**level. Only the tree may modify the columns."""
 
     high: NDArray[np.uint64]
     low: NDArray[np.uint64]
@@ -70,7 +70,7 @@ class Level:
 
     @classmethod
     def empty(cls, level: int) -> Level:
-        """Return a level without any rows."""
+        """Return an empty level."""
         size = FAN_OUT**level
         return cls(np.zeros(size, np.uint64), np.zeros(size, np.uint64), np.zeros(size, np.int64))
 
@@ -316,5 +316,5 @@ def _recompute_ancestors(levels: list[Level], leaves: tuple[int, int]) -> None:
 
 
 def is_too_shallow(depth: int, row_count: int) -> bool:
-    """Return True if a tree of `depth` is too shallow for `row_count` rows, and should be rebuilt from them."""
+    """Return True if a tree of `depth` is too shallow for `row_count` rows and should be rebuilt."""
     return depth < TREE_DEPTH_MAX and row_count > _ROWS_PER_LEAF_MAX * FAN_OUT**depth

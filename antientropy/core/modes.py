@@ -19,7 +19,7 @@ class Strategy(Enum):
 
 
 class RepairMode(Enum):
-    """The way in which a repair handles differing rows."""
+    """Determines what a repair does with the differing rows that it finds."""
 
     REPAIR = "repair"
     """Stream each winning row to every replica that lacks it."""

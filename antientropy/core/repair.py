@@ -345,7 +345,7 @@ class SessionStateMachine:
         self._counted_tokens = tokens
 
     def _find_contradiction(self, endpoint: str) -> str:
-        """Describe how the diff with `endpoint` contradicts the hashes or the last pass, or return an empty string."""
+        """Return why the diff with `endpoint` is inconsistent with the hashes or the last pass, or "" if it is not."""
         peer = self._states[endpoint]
         if peer.diff is None:
             return ""

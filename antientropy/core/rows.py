@@ -123,7 +123,7 @@ class RowDigests:
 
     @classmethod
     def empty(cls) -> RowDigests:
-        """Create columns without any rows.
+        """Create an empty set of row digests.
 
         Returns:
             Columns of length 0.
@@ -148,10 +148,10 @@ class RowDigests:
 
     @classmethod
     def concatenate(cls, parts: Sequence[RowDigests]) -> RowDigests:
-        """Join several sets of rows.
+        """Concatenate several sets of rows.
 
         Args:
-            parts: The rows to join.
+            parts: The rows to concatenate.
 
         Returns:
             The rows of all parts, in the given order.
@@ -167,7 +167,7 @@ class RowDigests:
         )
 
     def take(self, where: NDArray[np.bool_] | NDArray[np.int64] | slice) -> RowDigests:
-        """Select some of the rows.
+        """Select a subset of the rows.
 
         Args:
             where: A boolean mask of shape (n,), an int64 index array, or a slice.
@@ -238,7 +238,7 @@ class Changes:
 
     @classmethod
     def from_added(cls, rows: RowDigests) -> Changes:
-        """Create the changes that add rows.
+        """Create changes that represent the addition of `rows`.
 
         Args:
             rows: The added rows.
@@ -250,7 +250,7 @@ class Changes:
 
     @classmethod
     def from_removed(cls, rows: RowDigests) -> Changes:
-        """Create the changes that remove rows.
+        """Create changes that represent the removal of `rows`.
 
         Args:
             rows: The removed rows.
@@ -261,7 +261,7 @@ class Changes:
         return cls(rows.tokens, rows.versions, rows.digests, np.full(len(rows), -1, np.int8))
 
     def take(self, where: NDArray[np.bool_]) -> Changes:
-        """Select some of the changes.
+        """Select a subset of the changes.
 
         Args:
             where: A mask of the changes to keep. Shape (n,), dtype bool.
@@ -273,10 +273,10 @@ class Changes:
 
     @classmethod
     def concatenate(cls, parts: Sequence[Changes]) -> Changes:
-        """Join several sets of changes.
+        """Concatenate several sets of changes.
 
         Args:
-            parts: The changes to join.
+            parts: The changes to concatenate.
 
         Returns:
             The changes of all parts, in the given order.

@@ -85,7 +85,8 @@ class SchedulerSettings:
             any time. A repair that is still running when its window closes runs to completion.
         initial_delay_seconds: The delay between startup and the first repair, randomly extended by up to 50%. If it is
             too short, the peers are not known yet. If it is too long, a node that restarts often never repairs.
-        check_interval_seconds: The interval between checks for due ranges. Repairs may start late by this much.
+        check_interval_seconds: The interval between checks for due ranges. A repair may start up to this much later
+            than its due time.
         retry_seconds: The delay before retrying a failed repair. It doubles with each further failure, so that a
             broken disk is not retried constantly.
         retry_seconds_max: The upper limit of the retry delay. A range may stay unrepaired for this long after its
@@ -184,7 +185,7 @@ class RepairSchedule:
         self.windows = tuple(map(Window.parse, self.settings.windows))
 
     def observe(self, planned: Sequence[PlannedRange], now: float) -> None:
-        """Replace the scheduled ranges with `planned`, carrying over the failure state of those still unrepaired."""
+        """Replace the scheduled ranges with `planned`, keeping the failure state of any that are still unrepaired."""
         self.started_at = min(self.started_at, now)
         previous_ranges = {
             (previous.keyspace, previous.token_range, previous.replicas): previous for previous in self.ranges
@@ -200,7 +201,7 @@ class RepairSchedule:
         self.ranges = list(planned)
 
     def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[PlannedRange]:
-        """Return the due ranges of one keyspace: the one whose due range has gone unrepaired the longest."""
+        """Return the ranges that are due for repair, limited to the keyspace that has waited the longest."""
         if not self.is_in_window(now, utc_offset):
             return []
         due_ranges = [

@@ -90,7 +90,7 @@ class Symbols:
         return Symbols(self.tokens - other.tokens, self.versions - other.versions, self.checksums - other.checksums)
 
     def plus(self, other: Symbols) -> Symbols:
-        """Return the symbols of the combined items."""
+        """Return the sum of these symbols and `other`, which represents the items of both."""
         return Symbols(self.tokens + other.tokens, self.versions + other.versions, self.checksums + other.checksums)
 
     def put(self, where: Indices | slice, values: Symbols) -> None:
@@ -120,7 +120,7 @@ class Symbols:
 
     @classmethod
     def decode(cls, data: bytes, count: int, bits: int = 0) -> Symbols:
-        """Return the symbols that :meth:`encode` encoded as `data`. Bits that were not sent are zero.
+        """Return the symbols decoded from `data`, the output of :meth:`encode`. Bits that were not sent are zero.
 
         Raises:
             ValueError: The length of `data` does not match `count`.
@@ -137,7 +137,7 @@ class Symbols:
 
 
 def symbol_bytes(bits: int) -> int:
-    """Return the encoded size of a symbol. Whole bytes of the node's prefix are implied, and are not sent."""
+    """Return the encoded size of a symbol. Token bytes that are fully determined by the node's prefix are not sent."""
     return SYMBOL_BYTES - bits // 8
 
 
@@ -146,7 +146,7 @@ def _token_bytes(bits: int) -> int:
 
 
 def token_mask(bits: int) -> int:
-    """Return a mask of the bits of a token sum that are sent, given a node prefix of `bits` bits."""
+    """Return the bit mask for the transmitted part of a token sum, given a node prefix of `bits` bits."""
     return int(2 ** (8 * _token_bytes(bits)) - 1)
 
 
@@ -221,7 +221,7 @@ def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
 
 
 def walk_all(seeds: U64, last: int) -> tuple[Indices, Indices]:
-    """Return all pairs that :func:`walk` yields, in no particular order. A plain loop is used for a few items."""
+    """Return all pairs that :func:`walk` yields, in no particular order. Small inputs use a plain loop."""
     if len(seeds) > _PLAIN_LOOP_ITEMS_MAX:
         rounds = [*walk(seeds, last)]
         return np.concatenate([part for part, _ in rounds]), np.concatenate([part for _, part in rounds])
@@ -390,7 +390,7 @@ class SketchBank:
         return edges
 
     def restrict_to(self, token_range: TokenRange, edge_rows: RowDigests) -> SketchBank:
-        """Return a bank that contains only the rows in `token_range`, or this bank if the range is full.
+        """Return a bank that contains only the rows in `token_range`, or this bank if the range covers all tokens.
 
         `edge_rows` must be all rows in the :meth:`edges` of the range.
         """
@@ -424,7 +424,7 @@ class SketchBank:
 
     @classmethod
     def from_bytes(cls, data: bytes, epoch: int) -> SketchBank:
-        """Return the bank that :meth:`to_bytes` serialized as `data`.
+        """Return a bank deserialized from `data`, the output of :meth:`to_bytes`.
 
         Raises:
             ValueError: `data` has the wrong length.

@@ -1,4 +1,4 @@
-"""Computes the exact differences between replicas, and plans which rows to stream where.
+"""Computes the exact differences between replicas, and plans the transfers that resolve them.
 
 Rows are matched by token. Two keys share a token with probability 2**-64, and columns without keys cannot match up such
 rows. Colliding tokens are therefore tracked separately: all of their rows are streamed, and the receiving store
@@ -9,8 +9,9 @@ row that each replica has at a differing token is known before streaming starts.
 replica that lacks it, directly from a replica that has it, and the sources share the load. Cassandra instead streams
 entire leaves in both directions for each pair, so one stale replica out of three causes four transfers instead of one.
 
-Replica 0 is the coordinator, and replica i is the peer of difference i - 1. A search by sketches does not reveal remote
-digests. An all-zero digest therefore means "unknown", and rows with equal versions then count as equal.
+Replica 0 is the coordinator, and replica i is the peer that ``differences[i - 1]`` describes. A search by sketches does
+not reveal remote digests. An all-zero digest therefore means "unknown", and rows with equal versions then count as
+equal.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class RowStates:
         return is_equal
 
     def wins_over(self, other: RowStates) -> NDArray[np.bool_]:
-        """Return a mask of the tokens where this replica has a row, and the other has none or a losing one."""
+        """Return a mask of the tokens where this replica's row wins. Any row wins over a missing one."""
         high, low = self.digests[:, 0], self.digests[:, 1]
         other_high, other_low = other.digests[:, 0], other.digests[:, 1]
         digest_greater = (high > other_high) | ((high == other_high) & (low > other_low))
@@ -71,7 +72,7 @@ class RowStates:
         return RowStates(self.present[where], self.versions[where], self.digests[where])
 
     def put(self, where: NDArray[np.bool_] | NDArray[np.int64], other: RowStates) -> RowStates:
-        """Return a copy in which the selected entries are replaced by `other`, which has one entry for each."""
+        """Return a copy in which the selected entries are replaced, in order, by the entries of `other`."""
         present, versions, digests = self.present.copy(), self.versions.copy(), self.digests.copy()
         present[where], versions[where], digests[where] = other.present, other.versions, other.digests
         return RowStates(present, versions, digests)
@@ -152,7 +153,7 @@ def _find_duplicates(tokens: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def _rows_at(rows: RowDigests, token: int) -> list[tuple[int, int, int]]:
-    """Return the sorted rows at a colliding token. Digests cover the key, so equal lists imply equal rows."""
+    """Return the sorted rows that share `token`. Digests cover the key, so equal lists imply equal rows."""
     first, last = (int(np.searchsorted(rows.tokens, np.uint64(token), side)) for side in ("left", "right"))
     span = slice(first, last)
     return sorted(zip(rows.versions[span].tolist(), *rows.digests[span].T.tolist(), strict=True))
@@ -293,8 +294,8 @@ def plan_repair(
         without_digests: The indices of the differences that were found without comparing digests. These omit rows with
             equal versions and different content.
         pull: Whether to stream rows to the coordinator only.
-        broken_links: The (source, target) pairs of replicas that cannot stream directly. A row that only such a source
-            has is sent to the coordinator now, and forwarded in the next pass.
+        broken_links: The (source, target) pairs of replicas that cannot stream directly. If a row is available only
+            over a broken link, it is sent to the coordinator now and forwarded in the next pass.
 
     Returns:
         The plan for one pass.

@@ -107,13 +107,13 @@ class TokenRange:
 
 
 def node_range(level: int, index: int) -> TokenRange:
-    """Return the token range of node `index` on `level`."""
+    """Return the token range of tree node `index` at `level`."""
     shift = TOKEN_BITS - LEVEL_BITS * level
     return TokenRange(index << shift, ((index + 1) << shift) - 1)
 
 
 def node_span(token_range: TokenRange, level: int) -> tuple[int, int]:
-    """Return the first and last nodes on `level` that overlap the range."""
+    """Return the first and last tree nodes at `level` that overlap the range."""
     shift = TOKEN_BITS - LEVEL_BITS * level
     return token_range.first >> shift, token_range.last >> shift
 

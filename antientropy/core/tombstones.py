@@ -194,7 +194,7 @@ def merge_versions(*columns: Versions) -> Versions:
 
 
 def encode_versions(versions: Versions) -> bytes:
-    """Return the stored form of a watermark, which is 8 big-endian bytes per bucket.
+    """Return a watermark encoded for storage, as 8 big-endian bytes per bucket.
 
     Raises:
         ValueError: `versions` does not have shape (256,) and dtype uint64.
@@ -243,7 +243,7 @@ def is_below(token: int, version: int, watermarks: Sequence[int]) -> bool:
 
 
 def find_expired(rows: RowDigests, purge_watermarks: Versions) -> NDArray[np.bool_]:
-    """Return a mask of the tombstones below the purge watermark of their bucket, which a session excludes."""
+    """Return a mask of the tombstones below the purge watermark of their bucket. Sessions exclude these tombstones."""
     return rows.tombstones & find_rows_below(rows.tokens, rows.versions, purge_watermarks)
 
 
@@ -270,7 +270,7 @@ class Watermarks:
 
     @classmethod
     def decode(cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None) -> Watermarks:
-        """Return the watermarks decoded from a store's metadata. A store without any counts as never repaired.
+        """Return the watermarks decoded from a store's metadata. Missing entries mean "never repaired".
 
         Raises:
             ValueError: A stored watermark is corrupt.
@@ -310,10 +310,11 @@ class Watermarks:
     def without_future_fence(self, version_max: int) -> Watermarks:
         """Return a copy in which write fences above `version_max` (roughly the current time) are lowered.
 
-        Such a fence comes from a clock that ran ahead, and would block all writes until that time. It is lowered to the
-        repaired or purge watermark, whichever is higher. This is safe regardless of the current clock, because nothing
-        relies on an unconfirmed session as long as it is not confirmed later (see :class:`SessionLedger`). The repaired
-        watermark is kept, because a replica that loses it must be wiped once the others have purged.
+        Such a fence was set by a clock that ran ahead, and would block all writes until real time catches up. It is
+        lowered to the repaired or purge watermark, whichever is higher. This is safe regardless of the current clock,
+        because only confirmed sessions rely on the fence, provided that no pending session is confirmed afterward (see
+        :class:`SessionLedger`). The repaired watermark is kept, because a replica that loses it must be wiped once the
+        others have purged.
         """
         fence = np.where(
             self.fence > np.uint64(version_max), merge_versions(self.repaired, self.purge_watermarks), self.fence
@@ -425,7 +426,7 @@ def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: S
 
 
 class SessionLedger:
-    """An in-memory record of the sessions that this replica has joined and that a coordinator may still confirm.
+    """An in-memory record of the sessions that this replica has joined and that are awaiting confirmation.
 
     The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a session from before the
     restore can never be confirmed.

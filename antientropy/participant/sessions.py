@@ -3,7 +3,7 @@
 A session belongs to one coordinator and one range. It is opened by a root comparison, and every request from its
 coordinator, including a heartbeat, renews its lease. If the requests stop, the lease expires and
 :meth:`SessionRegistry.close_expired` closes the session. A coordinator that crashes therefore blocks others for at most
-one lease period. The coordinator also takes a lease on its own node, so that a range is in only one repair at a time.
+one lease period. The coordinator also takes a lease on its own node, so that only one repair runs on a range at a time.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _TICK_SHIFT_BITS: Final = 5
 
 
 def new_session_id(now: float, random: Random) -> int:
-    """Return a new 64-bit session ID, made of the time ``now`` and random bits.
+    """Return a new 64-bit session ID, composed of the timestamp ``now`` and random bits.
 
     IDs increase over time, which lets a restarted coordinator take over its own leases.
     """
@@ -75,8 +75,8 @@ class LeaseTable:
     ) -> Lease | None:
         """Acquire or renew the lease of a session.
 
-        A newer session takes over the leases of its owner's older sessions, because those date from before a restart
-        of the coordinator.
+        A newer session takes over the overlapping leases of older sessions with the same owner, because those sessions
+        were left behind when the coordinator restarted.
 
         Returns:
             The conflicting lease, or None on success.
@@ -199,7 +199,7 @@ class SessionRegistry:
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
 
     def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
-        """Return whether this node and, if given, ``endpoint`` both replicate all of ``token_range``."""
+        """Return whether all of ``token_range`` is replicated by this node and by ``endpoint``, if one is given."""
         local_ranges = [
             local_range
             for local_range in self.membership.ranges(keyspace)

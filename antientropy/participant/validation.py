@@ -42,7 +42,7 @@ _INDEX_WAIT_SECONDS: Final = 1.0
 
 
 class _RequestRejected(Exception):  # noqa: N818 - this becomes a normal response, not an error status
-    """Aborts a comparison and carries the rejection to send in the response."""
+    """Raised to abort a comparison. It carries the rejection to send in the response."""
 
     def __init__(self, kind: pb.Rejection.Kind.ValueType, detail: str, holder: str = "") -> None:
         self.rejection: Final = pb.Rejection(kind=kind, detail=detail, holder=holder)
@@ -274,7 +274,7 @@ class Validator:
         )
 
     def _decode_past_version(self, data: bytes) -> int:
-        """Decode a version and reject it if it is in the future, where a write fence would block new writes."""
+        """Decode a version, and reject it if it is in the future, because such a write fence would block new writes."""
         version = codec.decode_version(data)
         self._check_not_in_future(version)
         return version

@@ -10,7 +10,7 @@ lock, and ``_log_lock`` (which protects the logs). The listener runs under the s
 
 An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
 single row. A :class:`ReplicaSnapshot` must therefore be closed promptly, even if its caller is cancelled. For the same
-reason, :func:`index_all_rows` uses many short-lived readers, each for the next part of the token range.
+reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ async def close_in_thread(executor: Executor, close: Callable[[], None]) -> None
 
 #: The number of rows indexed per reader (about 5 MB). Sorting and reducing large batches is cheaper per row.
 _ROWS_PER_READER: Final = 131_072
-#: The time limit for one reader if the store is slow. While it is open, every 1,000 written rows take 11 MB of pages.
+#: The time limit for one reader if the store is slow. An open reader pins about 11 MB of pages per 1,000 writes.
 _READER_SECONDS_MAX: Final = 0.25
 
 
@@ -269,14 +269,17 @@ def index_all_rows(
 ) -> None:
     """Add all rows of a store to an empty index, using bounded memory and without blocking writes.
 
-    On return, the index matches the rows as of the last call to ``drain_log``. A change that happens between two
-    readers is applied only if its token has already been read, because a later reader sees all other changes.
+    On return, the index matches the rows as of the last call to ``drain_log``. The store is scanned in chunks, each
+    from a new snapshot. Logged changes are applied only to tokens that have already been scanned, because later
+    snapshots include the changes to all other tokens.
 
     Args:
         store: The store to read. Its listener must append all changes to a log.
         index: The empty index to fill. Nothing else may modify it during the call.
-        drain_log: Returns the changes logged since its previous call. It runs while a reader opens, so it must be fast.
-        progress: Receives the completed fraction of the token range, from 0 to 1. It can raise to abort the scan.
+        drain_log: A function that returns the changes logged since its previous call. It must be fast, because writes
+            are blocked while it runs.
+        progress: A callback that receives the completed fraction of the token range, from 0 to 1. It may raise an
+            exception to abort the scan.
 
     Raises:
         StoreError: The rows cannot be read. The index is unusable in that case.
@@ -451,7 +454,7 @@ class Replica:
             purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
 
         Returns:
-            A 16-byte digest of the rows in the range, and their number.
+            The 16-byte digest and the count of the rows in the range.
 
         Raises:
             StoreError: The store cannot be read, or the replica has been closed.
@@ -599,7 +602,7 @@ class Replica:
     # --- Building the index ---
 
     def _build_index(self, epoch: int, depth: int | None) -> None:
-        """Build a new index from all rows and install it. Writes continue, and any old index stays in use meanwhile."""
+        """Build a new index from all rows and install it. Writes and the old index remain available meanwhile."""
         index = Index.empty(choose_depth(self.store.row_count) if depth is None else depth, epoch)
         self._swap_build_log([])
         try:

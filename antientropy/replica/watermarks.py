@@ -55,8 +55,8 @@ class WatermarkStore:
 
         Args:
             version: The initial write fence and repaired watermark. Writes still in flight must not be older than this.
-            version_max: The highest version that a correct clock could have produced by now. If the store is still
-                empty and its repaired watermarks are all above this, it is initialized again.
+            version_max: The highest version that a correct clock could have produced by now. An empty store is
+                reinitialized if all of its repaired watermarks exceed this version.
         """
         with self._lock:
             if not version or self._store.row_count:

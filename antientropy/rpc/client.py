@@ -1,9 +1,9 @@
 """The client side of the peer protocol: typed calls to one replica, with deadlines, retries, validation and accounting.
 
 Every request is idempotent, because the participant gives a duplicate the same response as the original. A call that is
-interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Full
-jitter would work as well, but keeping half of the delay fixed guarantees a minimum delay. Every failure of a peer is
-raised as :class:`~antientropy.errors.PeerError`.
+interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Half of
+each delay is fixed, which guarantees a minimum delay that full jitter would not. Every failure of a peer is raised as
+:class:`~antientropy.errors.PeerError`.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class PeerClient:
         session: The session ID. It is unique to each range, and the same for all peers of that range.
         owner: The endpoint of the coordinator.
         config: The timeouts to use.
-        statistics: The object whose ``find_bytes``, ``move_bytes`` and ``requests`` this client increments. Several
-            clients may share it.
+        statistics: The counters to update. This client increments ``find_bytes``, ``move_bytes`` and ``requests``.
+            Several clients may share one object.
         random: The source of jitter for retries.
         retry: The retry policy. If None, the defaults are used.
         is_alive: A function that returns False once the failure detector considers the peer down. Calls are not
@@ -169,7 +169,8 @@ class PeerClient:
             epoch: The hash epoch of ``root``.
             open_session: The condition under which the peer opens the session or keeps it open.
             repaired_version: The version up to which the range counts as repaired if the session completes. Before the
-                peer reads its rows, it durably raises its write fence to this version and notes its participation.
+                peer reads its rows, it durably raises its write fence to this version and records that it joined the
+                session.
             confirmed_session: The ID of an earlier session for this range that completed. The peer durably records it
                 as repaired if it participated in that session and has not restarted since.
             purge_version: The repaired watermark that every replica has recorded.

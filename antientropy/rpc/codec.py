@@ -174,7 +174,7 @@ def encode_version(version: int) -> bytes:
 
 
 def decode_version(data: bytes) -> int:
-    """Decode a version that :func:`encode_version` produced."""
+    """Decode a version that was encoded by :func:`encode_version`."""
     if len(data) > 8 or data.endswith(b"\0"):
         raise PeerMessageError(f"invalid version of {len(data)} bytes: expected at most 8, without trailing zeros")
     return int.from_bytes(data.ljust(8, b"\0"), "big")
@@ -191,7 +191,7 @@ def decode_hash_scheme(hash_scheme: int) -> tuple[int, int]:
 
 
 def check_epoch(peer_epoch: int, local_epoch: int) -> None:
-    """Reject an implausible hash epoch, because adopting an epoch costs a scan of all rows.
+    """Reject an implausible hash epoch, because adopting a new epoch requires a scan of all rows.
 
     Raises:
         PeerMessageError: The peer's epoch is too far ahead of the local one.

@@ -1,7 +1,7 @@
 """Limits the bandwidth that repair uses.
 
 Repair messages pass through :meth:`Throttle.acquire` before they are sent or before their rows are stored. The
-application's own writes are not throttled. They do not need protection either, because repair writes its rows in short
+application's own writes are not throttled. Repair does not starve those writes, because it stores its rows in short
 transactions that yield to them (see :mod:`antientropy.stores.write_lock`).
 """
 
@@ -99,7 +99,7 @@ class Throttle:
         self._metrics.increment("antientropy_throttle_wait_seconds_total", self._now() - started_at)
 
     def _compute_wait_seconds(self) -> float:
-        """Drain the backlog by the time elapsed, and return how long the next message must still wait."""
+        """Reduce the backlog according to the elapsed time, and return how long the next message must wait."""
         now = self._now()
         elapsed_seconds, self._updated_at = now - self._updated_at, now
         if self._bytes_per_second is None:

@@ -55,7 +55,7 @@ class RowReader(Protocol):
 
         Yields:
             Chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` rows in token order. Rows that share a token may come in any order,
-            as long as it is always the same.
+            as long as that order is consistent.
 
         Raises:
             StoreClosedError: The reader or the store has been closed.
@@ -107,9 +107,9 @@ class RowStore(Protocol):
         """Open a snapshot of the current rows.
 
         Args:
-            on_open: A callback that must be called once, atomically with taking the snapshot. Every change reported to
-                the listener before the call is in the snapshot, and no change reported after it is. The callback
-                returns quickly and does not call the store.
+            on_open: A callback that must be called once, atomically with taking the snapshot. The snapshot must contain
+                exactly the changes that were reported to the listener before the call. The callback returns quickly and
+                does not call the store.
 
         Returns:
             A reader, which the caller must close.
@@ -122,15 +122,16 @@ class RowStore(Protocol):
         The operation is idempotent, commutative, atomic, and durable when it returns.
 
         A winning row is rejected if its version is below the write fence or the purge watermark of its bucket, whether
-        or not its key is stored. It could be a row that a purged tombstone had deleted, or a tombstone that arrived too
-        late to be kept. The store skips it and counts it in :attr:`rows_rejected`, and the caller must not acknowledge
-        it to the writer.
+        or not its key is stored. Such a row may have been deleted by a tombstone that has since been purged, or may
+        itself be a tombstone that arrived too late. The store skips the row and counts it in :attr:`rows_rejected`, and
+        the caller must not acknowledge it to the writer.
 
         Args:
             rows: The rows to apply.
             from_repair: Whether the rows come from a repair. Such rows bypass the watermarks, because repair has its
                 own rules. They have background priority, so they must not hold up other writes. They may be committed
-                in several transactions, so after an error some of them may have been applied, but none partially.
+                in several transactions, so an error may leave only some of the rows applied. Each row is still written
+                atomically.
 
         Returns:
             The number of rows that changed the store.
@@ -356,7 +357,7 @@ class EnforcedWatermarks:
         return PURGE_WATERMARK_KEY, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
 
     def get_write_fence(self, token: int) -> int:
-        """Return the lowest version that the store may accept at a token, except from a repair.
+        """Return the lowest version that the store accepts for a non-repair write at a token.
 
         Args:
             token: The token of a row.
@@ -387,7 +388,7 @@ def check_metadata(name: str, value: bytes) -> None:
         value: Its value.
 
     Raises:
-        StoreError: The name does not have 1 to 64 bytes in UTF-8, or the value exceeds 64 KiB.
+        StoreError: The name is not 1 to 64 bytes long in UTF-8, or the value exceeds 64 KiB.
     """
     if not 0 < len(name.encode()) <= METADATA_NAME_BYTES_MAX:
         raise StoreError(

@@ -67,7 +67,7 @@ class EncodedRow(NamedTuple):
 
 
 class WriteBatch:
-    """The changes of one write transaction, which must be open on the ``rows`` database with ``buffers=True``."""
+    """The changes of one write transaction. The transaction must be opened on ``rows`` with ``buffers=True``."""
 
     def __init__(self, transaction: lmdb.Transaction[memoryview[int]], databases: Databases) -> None:
         self.transaction = transaction
@@ -260,7 +260,7 @@ class LmdbRowStore:
         self.close()
 
     def close(self) -> None:
-        """Close all readers and files. Acknowledged writes are already committed, and closing again has no effect."""
+        """Close all readers and files. This is idempotent, and all acknowledged writes are already committed."""
         with self._lock:
             with self._reads_finished:
                 if self._closed:
@@ -601,7 +601,7 @@ class LmdbRowStore:
 
     @property
     def version_max(self) -> int:
-        """The highest version ever stored, or 0 for a new store. A hybrid logical clock should restart above it."""
+        """The highest version ever stored, or 0 for a new store. A hybrid logical clock should resume above it."""
         return self._version_max
 
     def _check_open(self) -> None:

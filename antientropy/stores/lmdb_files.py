@@ -11,7 +11,7 @@ Format 2 has these databases, with all numbers in big-endian order:
 
 Format 1 had only ``rows`` and ``meta``. It is upgraded to format 2 in one transaction when the store is opened.
 
-Running this module with ``python -m`` reads every page of a store, which :func:`check_data_file` relies on.
+When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` uses this as a check.
 """
 
 from __future__ import annotations
@@ -288,7 +288,7 @@ class LmdbReader:
             yield self._to_digests(headers)
 
     def _read_ranges(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
-        """Append the token and header of each row to `headers`. Yield after each batch, so the caller can drain it."""
+        """Append the token and header of each row to `headers`. Yield after each batch so the list can be drained."""
         for token_range in ranges:
             start: bytes | None = TOKEN.pack(token_range.first)
             batch_rows = _SCAN_BATCH_ROWS_MIN
@@ -478,7 +478,7 @@ def check_data_file(path: Path) -> None:
 
 
 def _read_expected_size(file: Path) -> int:
-    """Return the file size that the latest meta page implies, or 0 if there is no valid meta page."""
+    """Return the expected file size according to the latest meta page, or 0 if there is no valid meta page."""
     with file.open("rb") as data:
         first_meta = data.read(_META_PAGE.size)
         if len(first_meta) < _META_PAGE.size:

@@ -23,8 +23,8 @@ ROWS_PER_SLICE: Final = 256
 class FairWriteLock:
     """A wrapper that makes writers acquire a store's write lock fairly.
 
-    A thread that has just released a plain lock usually reacquires it ahead of the waiting threads. Here it must first
-    pass a gate, which a waiting thread holds until it has acquired the lock.
+    A thread that has just released a plain lock usually reacquires it ahead of the waiting threads. To prevent this,
+    every writer must first acquire a second lock (the gate), and holds it until it has acquired the write lock.
     """
 
     def __init__(self, write_lock: threading.RLock) -> None:

@@ -55,7 +55,7 @@ class Comparison:
         only_first: The number of rows that exist only in the first table.
         only_second: The number of rows that exist only in the second table.
         changed: The number of rows that exist in both tables with different values.
-        unsettled: The number of rows that differed at every check but kept being modified. They are not included in
+        unsettled: The number of rows that differed at every check but changed between checks. They are not included in
             ``only_first``, ``only_second`` or ``changed``.
         rows: The differing rows with their values, limited to ``rows_max``.
     """
@@ -149,7 +149,7 @@ def compare(
             a key that is a single integer column.
 
     Returns:
-        The number of rows that differ in each way, and up to ``rows_max`` of those rows.
+        The counts of missing and changed rows, and up to ``rows_max`` of those rows.
 
     Raises:
         DatabaseError: A database is unreachable or a query failed.
@@ -226,8 +226,8 @@ def _fetch_row_differences(pair: TablePair, keys: U64) -> Iterator[RowDifference
 def _format_value(field: Field, value: str | None, other: str | None) -> str | None:
     """Return the human-readable form of a compared value.
 
-    SQLite values are compared as SQL literals. The quotes around a string are removed, unless it would then look
-    identical to the number ``other`` in the other table.
+    SQLite values are compared as SQL literals. The quotes around a string are removed, unless that would make it
+    indistinguishable from ``other``, the value in the other table.
     """
     if value and field.column.type == "timestamp with time zone" and value[-1].isdigit():  # "infinity" has no offset.
         return f"{value}+00"

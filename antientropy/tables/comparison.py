@@ -115,7 +115,7 @@ class TablePair:
         """Recheck the differing rows after waiting ``lag_seconds`` for replication to catch up.
 
         Returns:
-            The confirmed difference, and the keys of the rows that differed at every check but changed in between.
+            The confirmed difference, and the keys of the rows that differed at every check but changed between checks.
         """
         stable_differences: list[TableDifference] = []
         for _ in range(RECHECKS_MAX):
@@ -151,7 +151,7 @@ class TablePair:
         return pair
 
     def cancel(self) -> None:
-        """Cancel the comparison from another thread. The running queries are aborted and the comparison raises."""
+        """Cancel the comparison from another thread. Running queries are aborted, and the comparison fails."""
         self._cancel_event.set()
         self._cancel_queries()
 

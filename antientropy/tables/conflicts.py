@@ -83,9 +83,9 @@ def plan_by_timestamp(
 def find_possible_key_collisions(difference: TableDifference, highest_keys: U64) -> U64:
     """Return the auto-increment keys that may identify unrelated rows in the two tables.
 
-    While the databases were out of sync, each may have assigned the same key to a different new row. Two rows with the
-    same key are certainly versions of one row if a row with a higher key is equal in both tables. Above the highest
-    equal row, all keys are suspect as soon as one of them has different values in the two tables.
+    While the databases were out of sync, each may have assigned the same key to a different new row. A key is safe if
+    some row with a higher key is identical in both tables. The keys above the highest identical row are all suspect if
+    any of them exists in both tables with different values.
 
     Args:
         difference: The rows that differ between two tables with an integer key.

@@ -63,7 +63,7 @@ class TableDifference:
         return np.sort(np.concatenate((self.first.keys, self.only_second)))
 
     def accounts_for(self, first_totals: tuple[int, int], second_totals: tuple[int, int]) -> bool:
-        """Return True if this difference fully explains the two tables' totals (row count and digest XOR)."""
+        """Return True if this difference accounts for the mismatch in the tables' totals (row count and digest XOR)."""
         (first_count, first_xor), (second_count, second_xor) = self.first.totals, self.second.totals
         return (
             first_totals[0] - first_count == second_totals[0] - second_count
@@ -87,8 +87,8 @@ class TableDifference:
     def split_by_stability(self, current: TableDifference) -> tuple[TableDifference, TableDifference]:
         """Return ``current`` split into stable rows and rows that changed after this difference was computed.
 
-        A write that has not been replicated yet is not a real difference, but it looks like one if both checks see it
-        in the same state. The pause between the two checks must therefore be longer than the replication lag.
+        A write that has not been replicated yet is not a real difference, but it is reported as one if it is still
+        pending at both checks. The pause between the two checks must therefore be longer than the replication lag.
         """
         changed_key_arrays = [
             left.exclude(right).keys
@@ -130,8 +130,8 @@ class SegmentLayout:
 def has_canonical_text(selection: Selection) -> bool:
     """Return True if rows with different digests are guaranteed to have different values.
 
-    This is not the case for JSON, because only some databases preserve key order and number formatting. It is also not
-    the case for floats in different kinds of databases, which may choose different shortest representations.
+    This is not the case for JSON, because only some databases preserve key order and number formatting. Nor is it the
+    case for floats in different database systems, which may format the same value differently.
     """
     kinds = {field.kind for field in selection.fields}
     return Kind.JSON not in kinds and (selection.use_native_hash or Kind.FLOAT not in kinds)

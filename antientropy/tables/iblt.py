@@ -108,7 +108,7 @@ def is_in(keys: U64, candidates: U64) -> NDArray[np.bool_]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Iblt:
-    """An IBLT of ``SUBTABLES * size`` cells, stored as parallel arrays with one subtable after another."""
+    """An IBLT of ``SUBTABLES * size`` cells, stored as parallel arrays in which the subtables are contiguous."""
 
     counts: U64
     """The number of elements in each cell, modulo 2**16."""
@@ -198,7 +198,7 @@ class Iblt:
 
 
 def _compute_checksums(digests: U64) -> U64:
-    """Return a 16-bit checksum of each digest. It is nonlinear, so the XOR of several elements does not look pure."""
+    """Return a 16-bit checksum of each digest. It is nonlinear, so a cell with several elements fails the check."""
     half_mask = np.uint64(HALF_MASK)
     product: U64 = (digests & half_mask) * ((digests >> np.uint64(33)) & half_mask)
     return (product >> np.uint64(CHECKSUM_SHIFT)) & _COUNT_MASK

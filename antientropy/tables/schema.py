@@ -1,8 +1,8 @@
 """Describes tables and decides how the columns of two tables are compared. This module does no I/O.
 
 Databases name their types differently, for example ``numeric(12,2)``, ``decimal(12,2)`` and ``REAL``, so each type is
-mapped to a :class:`Kind`. Both databases format a column as the canonical text of a common kind, in which equal values
-have equal text, and that text is compared.
+mapped to a :class:`Kind`. Each database formats a column's values as the canonical text of a kind that both columns
+share. Equal values have the same canonical text, so the comparison uses that text.
 """
 
 from __future__ import annotations

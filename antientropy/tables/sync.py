@@ -106,9 +106,9 @@ def repair(
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
 ) -> TableRepair:
-    """Make a table equal in two databases.
+    """Synchronize a table between two databases.
 
-    Conflicts are resolved either in favor of one database (``source``) or of the most recently modified row
+    Conflicts are resolved in favor of either one database (``source``) or the most recently modified row
     (``newest``). A row is written only if it has not changed since it was compared. The tables are then compared
     again, and rows that changed in the meantime are repaired too.
 

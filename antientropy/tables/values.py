@@ -3,7 +3,8 @@
 SQLite has no decimal or date types, so applications store such values as text or numbers in various formats. A value
 that cannot be parsed as the expected kind is returned in quotes, so that it never equals a valid value.
 
-The ``normalize_*`` functions raise if their argument has the wrong type or format. ``CONVERTERS`` handles those errors.
+The ``normalize_*`` functions raise an exception if their argument has the wrong type or format. ``CONVERTERS`` handles
+those errors.
 """
 
 from __future__ import annotations

@@ -168,7 +168,7 @@ class StoreContract:
                 check_counters(store, winners.values())
 
     def test_a_rejected_batch_is_not_applied(self, store: RowStore) -> None:
-        """Check that apply is atomic, both when a row is invalid and when the iterable raises."""
+        """Check that apply is atomic, both when a row is invalid and when the iterable raises an exception."""
         valid_row = Row(b"good", 1, b"v")
         for invalid_row in (
             Row(b"", 1, b""),
@@ -187,7 +187,7 @@ class StoreContract:
         assert store.row_count == 0
 
     def test_the_largest_row_fits(self, store: RowStore) -> None:
-        """Check that the store accepts a row with the maximum key, value and version, and a minimal row."""
+        """Check that the store accepts both the largest and the smallest valid row."""
         row = Row(b"k" * KEY_BYTES_MAX, self.version_max, b"v" * VALUE_BYTES_MAX)
         smallest_row = Row(b"\0", 0, b"")
         assert store.apply([row, smallest_row]) == 2
@@ -339,7 +339,7 @@ class StoreContract:
         check_counters(store, [*live_rows, *deleted_rows[390:]])
 
     def test_purge_uses_the_watermark_of_each_bucket(self, store: RowStore) -> None:
-        """Check that a tombstone is purged only by the watermark of its own bucket."""
+        """Check that only the watermark of a tombstone's own bucket determines whether it is purged."""
         rows = [Row(b"%d" % number, 5, b"", deleted=True) for number in range(300)]
         store.apply(rows)
         purge_watermarks = uniform_watermarks(0)

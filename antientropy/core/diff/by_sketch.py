@@ -1,4 +1,4 @@
-"""Finds differences by decoding sketches, and decides how many symbols of which nodes to request.
+"""Finds differences by decoding sketches, and decides how many symbols to request for each node.
 
 The first symbols give an estimate of the number of differing items. The range is then split into nodes with a few dozen
 items each, so that the precomputed symbols can decode them without reading any rows. A node that needs more symbols
@@ -306,7 +306,7 @@ class Nodes:
 
 
 class SketchSearch:
-    """A sketch-based search of a snapshot's range, driven by alternating :meth:`next_request` and :meth:`feed`.
+    """A sketch-based search of a snapshot's range. Call :meth:`next_request` and :meth:`feed` alternately.
 
     Attributes:
         results: The fully decoded nodes, with their items.
@@ -368,7 +368,7 @@ class SketchSearch:
         self._plan_next_batch()
 
     def _plan_next_batch(self) -> None:
-        """Retire the decoded and failed nodes, and choose the next batch for the others."""
+        """Retire the decoded and failed nodes, and plan the next batch of symbols for the remaining ones."""
         decoder = self._decoder
         is_undecodable = (
             self._is_active & (decoder.has_failed | (decoder.lengths >= SYMBOLS_PER_SKETCH_MAX)) & ~decoder.is_decoded
@@ -405,9 +405,9 @@ class SketchSearch:
             self._targets[active_indices] = self._compute_targets(lengths, items)
 
     def _compute_targets(self, lengths: Indices, items: NDArray[np.float64]) -> Indices:
-        """Return the target length of each sketch: the estimated symbols needed, or at least 25% more than it has.
+        """Return the target length of each sketch, based on its estimated item count and a minimum growth of 25%.
 
-        Surplus symbols are wasted, so the first batch targets the estimate and only later batches exceed it.
+        Surplus symbols are wasted, so only batches after the first add a safety margin to the estimate.
         """
         if self._batches and len(self._is_active) < _POOLED_ESTIMATE_NODES_MIN:
             items = items * (1.0 + _MARGIN_STANDARD_DEVIATIONS * _relative_deviation(lengths))

@@ -4,8 +4,8 @@ The two replicas take turns comparing, so each round trip descends two levels. A
 nodes that differ. The reply reports which of those children differ, and carries the hashes of their children in turn.
 
 Hashes are 4 bytes long and salted per session, so a collision does not repeat in the next session. At the leaves of the
-shallower tree, rows are listed as (token, version). Leaves that differ although their listings match are listed again
-with digests.
+shallower tree, rows are listed as (token, version). If a leaf's hashes differ but its listings match, it is listed
+again with digests.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ class TreeSearch:
             self._listings.append(replace(listing, nodes=part))
 
     def _compare(self, listing: _Listing, reply: RowsReply) -> None:
-        """Compare the peer's rows with the local rows, and queue the part that the reply does not cover."""
+        """Compare the peer's rows with the local rows, and queue another listing for any tokens not yet covered."""
         if not len(listing.nodes):
             return
         end = last_token(listing.bits, int(listing.nodes[-1]))
@@ -269,11 +269,11 @@ class TreeSearch:
             self._queue_descent(descent.level, descent.nodes, with_digests=descent.with_digests)
 
     def _nodes_within_limit(self, bits: int, nodes: Indices) -> Indices:
-        """Return the `nodes` that start at or before ``complete_to``. They must be in ascending order."""
+        """Return the nodes that start at or before ``complete_to``. `nodes` must be in ascending order."""
         return nodes[: int(np.searchsorted(nodes, self.complete_to >> (TOKEN_BITS - bits), "right"))]
 
     def _check_unexplained_nodes(self, listing: _Listing, differing_nodes: Indices, last: int) -> None:
-        """Handle nodes whose hashes differ although their listed rows match.
+        """Handle nodes that have different hashes but matching row listings.
 
         Such nodes are listed again with digests. If digests were already compared, a tree is inconsistent.
         """

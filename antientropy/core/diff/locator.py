@@ -167,8 +167,8 @@ class Locator:
     def difference(self) -> Difference:
         """The differing rows, complete up to :attr:`complete_to`. Unknown digests are zero.
 
-        The digest of a remote row is usually unknown, unless its token and version equal those of the local row. That
-        is the only case in which the digest is needed to choose the winner.
+        The digest of a remote row is usually unknown. It is needed to choose the winner only if the token and version
+        equal those of the local row, and in that case it is known.
         """
         parts = [*self._sketch_results, *self._tree.results]
         combined = Difference.concatenate(parts)
@@ -196,7 +196,7 @@ class Locator:
 
     @property
     def has_inconsistent_tree(self) -> bool:
-        """Whether the trees differ although their rows are equal, in which case one of them must be rebuilt."""
+        """Whether the trees differ even though the rows are equal, in which case one tree must be rebuilt."""
         return bool(self._tree.inconsistent_nodes)
 
     def _fall_back_to_digests(self) -> None:
@@ -272,7 +272,7 @@ def _to_difference(items: Items, local: RowDigests) -> Difference:
 
 
 def _count_occurrences(tokens: U64, column: U64) -> Indices:
-    """Return how often each of the ascending `tokens` occurs in `column`."""
+    """Return the number of times each token occurs in `column`. `tokens` must be in ascending order."""
     positions = tokens.searchsorted(column)
     positions = positions[tokens[np.minimum(positions, len(tokens) - 1)] == column]
     return np.bincount(positions, minlength=len(tokens))

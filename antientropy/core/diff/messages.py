@@ -303,7 +303,7 @@ class HashesReply:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowsReply:
-    """Listed rows in token order, complete up to token ``last``. Digests are zero unless they were requested."""
+    """A row listing in token order, complete up to token ``last``. Digests are zero unless they were requested."""
 
     rows: RowDigests
     last: int
@@ -319,7 +319,7 @@ class LocateReply:
     rows: RowsReply | None = None
 
     def encode(self, request: LocateRequest) -> bytes:
-        """Return the binary encoding of this reply, which omits everything that `request` implies."""
+        """Return the binary encoding of this reply, omitting anything that can be derived from `request`."""
         parts = []
         if request.symbols is not None and self.symbols is not None:
             parts.append(self.symbols.encode(request.symbols.bits))

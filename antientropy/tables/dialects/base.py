@@ -43,7 +43,7 @@ def batch_keys(selection: Selection, keys: U64) -> Iterator[U64]:
 class Database(ABC):
     """A database connection, used by one thread at a time. It is read-only unless it was opened for writing.
 
-    All methods read from the snapshot that started after the last :meth:`refresh`. They raise :class:`DatabaseError`
+    All methods read from the same snapshot until :meth:`refresh` is called. They raise :class:`DatabaseError`
     if the database fails, and :class:`~antientropy.tables.errors.TableRejectedError` if a table cannot be compared.
     """
 
@@ -101,7 +101,7 @@ class Database(ABC):
 
     @abstractmethod
     def fetch_segment_digests(self) -> bytes:
-        """Return the low ``SEGMENT_DIGEST_BYTES`` bytes of each segment's digest XOR, as of the last :meth:`scan`."""
+        """Return the low ``SEGMENT_DIGEST_BYTES`` bytes of each segment digest from the last :meth:`scan`."""
 
     @abstractmethod
     def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
@@ -112,7 +112,7 @@ class Database(ABC):
 
     @abstractmethod
     def cancel(self) -> None:
-        """Abort the running query from another thread. The query raises an error and the server stops working on it."""
+        """Abort the running query from another thread. The server stops the query, and its caller gets an error."""
 
     @abstractmethod
     def close(self) -> None:

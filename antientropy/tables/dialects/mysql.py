@@ -116,7 +116,8 @@ class _Mysql(Database):
     def is_blocking_others(self) -> bool:
         """Return True if the process list shows a session that is waiting for a metadata lock.
 
-        The check needs a second connection and the privilege to see other sessions. Without them it returns False.
+        The check needs a second connection and the privilege to see other sessions. It returns False if either is
+        missing.
         """
         if self._monitor_connection is None:
             return False
@@ -401,7 +402,7 @@ class _MysqlWriter(Writer):
         )
 
     def render_native_text(self, field: Field) -> str:
-        """Return SQL for the canonical text, which is lossless, except that spatial values are read as hexadecimal."""
+        """Return SQL for a lossless text form: hexadecimal for spatial values, and the canonical text otherwise."""
         if field.kind is Kind.OTHER:
             return f"hex({self.database.quote(field.name)})"
         return self.database.render_text(field)
@@ -413,7 +414,7 @@ class _MysqlWriter(Writer):
         return render_number if field.kind is Kind.NUMBER else quote_string
 
     def list_preserved_columns(self) -> Iterator[str]:
-        """Yield the columns that are not compared, because one of them may have ``ON UPDATE CURRENT_TIMESTAMP``."""
+        """Yield the uncompared columns, which ``ON UPDATE CURRENT_TIMESTAMP`` could otherwise modify."""
         compared_names = {field.name for field in self.fields}
         for column in self.selection.table.columns:
             if column.name not in compared_names and not column.is_generated:

@@ -133,7 +133,7 @@ class _Postgresql(Database):
     def is_blocking_others(self) -> bool:
         """Return True if another session is waiting on our locks.
 
-        The check uses a second connection because this one is busy, and is skipped if that cannot be opened.
+        This connection is busy, so the check uses a second one. It is skipped if no second connection can be opened.
         """
         if self._monitor_connection is None:
             return False

@@ -144,7 +144,7 @@ class _Sqlite(Database):
         return not self.execute(query)
 
     def _is_usable_key(self, table: str, key: tuple[str | None, ...], nullable_columns: set[str]) -> bool:
-        """Return True if ``key`` consists of plain columns without NULLs. SQLite allows NULL even in a primary key."""
+        """Return True if ``key`` has no expressions and no NULL values. SQLite allows NULL even in a primary key."""
         if None in key:  # The index is on an expression.
             return False
         return not any(
@@ -310,7 +310,7 @@ class _SqliteWriter(Writer):
     def render_begin(self) -> Iterator[str]:
         """Yield statements that begin a transaction and drop the table's triggers.
 
-        SQLite cannot disable triggers. They are recreated before the commit, so other connections never miss them.
+        SQLite cannot disable triggers. They are recreated before the commit, so other connections are not affected.
         """
         yield "begin immediate"
         self._triggers = self.database.execute(

@@ -80,7 +80,7 @@ class Writer(ABC):
     """The base class for writing repaired rows to one table.
 
     The writer checks foreign keys itself, because the database would follow cascades and modify other tables. The
-    database also enforces them only if the user is not allowed to disable that.
+    database's own enforcement is disabled if the user has the required privileges.
     """
 
     must_check_foreign_keys = True
@@ -262,7 +262,7 @@ class Writer(ABC):
         yield from self._render_insert_missing()
 
     def _list_updatable_fields(self) -> list[Field]:
-        """Return the non-key fields and any text key fields, since a collation may treat 'Ann' and 'ann' as one key."""
+        """Return the non-key fields, plus text key fields because a collation may treat 'Ann' and 'ann' as equal."""
         key_length = self.selection.key_length
         return [field for index, field in enumerate(self.fields) if index >= key_length or _is_text(field)]
 
@@ -398,7 +398,7 @@ class Writer(ABC):
             raise
 
     def _find_concurrent_changes(self, batch: Batch, expected_rows: Elements) -> SkipReasons:
-        """Return the rows that have changed since the comparison. This also locks the rows of the batch.
+        """Return the rows that have changed since the comparison, after locking all rows of the batch.
 
         Raises:
             RowsRejectedError: The table has a row whose key equals a staged key only under the column's collation.
