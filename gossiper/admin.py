@@ -87,7 +87,7 @@ def _rpc(method: Callable[[Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, An
 
 
 def _operation(method: Callable[[Any, Any], Coroutine[Any, Any, Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """Wrap ``method`` as an RPC handler that runs exclusively and completes even if the client disconnects."""
+    """Wrap ``method`` as an RPC handler that runs one operation at a time and survives client disconnects."""
 
     @functools.wraps(method)
     async def handler(self: GossipAdmin, request: Message, context: Any) -> Any:

@@ -85,7 +85,7 @@ def node(*, hosts: tuple[str, ...], host_id: str, authority: Path, out: Path | N
 @_days_option
 @output_option
 def client(*, name: str, operator: bool, authority: Path, out: Path | None, **options: Any) -> None:
-    """Issue a certificate for an application or a person."""
+    """Issue a certificate for a client application or an operator."""
     _issue(authority, out or authority / name, "operator" if operator else "client", name=name, **options)
 
 

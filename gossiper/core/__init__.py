@@ -1,1 +1,4 @@
-"""The gossip protocol logic. It performs no I/O, has no clock or random source, and avoids asyncio and protobuf."""
+"""The gossip protocol logic, which performs no I/O and does not depend on asyncio or protobuf.
+
+The caller supplies the current time and the random number generator.
+"""

@@ -186,7 +186,7 @@ _GENERATION_DIGITS_MAX: Final = 18
 
 
 class ReplacedNode(NamedTuple):
-    """A node that was replaced, covering all generations of ``host_id`` up to ``generation``."""
+    """A record that all generations of ``host_id`` up to ``generation`` have been replaced."""
 
     host_id: str
     generation: int

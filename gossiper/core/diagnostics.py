@@ -38,7 +38,7 @@ SETTLED_UPTIME_INTERVALS: Final = 60
 
 
 class Diagnostics:
-    """Detects connectivity problems from request outcomes and from a check that the engine runs once per round."""
+    """Detects connectivity problems from request outcomes and from periodic checks."""
 
     def __init__(self, state: ClusterState, interval_seconds: float) -> None:
         self.was_probed = False
@@ -46,11 +46,12 @@ class Diagnostics:
         self._state = state
         self._timeout_seconds = max(UNREACHABLE_SECONDS, UNREACHABLE_INTERVALS * interval_seconds)
         self._unprobed_since = math.inf
-        """The time since which this node has had live peers without being probed."""
+        """The start of the current period in which this node has had live peers but received no probe."""
         self._failing_since: dict[tuple[str, type[Request] | str], float] = {}
-        """The start of each ongoing failure, or infinity once it has been reported.
+        """The start time of each ongoing failure, or infinity once the failure has been reported.
 
-        The key is an endpoint and either the request type that fails, or the host id whose address another node holds.
+        Each key pairs an endpoint with the type of the failing request. If a different node replied at that endpoint,
+        the key holds the expected host id instead of the request type.
         """
         self._has_reported_clock = False
 

@@ -1,8 +1,9 @@
-"""The inputs and outputs of the engine, as plain values that perform no I/O.
+"""The input and output types of the gossip engine.
 
-An ``EngineEvent`` is an input, such as a received message, a due round or an operator's command. An ``Effect`` is an
-output, such as a message to send or a file to write, and effects must be executed in order. The events that subscribers
-receive are separate: they are defined in ``events`` and delivered through the ``Notify`` effect.
+An ``EngineEvent`` is an input, such as a received message, a timer or an operator's command. An ``Effect`` is an output
+that describes an action, such as sending a message or writing a file. The caller must execute effects in order.
+
+The events that subscribers receive are defined separately in ``events``, and are delivered by the ``Notify`` effect.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from gossiper.core.messages import Query, QueryAnswer, Reply, Request, UserEvent
 
 @dataclass(frozen=True, slots=True)
 class RoundDue:
-    """One gossip interval has passed."""
+    """A gossip interval has elapsed, so the next round should start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +79,10 @@ class GenerationNotPersisted:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """A request to set local states. None deletes a key. ``Published`` follows with the same ``ticket``."""
+    """A request to set local application states. A value of None deletes the key.
+
+    The engine reports the result in a ``Published`` effect with the same ``ticket``.
+    """
 
     values: Mapping[str, str | None]
     ticket: int
@@ -151,7 +155,7 @@ class Broadcast:
 
 @dataclass(frozen=True, slots=True)
 class QueryRequested:
-    """A request to send a query. ``ResponseReceived`` and ``QueryFinished`` follow with the same ``ticket``."""
+    """A request to send a query. The ``ResponseReceived`` and ``QueryFinished`` effects carry the same ``ticket``."""
 
     query: Query
     ticket: int

@@ -128,9 +128,9 @@ class EngineConfig:
     monitor_policy: MonitorPolicy = field(default=MonitorPolicy(count=0))
     seeds: tuple[str, ...] = ()
     known_peers: Mapping[str, str] = field(default_factory=dict)
-    """The host ids of endpoints known from an earlier run or from the shadow round, by endpoint."""
+    """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
     saved_peers: tuple[SavedPeer, ...] = ()
-    """The known peers for which more than the address was saved on disk."""
+    """The peers whose details, such as host id and generation, were saved on disk by an earlier run."""
     forget_seconds: float = math.inf
     push_fanout: int = FANOUT_DEFAULT
     quiet_keys: tuple[str, ...] = ()
@@ -146,7 +146,7 @@ class GossipEngine:
     def __init__(
         self, config: EngineConfig, *, generation: int, values: Mapping[str, str | None], rng: Random, now: Now
     ) -> None:
-        """Start ``generation``, which must already be persisted, and publish ``values`` in it."""
+        """Create an engine that publishes ``values`` in ``generation``, which must already be persisted."""
         status = parse_status(values.get(ApplicationState.STATUS))
         if status not in INITIAL_STATUSES:
             expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
@@ -207,7 +207,7 @@ class GossipEngine:
         return self.local.heartbeat
 
     def split_peers_by_ack(self, version: int) -> tuple[list[str], list[str]]:
-        """Split the live peers into those known to have the local state up to ``version``, and the rest."""
+        """Split the live peers into those that have acknowledged the local ``version`` and those that have not."""
         table, slots = self.state.table, self.state.live_slots()
         has_version = table.acked_local_version[slots] >= version
         informed_peers, uninformed_peers = (
@@ -340,7 +340,7 @@ class GossipEngine:
 
     @property
     def grace_seconds(self) -> float:
-        """The remaining time for which missing heartbeats cannot convict an endpoint after a local pause."""
+        """The seconds left in the grace period after a local pause, during which silence convicts no endpoint."""
         return max(0.0, self._no_conviction_until - self.state.now.monotonic)
 
     def _run_timers(self) -> list[Effect]:
@@ -375,7 +375,7 @@ class GossipEngine:
         return effects
 
     def _send_probes(self) -> list[Effect]:
-        """Return probes for endpoints that are not alive but sent a heartbeat. Each is probed at most once a round."""
+        """Return probes for endpoints that sent a heartbeat but are not marked alive, at most one each per round."""
         table = self.state.table
         if self.stopped or not np.count_nonzero(table.needs_probe):
             return []
@@ -443,8 +443,8 @@ class GossipEngine:
     def _is_last_seed(self, peer: str) -> bool:
         """Return True if ``peer`` is a seed and all other seeds, which may include this node, are down or unknown.
 
-        A member that lost its data directory rejoins through a live seed. If there is none, it starts a cluster of its
-        own under a new host id, and this exception lets the two clusters merge.
+        A member that lost its data directory rejoins through a live seed. If no seed is live, the member starts its own
+        cluster under a new host id. Contacting the last seed regardless of its host id lets the two clusters merge.
         """
         table = self.state.table
         other_seeds = (table.find_slot(seed) for seed in self._seeds if seed != peer)
@@ -477,7 +477,7 @@ class GossipEngine:
             raise PeerProtocolError("not_allowed", f"{sender.endpoint} is not in this node's allowed_networks")
 
     def _check_identity(self, request: Request) -> None:
-        """Reject the request if the host id in the sender's TLS certificate does not own the claimed endpoint."""
+        """Reject the request if the sender's certificate belongs to a node other than the one at its endpoint."""
         sender, table = request.sender, self.state.table
         slot = table.find_slot(sender.endpoint)
         if not sender.host_id or slot is None or sender.generation == SHADOW_GENERATION:
@@ -615,7 +615,7 @@ class GossipEngine:
         return effects
 
     def _announce(self) -> list[Effect]:
-        """Return messages with the full local state for live peers, which will soon be unable to request it."""
+        """Return messages that push the full local state to live peers before this node stops gossiping."""
         announcement = GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
         live_peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
         return [

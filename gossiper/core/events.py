@@ -227,7 +227,7 @@ class EndpointRemoved:
 
 @dataclass(frozen=True, slots=True)
 class EndpointReplaced:
-    """A node has replaced another node, which is now forgotten.
+    """A node was replaced by another and has been dropped from the local view.
 
     This happens when a host id moves to a new address, when an address gets a new host id, or when a new node replaces
     a dead one.

@@ -78,7 +78,7 @@ class ArrivalWindows:
         self._record(slots[is_usable], interval_seconds[is_usable])
 
     def seed(self, slots: Slots) -> None:
-        """Reset ``slots`` and record the assumed first interval, so that phi is defined before anything arrives."""
+        """Reset ``slots`` and record the assumed first interval, so that phi is defined before the first arrival."""
         self.reset(slots)
         self._record(slots, np.full(len(slots), self._first_interval_seconds))
 
@@ -174,7 +174,10 @@ class ExponentialModel:
 
 @dataclass(frozen=True, slots=True)
 class NormalModel:
-    """A model of normally distributed intervals. Phi 8 is 5.6 standard deviations beyond the mean plus the pause."""
+    """A model of normally distributed intervals.
+
+    Phi reaches 8 when the silence exceeds the mean interval plus the acceptable pause by 5.6 standard deviations.
+    """
 
     acceptable_pause_seconds: float = 3.0
     """The time for which a process may pause, for example for garbage collection, without being suspected."""
@@ -235,7 +238,7 @@ class OwnerClocks(Protocol):
 
     heartbeat: Int64Column
     clock_origin: Seconds
-    """The estimated local time at which the owner's clock started. It is the minimum over the current window."""
+    """The estimated local time at which the owner's clock started, taken as the minimum over the current window."""
     previous_clock_origin: Seconds
     """The minimum estimate over the preceding window of heartbeats."""
 
@@ -279,7 +282,7 @@ def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int6
 
 
 def correct_clock(clocks: OwnerClocks, slot: int, heartbeat: int, age_seconds: float, arrival: float) -> None:
-    """Correct the clock origin of ``slot`` using a probe reply whose ``heartbeat`` was ``age_seconds`` old.
+    """Correct the clock origin of ``slot`` from a probe reply, given the age of the heartbeat in that reply.
 
     A direct reply determines the origin of the owner's clock to within the transit time of the reply.
     """

@@ -80,7 +80,7 @@ class VersionedValue:
 
 
 class States(dict[str, VersionedValue]):
-    """An immutable snapshot of application states by key. It is hashable, picklable, thread-safe and valid as JSON."""
+    """An immutable mapping of application states that is hashable, picklable, thread-safe and JSON-serializable."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         """Return a hash of the items, which is safe because they cannot change."""
@@ -154,8 +154,9 @@ class DigestColumns:
 class EndpointState:
     """A delta containing the known values that an endpoint published after ``from_version``.
 
-    A receiver that is complete up to ``from_version`` is complete up to ``states_version`` after merging the delta. If
-    ``reset`` is set, this is the full state, and any other value up to ``states_version`` has been deleted.
+    A receiver that has all values up to ``from_version`` has all values up to ``states_version`` after merging the
+    delta. If ``reset`` is set, this is the full state, and any value up to ``states_version`` that it omits has been
+    deleted.
     """
 
     endpoint: str
@@ -234,7 +235,7 @@ class CompactAnswer:
     escapes: Int64Column
     request_index: Int64Column
     request_versions: Int64Column
-    behind_heartbeats: Int64Column
+    lagging_heartbeats: Int64Column
     differs: bool = False
     """Whether there are further differences that the columns cannot express."""
 
@@ -265,7 +266,7 @@ class GossipDigestAck:
     requests: DigestColumns
     """The digests of endpoints for which the responder requests everything newer than ``states_version``."""
     heartbeats: DigestColumns
-    """The digests of endpoints for which only the heartbeat is newer at the responder."""
+    """The digests of endpoints for which the responder has a newer heartbeat but no newer states."""
     states: tuple[EndpointState, ...]
     deferred: int = 0
     """The number of endpoint states that did not fit in the message."""
@@ -401,7 +402,7 @@ class GossipDigestAck2:
     sender: Sender
     states: tuple[EndpointState, ...]
     hops: int = 0
-    """The hop count of a rumour, which receivers forward if it is new to them. 0 marks a direct message."""
+    """The hop count of a rumour, or 0 for a direct message. Receivers forward rumours that are new to them."""
     suspicions: tuple[Suspicion, ...] = ()
     user_events: tuple[UserEvent | Query, ...] = ()
     answers: tuple[QueryAnswer, ...] = ()
@@ -431,7 +432,7 @@ class EchoReply:
     sender: Sender
     heartbeat: int
     heartbeat_age_ms: int = 0
-    """The time since the heartbeat became due, measured on its owner's clock."""
+    """The age of the heartbeat in milliseconds, measured on the sender's clock."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ the next in rank, a new member takes only the buckets in which it ranks first, a
 the same members compute the same owners without coordination. The source is Thaler and Ravishankar, "Using name-based
 mappings to increase hit rates" (1998).
 
-Each result carries an ``epoch``. It is the current time, capped at shortly after this node was last in contact with a
-majority of members. Peers only take over from a member after a longer silence than that. If the clocks agree, their
-epochs are therefore higher than any epoch that the old owner can still issue.
+Each result carries an ``epoch``, which is normally the current time. The epoch stops advancing shortly after this node
+loses contact with a majority of members, and peers wait longer than that before taking over its keys. If the clocks
+agree, a new owner's epoch is therefore higher than any that the old owner can still issue.
 """
 
 from __future__ import annotations
@@ -93,10 +93,10 @@ class Candidates:
 class Owners:
     """One node's view of key ownership. ``find_owners`` is thread-safe, and only the engine calls the other methods."""
 
-    def __init__(self, state: ClusterState, pause_seconds: float) -> None:
-        """Create the view. ``pause_seconds`` is the shortest silence after which a member can be marked down."""
+    def __init__(self, state: ClusterState, silence_seconds_min: float) -> None:
+        """Create the view. ``silence_seconds_min`` is the shortest silence after which a member can be marked down."""
         self._state = state
-        self._pause_seconds = pause_seconds
+        self._silence_seconds_min = silence_seconds_min
         self._is_settled = False
         self._rounds = self._stable_rounds = 0
         self._snapshot: tuple[int, bytes] = (0, b"")
@@ -159,7 +159,7 @@ class Owners:
         # Together with this node, these members form a majority.
         quorum_peer_count = (len(last_contacts) + 1) // 2
         silence_seconds = now.monotonic - float(last_contacts[quorum_peer_count - 1]) if quorum_peer_count else 0.0
-        self._epoch_max = max(0.0, now.wall - silence_seconds + self._pause_seconds)
+        self._epoch_max = max(0.0, now.wall - silence_seconds + self._silence_seconds_min)
 
 
 def _is_candidate(view: EndpointView, where: Where | None, *, serving: bool) -> bool:

@@ -31,7 +31,7 @@ PLACEHOLDER_HEARTBEAT: Final = 0
 
 
 class Quarantine:
-    """A record of dropped endpoints and the highest generation to reject for each."""
+    """A record of dropped endpoints, with the highest rejected generation of each."""
 
     def __init__(self) -> None:
         self._permanent_entries: dict[str, int] = {}
@@ -43,7 +43,10 @@ class Quarantine:
         return len(self._permanent_entries) + len(self._temporary_entries)
 
     def add(self, endpoint: str, generation: int, until: float) -> None:
-        """Reject ``endpoint`` up to ``generation`` until the monotonic time ``until``, which may be ``FOREVER``."""
+        """Quarantine all generations of ``endpoint`` up to and including ``generation``.
+
+        The entry expires at the monotonic time ``until``. Pass ``FOREVER`` to make it permanent.
+        """
         if until == FOREVER:
             self._permanent_entries[endpoint] = max(generation, self._permanent_entries.pop(endpoint, 0))
         else:
@@ -76,7 +79,7 @@ class Quarantine:
 
 @dataclass(frozen=True, slots=True)
 class SavedPeer:
-    """The last known details of a peer. Values that it never published are empty strings."""
+    """The last known details of a peer. Fields that the peer never published are empty strings."""
 
     endpoint: str
     host_id: str
@@ -84,7 +87,7 @@ class SavedPeer:
     rack: str
     generation: int
     seen_seconds: int = 0
-    """The wall-clock time at which this node last saw the peer as a member, rounded down to the hour. 0 if unknown."""
+    """The Unix time at which the peer was last seen as a member, rounded down to the hour, or 0 if unknown."""
 
 
 def round_seen_time(wall_seconds: float) -> int:
@@ -95,7 +98,7 @@ def round_seen_time(wall_seconds: float) -> int:
 class SavedPeers:
     """The peers saved by an earlier run that have not appeared in gossip during this run.
 
-    They are kept for three days after this node last saw them, which is as long as peers remember a removal.
+    Each peer is kept for three days after it was last seen, which matches how long the cluster remembers a removal.
     """
 
     def __init__(self) -> None:
@@ -153,12 +156,12 @@ class SavedPeers:
 
 
 def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
-    """Build the notice that tells a node its generations up to ``generation`` are rejected."""
+    """Build the state that notifies a node that its generations up to ``generation`` are quarantined."""
     return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
 
 
 def build_saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
-    """Build a state that describes a saved peer to a node in its shadow round."""
+    """Build the state of a saved peer, to be sent to a node that is in its shadow round."""
     host_id = VersionedValue(version_of(PLACEHOLDER_HEARTBEAT, 1), peer.host_id)
     values = ((str(ApplicationState.HOST_ID), host_id),)
     return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)

@@ -140,13 +140,13 @@ class ClusterState:
         self.claims: list[EndpointState] = []
         """The states of the local endpoint that were received from peers."""
         self.needs_new_generation = False
-        """Whether a peer rejects the local generation, or holds state for it that this node never published."""
+        """Whether a peer has rejected the local generation or holds state that this node never published."""
         self.host_id_winner: str | None = None
-        """The endpoint, if any, that has this node's host id, replies to probes and started later."""
+        """The live endpoint that won a host id conflict with this node, or None if there is no such endpoint."""
 
     @property
     def latest_wall_seconds(self) -> float:
-        """The wall-clock time with backward jumps ignored, so that valid input never becomes invalid."""
+        """The highest wall-clock time seen so far. It never decreases, so valid input cannot become invalid."""
         self._wall_offset = max(self._wall_offset, self.now.wall - self.now.monotonic)
         return self.now.monotonic + self._wall_offset
 
@@ -213,7 +213,7 @@ class ClusterState:
         )
 
     def purge_tombstones(self, up_to_version: int) -> None:
-        """Purge local tombstones up to ``up_to_version``. Peers that are further behind receive the full state."""
+        """Purge local tombstones up to ``up_to_version``. Peers behind that version will receive the full state."""
         table, slot = self.table, self.local_slot
         states = table.states[slot]
         purged_keys = {key for key, value in states.items() if value.deleted and value.version <= up_to_version}
@@ -223,7 +223,7 @@ class ClusterState:
             self._change_states(slot, remaining_states, self._get_notified_view(slot))
 
     def claim_host_id(self) -> None:
-        """Register this node as the owner of its host id, until another endpoint wins it."""
+        """Register this node as the owner of its host id."""
         host_id = self.get_host_id(self.local_slot)
         if host_id is not None:
             self._host_ids[host_id] = self.endpoint
@@ -305,7 +305,7 @@ class ClusterState:
         return state.generation == known_generation and self._merge(slot, state, sender_slot)
 
     def _record_claim(self, state: EndpointState) -> None:
-        """Record a peer's claim about the local node, and note whether it must be refuted."""
+        """Record a peer's claim about the local node, and flag it if it must be refuted."""
         self.claims.append(state)
         if state.generation == int(self.table.generation[self.local_slot]):
             # A state without a heartbeat is a notice that the peer rejects this generation.
@@ -437,7 +437,7 @@ class ClusterState:
         return True
 
     def _get_notified_view(self, slot: int) -> EndpointView:
-        """Return the view that subscribers last saw, including expired values that have not been reported yet."""
+        """Return the view last delivered to subscribers, including values whose expiry has not been reported yet."""
         return self.get_view(slot, wall_ms=min(self.now.wall_ms, int(self.table.value_expiry_ms[slot]) - 1))
 
     def _change_states(self, slot: int, states: dict[str, VersionedValue], old: EndpointView) -> None:
@@ -449,7 +449,7 @@ class ClusterState:
             self._events.append(StateChanged(new.endpoint, old, new, _sort_keys(keys)))
 
     def _notify_departure(self, slot: int, old: EndpointView | None) -> None:
-        """Emit an event if the endpoint has left or was removed, unless ``old`` already shows that."""
+        """Emit an event if the endpoint has left or was removed since the view ``old`` was taken."""
         if self.table.expire_ms[slot] == NO_EXPIRY or (old is not None and old.status in GONE_STATUSES):
             return
         new = self.get_view(slot)
@@ -549,7 +549,7 @@ class ClusterState:
         self._events.append(EndpointReplaced(new.endpoint, old, new))
 
     def _forget_saved_peer(self, host_id: str, generation: int) -> None:
-        """Drop a saved peer that was replaced or has moved. Subscribers never saw it, so no event is emitted."""
+        """Drop a saved peer that was replaced or has moved. No event is emitted, because it was never announced."""
         peer = self.saved_peers.find_by_host_id(host_id)
         slot = None if peer is None else self.table.find_slot(peer.endpoint)
         if peer is not None and slot is not None and peer.generation <= generation:
@@ -661,14 +661,22 @@ class ClusterState:
         self.table.probed_this_round[slot] = True
 
     def handle_probe_failure(self, slot: int, generation: int) -> None:
-        """Record a failed probe. A down endpoint is retried after its next heartbeat, and any other next round."""
+        """Record a failed probe.
+
+        An endpoint that is down is probed again only after its next heartbeat. Other endpoints are retried in the next
+        round.
+        """
         if int(self.table.probe_generation[slot]) == generation:
             self.table.probe_generation[slot] = 0
             # One late heartbeat from a dead endpoint must not make this node probe it forever.
             self.table.needs_probe[slot] &= self.table.liveness[slot] != LivenessCode.DOWN
 
     def handle_probe_reply(self, slot: int, generation: int, heartbeat: int, age_seconds: float = 0.0) -> None:
-        """Apply a probe reply from ``generation`` whose ``heartbeat`` was ``age_seconds`` old when it was sent."""
+        """Apply a probe reply from the endpoint in ``slot``.
+
+        ``age_seconds`` is the age of ``heartbeat`` when the reply was sent. The reply is ignored unless ``generation``
+        is the endpoint's current generation.
+        """
         table = self.table
         table.probe_generation[slot] = 0
         if generation != int(table.generation[slot]) or table.is_stopped[slot] or table.has_dead_status[slot]:
@@ -693,7 +701,7 @@ class ClusterState:
             self._change_liveness(slot, LivenessCode.SUSPECT, EndpointSuspected)
 
     def clear_suspicion(self, slot: int) -> None:
-        """Mark a suspect as alive again because a newer heartbeat refuted the suspicion."""
+        """Mark a suspected endpoint as alive again after a newer heartbeat has refuted the suspicion."""
         if self.table.liveness[slot] == LivenessCode.SUSPECT:
             self.table.needs_probe[slot] = False
             self._change_liveness(slot, LivenessCode.ALIVE, EndpointTrusted)
@@ -717,8 +725,8 @@ class ClusterState:
     def convict_silent(self, *, only_unknown: bool = False, seconds_min: float = 0.0) -> None:
         """Convict endpoints whose silence exceeds the phi threshold and has lasted at least ``seconds_min``.
 
-        With ``only_unknown``, only endpoints that have not replied to a probe yet are considered. The monitors decide
-        about the others.
+        If ``only_unknown`` is True, only endpoints that have not yet replied to a probe are considered, and all others
+        are left to the monitors.
         """
         table = self.table
         is_eligible: Mask = (
@@ -758,7 +766,10 @@ def _apply_sort_key(state: EndpointState) -> tuple[bool, int, str]:
 
 
 def merge_delta(values: dict[str, VersionedValue], known_version: int, state: EndpointState) -> EndpointState:
-    """Merge the delta ``state`` into ``values``, which are complete up to ``known_version``. Return the full state."""
+    """Return the full state that results from merging the delta ``state`` into ``values``.
+
+    ``values`` must be complete up to ``known_version``.
+    """
     complete_version = (
         max(known_version, state.states_version) if state.from_version <= known_version else known_version
     )
@@ -778,7 +789,7 @@ def merge_delta(values: dict[str, VersionedValue], known_version: int, state: En
 
 
 def _compute_started_ms(state: EndpointState, now: Now) -> int:
-    """Return when the generation was created. For a removal, that is three days before the expiry in STATUS."""
+    """Return the creation time of the generation. For a removal, this is three days before the expiry in STATUS."""
     if state.get(ApplicationState.REMOVED_BY) is None:
         return state.generation * 1000
     expire_ms = parse_expiry_ms(state.get(ApplicationState.STATUS) or "", now.wall)

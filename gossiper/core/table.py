@@ -1,7 +1,7 @@
 """The endpoint table, which stores one slot per known endpoint and one numpy column per numeric field.
 
-The table only stores and retrieves data. The ``state`` module decides how a message changes it. An endpoint keeps its
-slot for as long as it is known, after which the slot is reused for another endpoint.
+The table only stores and retrieves data, and the ``state`` module decides how messages change it. An endpoint keeps its
+slot until it is forgotten, after which the slot can be reused for another endpoint.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class EndpointTable:
 
         # Fields that the endpoint publishes about itself.
         self.generation = _new_column(np.int64, 0)
-        """The current generation, or 0 if only the address is known from an earlier run."""
+        """The current generation, or 0 for an endpoint that is known only from an earlier run."""
         self.interval_ms = _new_column(np.int64, 0)
         self.heartbeat = _new_column(np.int64, 0)
         self.states_version = _new_column(np.int64, 0)
@@ -92,14 +92,14 @@ class EndpointTable:
         self.has_dead_status = _new_column(np.bool_, default=False)
         """Whether the published status is in ``DEAD_STATUSES``. Detected failures are in ``liveness`` instead."""
         self.is_stopped = _new_column(np.bool_, default=False)
-        """Whether the status is in ``STOPPED_STATUSES``, which means that this generation publishes nothing newer."""
+        """Whether the status is in ``STOPPED_STATUSES``, after which nothing is published in this generation."""
         self.is_guest = _new_column(np.bool_, default=False)
         """Whether the status is in ``GUEST_STATUSES``, which means that the endpoint is not a member yet."""
         self.has_replaces = _new_column(np.bool_, default=False)
         """Whether the endpoint has published REPLACES."""
         self.supports_compact = _new_column(np.bool_, default=False)
         self.has_hidden_values = _new_column(np.bool_, default=False)
-        """Whether views must filter the values, because some are deleted, will expire or are internal."""
+        """Whether any value is deleted, expiring or internal, in which case views must filter the values."""
         self.expire_ms = _new_column(np.int64, NO_EXPIRY)
         """The wall-clock time at which an endpoint that left or was removed is forgotten."""
         self.value_expiry_ms = _new_column(np.int64, NO_EXPIRY)
@@ -124,9 +124,9 @@ class EndpointTable:
         self.is_confirmed = _new_column(np.bool_, default=False)
         """Whether the endpoint is known to exist, as described in ``EndpointView.confirmed``."""
         self.needs_probe = _new_column(np.bool_, default=False)
-        """Whether a heartbeat arrived while the endpoint was not alive, so that it must be probed."""
+        """Whether the endpoint must be probed because a heartbeat arrived while it was not marked alive."""
         self.probe_generation = _new_column(np.int64, 0)
-        """The generation addressed by the probe in flight, or 0 if no probe is in flight."""
+        """The generation that the probe in flight was sent to, or 0 if no probe is in flight."""
         self.probed_this_round = _new_column(np.bool_, default=False)
         """Whether the endpoint has been probed since the current round started."""
 
@@ -142,7 +142,7 @@ class EndpointTable:
         self.previous_started_ms = _new_column(np.int64, 0)
         self.previous_states_version = _new_column(np.int64, 0)
         self.older_version_1 = _new_column(np.int64, 0)
-        """The ``states_version`` before the current one. The next two columns go one and two steps further back."""
+        """The previous ``states_version``. ``older_version_2`` and ``older_version_3`` hold the two before it."""
         self.older_version_2 = _new_column(np.int64, 0)
         self.older_version_3 = _new_column(np.int64, 0)
 
@@ -290,7 +290,7 @@ class EndpointTable:
         self._liveness.setflags(write=False)
 
     def start_generation(self, slot: int, generation: int, interval_ms: int, started_ms: int) -> None:
-        """Switch a slot to a higher generation, for which no application state is known yet."""
+        """Switch a slot to a higher generation and reset its versions and liveness timestamps."""
         if self.generation[slot]:
             self.previous_generation[slot] = self.generation[slot]
             self.previous_interval_ms[slot] = self.interval_ms[slot]
@@ -419,7 +419,8 @@ class EndpointTable:
     def silent_since(self) -> NDArray[np.float64]:
         """Return the time at which each slot fell silent, or ``NEVER`` if it has sent no heartbeat or probe reply.
 
-        A heartbeat counts as evidence of liveness until the next one was due or until it arrived, whichever is earlier.
+        Silence starts at the last probe reply or the last heartbeat, whichever is later. A delayed heartbeat is dated
+        no later than the time at which its successor was due.
         """
         next_due = self.generated_at + self.interval_ms / 1000
         since: NDArray[np.float64] = np.maximum(np.minimum(next_due, self.received_at), self.replied_at)

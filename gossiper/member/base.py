@@ -45,7 +45,7 @@ class GossiperBase:
 
     @property
     def failure(self) -> str | None:
-        """The reason for an unrequested stop, or None if there was none.
+        """The reason why the gossiper stopped unexpectedly, or None if it has not.
 
         For example, a gossiper stops when it is removed from the cluster, or when another node has its host id.
         """
@@ -97,8 +97,8 @@ class GossiperBase:
     def previous_generation(self) -> int:
         """The highest generation of this node's earlier runs, or 0 for a new node.
 
-        It comes from the data directory or from what peers remember. For a node that replaces another, it equals the
-        current generation, because the node has none of the replaced node's data. If it is greater than the last
+        The value comes from the data directory or from peers. For a node that replaces another, it equals the current
+        generation, because the new node has none of the old node's data. If the value is greater than the last
         generation recorded in the application's data, that data is stale.
         """
         return self._runner.startup_result.previous_generation

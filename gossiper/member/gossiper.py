@@ -461,11 +461,11 @@ class AsyncGossiper(GossiperBase):
             reply = await self._runner.transport.send(endpoint, request, timeout_seconds)
         except TransportError as error:
             if error.reason == "refused" and error.retriable:
-                return ProbeResult(answered=False, reason=GOSSIP_DISABLED_REASON)
-            return ProbeResult(answered=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
+                return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
+            return ProbeResult(succeeded=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
         if isinstance(reply, EchoReply) and reply.sender.endpoint == endpoint:
-            return ProbeResult(answered=True)
-        return ProbeResult(answered=False, reason="mismatch: a different node replied at that address")
+            return ProbeResult(succeeded=True)
+        return ProbeResult(succeeded=False, reason="mismatch: a different node replied at that address")
 
 
 def _make_blocking(
@@ -516,8 +516,8 @@ class Gossiper(GossiperBase):
     def alive(self, *, within_seconds: float = 10.0) -> None:
         """Reset the application watchdog to signal that the application is making progress. This method does not block.
 
-        If the next call is late, the node reports itself as up but not serving until that call arrives. The watchdog is
-        inactive until the first call.
+        If the next call does not arrive within ``within_seconds``, the node reports itself as up but not serving until
+        the method is called again. The watchdog is inactive before the first call.
 
         Args:
             within_seconds: The deadline for the next call, in seconds from now.

@@ -356,7 +356,7 @@ def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]
 
 
 def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
-    """Load the departed members from ``states`` into ``engine``, so that it keeps rejecting them until they expire."""
+    """Restore the departed members in ``states``, so that ``engine`` keeps rejecting them until they expire."""
     local_endpoint = engine.config.endpoint
     engine.state.apply(
         [state for state in states if _has_departed(state) and state.endpoint != local_endpoint], local_endpoint

@@ -91,7 +91,7 @@ class ProtocolLoop:
 
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an event loop error, ignoring errors from gRPC events for a closed application loop.
+    """Log an event loop error, unless gRPC caused it by delivering an event to a closed application loop.
 
     gRPC delivers its events to all event loops, so these errors are harmless.
     """

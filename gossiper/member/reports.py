@@ -44,8 +44,8 @@ class PhiReport:
     """The number of intervals from which the mean was computed."""
     silence_seconds: float
     """The time since the last heartbeat or probe reply. It is negative if there has been none."""
-    patience_seconds: float
-    """The suspicion timeout: the seconds of silence after which phi reaches the threshold, or 0 without heartbeats."""
+    timeout_seconds: float
+    """The silence, in seconds, after which phi reaches the threshold. It is 0 until the first heartbeat arrives."""
     liveness: Liveness
     detector: str
     """Either "monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
@@ -83,7 +83,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaveReport:
-    """The result of leaving the cluster: which live peers acknowledged the departure and which did not."""
+    """The result of leaving the cluster, listing the live peers that did and did not acknowledge the departure."""
 
     informed_peers: tuple[str, ...]
     uninformed_peers: tuple[str, ...]
@@ -193,7 +193,7 @@ def event_to_dict(event: Event) -> dict[str, Any]:
     if view is not None:
         fields |= {"generation": view.generation, "host_id": view.host_id}
     if isinstance(event, EndpointRestarted):
-        fields["generation_before"] = event.old.generation
+        fields["previous_generation"] = event.old.generation
     if isinstance(event, EndpointReplaced):
         fields |= {"endpoint_before": event.old.endpoint, "host_id_before": event.old.host_id}
     fields |= {key: getattr(event, key) for key in ("reason", "removed_by", "count", "name") if hasattr(event, key)}

@@ -1,9 +1,9 @@
 """The I/O driver of the gossip protocol. Applications use it through ``Gossiper`` or ``AsyncGossiper``.
 
-The engine (``gossiper.core.engine``) makes all decisions. The runner passes it events, such as a due round or a
-received message, and executes the effects that it returns, such as sending, persisting and notifying. Everything runs
-on one event loop under one root task, so the engine needs no lock of its own. Each send has its own task, so an
-unresponsive peer delays only that task, and only until its deadline.
+The engine (``gossiper.core.engine``) makes all decisions. The runner passes it events, such as timers and received
+messages, and executes the resulting effects, such as sending a message or writing a file. Everything runs on one event
+loop under one root task, so the engine needs no lock of its own. Each send runs in its own task with a deadline, so an
+unresponsive peer delays nothing else.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class ProtocolRunner:
         self.running = False
         """True while the engine accepts events: from the end of startup until the shutdown has been announced."""
         self.failure: str | None = None
-        """The reason for an unrequested stop, or None if there was none."""
+        """The reason why the runner stopped unexpectedly, or None if it has not."""
         self.subscriptions: WeakValueDictionary[int, Subscription] = WeakValueDictionary()
         """The active subscriptions. They are numbered so that events are delivered in a deterministic order."""
         self.watchdog: ApplicationWatchdog | None = None
@@ -157,12 +157,12 @@ class ProtocolRunner:
         self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
         self._last_ticket = 0
-        """The id of the latest publish or query. The engine includes it in the effect that reports the result."""
+        """The id of the latest publish or query request, which the engine returns along with the result."""
         self._pending_publishes: dict[int, asyncio.Future[int]] = {}
         self._queries: dict[int, Answers] = {}
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
-        """The Unix time of the last save of the peers, rounded to the hour, or 0 if they have changed since."""
+        """The Unix time, rounded to the hour, at which the peers were last saved, or 0 if they have since changed."""
 
     @property
     def startup_result(self) -> StartupResult:
@@ -371,7 +371,7 @@ class ProtocolRunner:
             raise PublishError(f"{error.object!r} is not valid Unicode: it contains a lone surrogate") from None
 
     def set_health(self, health: HealthChangeRequested) -> None:
-        """Publish the application's health. The watchdog overrides it again if the application is still stalled."""
+        """Publish the application's health. If the application is still stalled, the watchdog will override it."""
         self.execute(health)
         self._health, self._stall_reason = health, ""
 

@@ -77,7 +77,7 @@ class Startup:
         self._rng = rng
         self._shadow: ShadowRound | None = None
         self._progress_event = asyncio.Event()
-        """Set when a peer replies or sends a request, or when the seeds have been reloaded."""
+        """An event that is set when a peer replies, a request arrives or the seeds are reloaded."""
         self._looped_syn_times: set[int] = set()
         """The timestamps of this node's own SYNs that were routed back to it."""
 
@@ -256,7 +256,7 @@ def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:
 
 
 def _mark_local_seed(shadow: ShadowRound, alias: str) -> None:
-    """Mark this node as a seed if ``alias``, an address that routes back to it, is in the seed list."""
+    """Mark this node as a seed if ``alias``, one of its own addresses, is in the seed list."""
     shadow.config = replace(shadow.config, is_seed=shadow.config.is_seed or alias in shadow.config.seeds)
 
 

@@ -158,7 +158,7 @@ class Subscription(_Queue[Event]):
 
 @dataclass(frozen=True, slots=True)
 class WatchedValue:
-    """An update of a watched key. ``value`` is None if the key was deleted or expired, or its member departed."""
+    """An update to a watched key. ``value`` is None if the key was deleted or expired, or if the member departed."""
 
     endpoint: str
     key: str

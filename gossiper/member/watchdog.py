@@ -39,7 +39,8 @@ class ApplicationWatchdog:
     def poll(self) -> str:
         """Return a description of the current stall, or an empty string if the application is responsive.
 
-        The reported duration changes only when it has doubled, which limits how often the health is republished.
+        The reported duration is updated only after the stall has doubled in length, which limits how often the health
+        status is republished.
         """
         if self._heartbeat_count != self._last_seen_count:
             self._last_seen_count = self._heartbeat_count

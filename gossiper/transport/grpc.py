@@ -136,7 +136,7 @@ class GrpcTransport:
         self._server: grpc.aio.Server | None = None
         self._peers: OrderedDict[str, _PeerChannel] = OrderedDict()
         self.cut_off = False
-        """Whether to simulate a network outage for demos, so that nothing is sent and no request gets a reply."""
+        """Whether a network outage is being simulated. While True, no requests or replies are sent."""
         self._running = False
         self._stop_lock = asyncio.Lock()
 
@@ -188,7 +188,7 @@ class GrpcTransport:
         """Stop the server and close all channels, giving calls in progress ``grace_seconds`` to finish.
 
         New calls fail with UNAVAILABLE as soon as the grace period starts. A call that arrives at exactly that moment
-        may get no response and run into its deadline (one in a few hundred with grpcio 1.86).
+        may get no response and time out. With grpcio 1.86, this affects one in a few hundred such calls.
         """
         self._running = False
         async with self._stop_lock:
@@ -285,7 +285,7 @@ class GrpcTransport:
         return entry
 
     async def _close_surplus_channels(self) -> None:
-        """Close the least recently used idle channels that exceed the channel limit."""
+        """Close the least recently used idle channels if the number of channels exceeds the limit."""
         surplus_count = len(self._peers) - self._channels_max
         if surplus_count <= 0:
             return

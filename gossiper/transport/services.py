@@ -88,7 +88,8 @@ class _RelayedService(grpc.GenericRpcHandler):
 class _RelayedContext:
     """A proxy that makes a call's context usable from the application's event loop.
 
-    The application learns of a cancellation late. By then gRPC has freed the call, and using it would cause a crash.
+    Cancellations reach the application's loop with a delay. By then gRPC has already freed the call, so using the real
+    context directly would crash the process.
     """
 
     def __init__(self, context: Any, loop: asyncio.AbstractEventLoop, requests: Any) -> None:

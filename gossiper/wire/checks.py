@@ -23,7 +23,7 @@ def reject(reason: str, detail: str) -> NoReturn:
 
 
 def quote(text: str) -> str:
-    """Return a peer's string quoted, escaped and truncated for use in an error message."""
+    """Quote, escape and truncate a string from a peer for use in an error message."""
     excerpt = text[:_QUOTE_CHARACTERS_MAX]
     return ascii(excerpt) + ("..." if len(text) > len(excerpt) else "")
 

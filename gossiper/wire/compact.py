@@ -55,8 +55,8 @@ def encode_compact_reply(compact: CompactAnswer) -> gossip_pb2.CompactAnswer:
     if len(compact.request_index):
         wire.request_gaps.extend(_encode_gaps(compact.request_index))
         wire.request_versions.extend(compact.request_versions.tolist())
-    if len(compact.behind_heartbeats):
-        wire.behind_heartbeats.extend(compact.behind_heartbeats.tolist())
+    if len(compact.lagging_heartbeats):
+        wire.lagging_heartbeats.extend(compact.lagging_heartbeats.tolist())
     return wire
 
 
@@ -103,11 +103,11 @@ def decode_compact_reply(wire: gossip_pb2.CompactAnswer, syn_digests: CompactDig
     if wire.alphabet or wire.bits:
         symbols = _decode_symbols(wire.alphabet, wire.rice, wire.bits, syn_digests.count)
     index, versions = _decode_indexed_versions(wire.request_gaps, wire.request_versions, syn_digests.count)
-    if len(wire.behind_heartbeats) > syn_digests.count:
-        _reject(f"got {len(wire.behind_heartbeats)} behind_heartbeats for a roster of {syn_digests.count} entries")
-    behind_heartbeats = _decode_numbers("behind_heartbeats", wire.behind_heartbeats)
+    if len(wire.lagging_heartbeats) > syn_digests.count:
+        _reject(f"got {len(wire.lagging_heartbeats)} lagging_heartbeats for a roster of {syn_digests.count} entries")
+    lagging_heartbeats = _decode_numbers("lagging_heartbeats", wire.lagging_heartbeats)
     return CompactAnswer(
-        symbols, _decode_escapes(symbols, wire.escapes), index, versions, behind_heartbeats, wire.differs
+        symbols, _decode_escapes(symbols, wire.escapes), index, versions, lagging_heartbeats, wire.differs
     )
 
 
@@ -121,7 +121,7 @@ def _encode_gaps(index: Int64Column) -> list[int]:
 def _decode_indexed_versions(
     gaps: Sequence[int], versions: Sequence[int], count: int
 ) -> tuple[Int64Column, Int64Column]:
-    """Decode a gap-encoded list of roster indices, and the states_version that belongs to each."""
+    """Decode a gap-encoded list of roster indices and the corresponding ``states_version`` values."""
     if len(gaps) != len(versions):
         _reject(f"expected one states_version per index, got {len(gaps)} indices and {len(versions)} versions")
     return _decode_gaps(gaps, count), _decode_numbers("states_versions", versions)

@@ -24,7 +24,7 @@ _ENTRIES_MAX: Final = (USER_EVENT_PAYLOAD_BYTES_MAX - _COUNT_BYTES) // _ENTRY_BY
 
 
 def encode_view(not_alive: Mapping[str, Liveness]) -> bytes:
-    """Encode ``not_alive`` as a count, followed by a liveness code and an endpoint hash for each member that fits."""
+    """Encode ``not_alive`` as a count followed by (liveness code, endpoint hash) pairs, truncated to fit a payload."""
     entries = [_LIVENESS_CODES[liveness] + xxh32_digest(endpoint.encode()) for endpoint, liveness in not_alive.items()]
     return len(entries).to_bytes(_COUNT_BYTES) + b"".join(entries[:_ENTRIES_MAX])
 

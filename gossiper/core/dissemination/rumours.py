@@ -76,13 +76,13 @@ class _Rumour:
     """The dissemination state of one update."""
 
     from_version: int = 0
-    """The version above which an endpoint's application states are sent."""
+    """The base version of the delta. Only application states with a higher version are sent."""
     hops: int = 1
     is_urgent: bool = False
     due: float = 0.0
     """The time at which the ring neighbors are notified."""
     known_by: set[str] = field(default_factory=set)
-    """The peers from which the rumour was received or to which it was sent."""
+    """The peers that already have the rumour, because they sent it to this node or received it from this node."""
 
 
 class Rumours:
@@ -103,7 +103,7 @@ class Rumours:
         self._rng = rng
         self._fanout = fanout or FANOUT_DEFAULT
         self._pushes_states = fanout > 0
-        """Whether state changes are pushed. User events always are, because digests do not carry them."""
+        """Whether state changes are pushed. User events are always pushed, because digests do not carry them."""
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
         # A rumour is first queued for random peers, and then waits to be sent to the ring neighbors.
         self._queue: dict[Update, _Rumour] = {}
@@ -116,7 +116,7 @@ class Rumours:
     # -- queueing ----------------------------------------------------------------------------------------------------
 
     def queue_changes(self, events: Iterable[Event], *, source: str, hops: int) -> None:
-        """Queue rumours for the changes in ``events``. ``hops`` is 0 unless they arrived as a rumour."""
+        """Queue rumours for the changes in ``events``. ``hops`` is 0 unless the changes arrived as a rumour."""
         rumours: dict[str, _Rumour] = {}
         for event in events:
             from_version, is_urgent = 0, True
@@ -189,7 +189,7 @@ class Rumours:
         self.due = min(self.due, self._next_message_at)
 
     def record_duplicate(self, message: GossipDigestAck2) -> None:
-        """Record that the sender of ``message`` already has its rumours, so that they are not sent back."""
+        """Record that the sender of ``message`` already has the rumours in it, so that they are not sent back."""
         if self._neighbor_queue:
             states = [state.endpoint for state in message.states]
             for update in (*states, *message.suspicions, *message.user_events):

@@ -82,7 +82,7 @@ class _IncomingQuery:
     deadline: float
     answer: QueryAnswer | None = None
     due: float = math.inf
-    """The time at which to send the response. It is infinite if there is none or it is already in flight."""
+    """The time at which to send the response, or infinity if no response is waiting to be sent."""
 
 
 class UserEvents:
@@ -105,7 +105,7 @@ class UserEvents:
 
     @property
     def has_room(self) -> bool:
-        """Whether another user event can be sent now."""
+        """Whether the outgoing queue has room for another user event."""
         return self._rumours.has_room
 
     # -- user events -------------------------------------------------------------------------------------------------

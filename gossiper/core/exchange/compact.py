@@ -61,7 +61,7 @@ class SentColumns:
     heartbeats: Int64Column
     symbols: Symbols
     local_version: int
-    """The local ``states_version`` that the SYN advertised."""
+    """The local ``states_version`` at the time the SYN was sent."""
 
 
 @dataclass(slots=True, eq=False)
@@ -69,12 +69,12 @@ class Differences:
     """The differences between the local state and a peer's state."""
 
     newer_slots: Slots
-    """The slots whose heartbeat is newer at the peer."""
+    """The slots for which the peer has a newer heartbeat."""
     newer_heartbeats: Int64Column
     states_to_send: StateRequests
-    """The slots whose application states are newer locally, each with the version that the peer knows."""
+    """The slots with newer application states on this node, each paired with the version that the peer has."""
     local_version: int = 0
-    """The local ``states_version`` that the peer knows, or 0 if the message did not reveal it."""
+    """The peer's ``states_version`` for this node, or 0 if the message did not include it."""
 
 
 # -- the SYN -----------------------------------------------------------------------------------------------------------
@@ -93,9 +93,9 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
         symbols[is_out_of_range & (table.liveness[roster.slots] == LivenessCode.DOWN)] = BEHIND
     if not roster.is_current:
         symbols[roster.superseded] = SUPERSEDED
-    escapes, behind_heartbeats = EMPTY_COLUMN, EMPTY_COLUMN
+    escapes, lagging_heartbeats = EMPTY_COLUMN, EMPTY_COLUMN
     if _has_reserved_symbols(symbols):
-        escapes, behind_heartbeats = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
+        escapes, lagging_heartbeats = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
     versions = _zero_superseded(roster, table.states_version[roster.slots])
     thresholds = _compute_recent_thresholds(symbols, heartbeats, RECENT_TICKS)
     recent_indexes = (versions >= thresholds).nonzero()[0]
@@ -108,7 +108,7 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
         base=base,
         symbols=symbols,
         escapes=escapes,
-        behind_hash=_hash(behind_heartbeats, as_of_ms),
+        behind_hash=_hash(lagging_heartbeats, as_of_ms),
         recent_ticks=RECENT_TICKS,
         recent_index=recent_indexes,
         recent_offsets=offsets,
@@ -158,11 +158,11 @@ def compare_compact(
     newer_indexes = (local_lead < 0).nonzero()[0]
     newer_indexes = newer_indexes[newer_indexes != roster.local_index]
     differences.newer_slots, differences.newer_heartbeats = roster.slots[newer_indexes], peer_heartbeats[newer_indexes]
-    behind_heartbeats = local_heartbeats[compact.symbols == BEHIND]
-    if not compact.behind_hash or _hash(behind_heartbeats, as_of_ms) == compact.behind_hash:
-        behind_heartbeats = EMPTY_COLUMN
+    lagging_heartbeats = local_heartbeats[compact.symbols == BEHIND]
+    if not compact.behind_hash or _hash(lagging_heartbeats, as_of_ms) == compact.behind_hash:
+        lagging_heartbeats = EMPTY_COLUMN
     symbols, escapes = _encode_lead(local_lead)
-    return CompactAnswer(symbols, escapes, index, versions, behind_heartbeats, differs), roster, differences
+    return CompactAnswer(symbols, escapes, index, versions, lagging_heartbeats, differs), roster, differences
 
 
 def _compare_listed_versions(
@@ -194,7 +194,7 @@ def _compare_listed_versions(
 
 
 def _encode_lead(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
-    """Encode how far each local heartbeat is ahead as symbols and escapes. Both are empty if none is ahead."""
+    """Encode the lead of each local heartbeat as symbols and escapes. Return empty columns if there is no lead."""
     lead_ticks = np.maximum(ticks, 0)
     if not lead_ticks.any():
         return _NO_SYMBOLS, EMPTY_COLUMN
@@ -207,7 +207,7 @@ def _encode_lead(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
 
 def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer) -> Differences:
     """Return the differences revealed by the reply to a compact SYN."""
-    if not (len(reply.symbols) or len(reply.behind_heartbeats) or len(reply.request_index)):
+    if not (len(reply.symbols) or len(reply.lagging_heartbeats) or len(reply.request_index)):
         return Differences(NO_SLOTS, EMPTY_COLUMN, [])
     roster, slots = sent.roster, sent.roster.slots
     same_endpoint, same_generation = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
@@ -229,9 +229,9 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
         ticks[reply.symbols == ESCAPE] = reply.escapes
         newer_slots, heartbeats = roster.slots[has_newer_heartbeat], (sent.heartbeats + ticks)[has_newer_heartbeat]
     states_to_send: StateRequests = []
-    if len(reply.behind_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
+    if len(reply.lagging_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
         behind_indexes = (sent.symbols == BEHIND).nonzero()[0]
-        peer_heartbeats, local_heartbeats = reply.behind_heartbeats, sent.heartbeats[behind_indexes]
+        peer_heartbeats, local_heartbeats = reply.lagging_heartbeats, sent.heartbeats[behind_indexes]
         is_newer = same_generation[behind_indexes] & (peer_heartbeats > local_heartbeats)
         stale_slots = slots[behind_indexes][
             same_generation[behind_indexes] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
@@ -263,7 +263,10 @@ def _get_versions(table: EndpointTable, roster: Roster) -> Int64Column:
 
 
 def _compute_recent_thresholds(symbols: Symbols, heartbeats: Int64Column, recent_ticks: int) -> Int64Column:
-    """Return each entry's lowest recent version, or ``INTEGER_MAX`` where the SYN omits the heartbeat."""
+    """Return the version from which each entry's updates count as recent.
+
+    The threshold is ``INTEGER_MAX`` for entries whose heartbeat the SYN omits.
+    """
     thresholds: Int64Column = heartbeats - recent_ticks
     thresholds <<= COUNTER_BITS
     np.maximum(thresholds, 1, out=thresholds)
@@ -275,9 +278,10 @@ def _compute_recent_thresholds(symbols: Symbols, heartbeats: Int64Column, recent
 def _find_settled_versions(
     table: EndpointTable, roster: Roster, compact: CompactDigests, thresholds: Int64Column
 ) -> tuple[Int64Column, Int64Column]:
-    """Return each entry's ``states_version`` before its recent updates, and the indexes of entries that have any.
+    """Return each entry's ``states_version`` excluding recent updates, and the indexes of recently updated entries.
 
-    The version is 0 if the SYN lists it or marks the generation as superseded, or if it is no longer in the history.
+    An entry's version is 0 if the SYN lists the entry explicitly, if the SYN marks its generation as superseded, or if
+    the version history does not reach back far enough.
     """
     versions = _get_versions(table, roster)
     versions[compact.recent_index] = 0

@@ -63,10 +63,10 @@ class PlainDifferences(Differences):
     """The differences revealed by a list of plain digests."""
 
     requests: DigestColumns
-    """The digests to request from the peer. They hold the local heartbeat and version, or 0 for the full state."""
+    """The digests to request from the peer. Each has the locally known counters, or zeros to request the full state."""
     heartbeats_to_send: Slots
     local_generation: int
-    """The local generation that the peer knows, or 0 if the digests did not include it."""
+    """The generation that the peer has recorded for this node, or 0 if the digests did not include this node."""
     rejected_generations: int
 
 
@@ -244,7 +244,7 @@ class DigestExchange:
         return [SendReply(ack), *_count_deferred_states(deferred)]
 
     def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
-        """Return up to ``count_max`` states of saved peers that ``syn`` does not list, and the number left over."""
+        """Return the states of up to ``count_max`` saved peers missing from ``syn``, and the number not included."""
         listed_endpoints = set(syn.digests.endpoints)
         peers = [peer for peer in self._state.saved_peers.all() if peer.endpoint not in listed_endpoints]
         batch = peers[:count_max]
@@ -299,7 +299,7 @@ class DigestExchange:
         return effects
 
     def _record_peer_knowledge(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> None:
-        """Record that the peer knows the local state advertised in the SYN, unless its ACK requests that state."""
+        """Record that the peer has the local state advertised in the SYN, unless the ACK requests that state."""
         local_endpoint, peer, context, compact_reply = (
             self._state.endpoint,
             ack.sender.endpoint,
@@ -324,7 +324,10 @@ def _count_deferred_states(deferred: int) -> list[Effect]:
 
 
 def _report_rejected_generations(rejected_count: int, entry_count: int) -> list[Effect]:
-    """Return a metric for generations too far in the future, and a clock warning if nearly all of them are."""
+    """Return a metric for generations rejected as too far in the future.
+
+    If nearly all entries were rejected, the result also includes a warning about the local clock.
+    """
     if not rejected_count:
         return []
     effects: list[Effect] = [Count("gossiper_refused_entries_total", "invalid_generation", rejected_count)]

@@ -1,4 +1,4 @@
-"""Peer selection for a gossip round: one live peer, one unreachable peer if there is any, and sometimes a seed.
+"""Peer selection for a gossip round: one live peer, one unreachable peer if any exist, and sometimes a seed.
 
 Source: Cassandra's ``Gossiper.GossipTask``. Cassandra only tries an unreachable peer with probability U / (L + 1), so
 in a large cluster two nodes that lost contact can take minutes to reconnect (CASSANDRA-14001).
@@ -26,7 +26,7 @@ class PeerSelector:
     """Randomly selects the peers for each gossip round. Peers are identified by their slot in the endpoint table."""
 
     def __init__(self, partners: int, rng: Random) -> None:
-        """Create a selector that draws from ``partners`` live peers, or from all live peers if that is 0."""
+        """Create a selector that keeps a set of ``partners`` live peers to draw from. 0 means all live peers."""
         self._partner_count = partners
         self._rng = rng
         self._partners: list[int] = []

@@ -44,9 +44,9 @@ class Roster:
     digest: bytes
     """The xxh3_128 hash of ``content`` in little-endian byte order."""
     superseded: Mask
-    """A mask of the entries whose endpoint started a higher generation after the cut."""
+    """A mask of the entries whose endpoints have started a newer generation since the cut."""
     is_current: bool
-    """Whether none of the entries is superseded."""
+    """True if no entry is superseded."""
     uncovered_slots: Slots
     """The slots of endpoints whose current generation is not in the roster."""
     local_index: int

@@ -6,10 +6,10 @@ published together.
 LEFT and shutdown are final statuses, and take the last version of their generation. Pending values are published before
 them, and nothing is published afterward.
 
-Only this node chooses its generation, but peers may hold state for it that it never published. They may know a higher
-generation or heartbeat because its disk was rolled back, or believe that it stopped or was removed while it was
-partitioned, or the state may be forged. The node refutes such claims by starting the next generation as soon as that is
-persisted, and is back within seconds. It stops if another reachable node has its host id or its address.
+Only this node chooses its generation, but peers may hold state for it that it never published. For example, they may
+know a higher generation or heartbeat because this node's disk was rolled back. They may believe that the node stopped
+or was removed during a partition, or they may have received forged state. The node refutes such claims within seconds
+by persisting and starting a new generation. It stops if another reachable node has the same host id or address.
 
 Sources: CASSANDRA-3654, Cassandra's handling of host id collisions, and SWIM's refutation.
 """
@@ -134,18 +134,18 @@ class LocalEndpoint:
         self._state.publish(values, version_of(1, 0), expiries_ms)
 
     def resume(self, generation: int, changes: Mapping[str, str | None]) -> None:
-        """Start a generation that is already persisted, carrying over the current values with ``changes`` applied."""
+        """Start an already persisted generation, and republish the current values with ``changes`` applied."""
         states = self._state.get_view(self._state.local_slot).states
         expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
         self.start(generation, {**self.values(), **changes}, expiries_ms)
 
     def handle_generation_persisted(self, generation: int) -> None:
-        """Switch to a higher generation now that it is on disk."""
+        """Switch to ``generation`` now that it has been written to disk."""
         if generation > self.generation and self._can_resume():
             self.resume(generation, {})
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
-        """Schedule a retry of the failed write, because peers ignore this node until it has the new generation."""
+        """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""
         if event.generation != self._pending_generation or not self._can_resume():
             return []
         wait_seconds = PERSIST_RETRY_INTERVALS * self.interval_ms / 1000
@@ -183,7 +183,7 @@ class LocalEndpoint:
             self._probed_generation = generation
 
     def handle_claims(self) -> list[Effect]:
-        """Handle conflicting state that peers hold about this node, by starting a higher generation or stopping."""
+        """Resolve peers' conflicting claims about this node by starting a higher generation or by stopping."""
         state = self._state
         claims, state.claims = state.claims, []
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
@@ -208,7 +208,7 @@ class LocalEndpoint:
         return effects
 
     def _handle_claim(self, claim: EndpointState) -> list[Effect]:
-        """Handle a peer's state for this endpoint whose generation is at least the current one."""
+        """Handle a peer's claim about this endpoint in the current generation or a later one."""
         local_host_id = self._state.get_view(self._state.local_slot).host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
         if host_id not in {None, local_host_id} and self._probed_generation != self.generation:

@@ -1,8 +1,8 @@
-"""Operations on other nodes: removing a dead node and assassinating a stuck one.
+"""Administrative removal of other nodes: the ``remove`` and ``assassinate`` operations.
 
-Both create a new generation for that node, which carries REMOVED_BY. This is the only exception to the rule that only
-the owner writes. Neither operation blocks, because the time of the endpoint's last heartbeat is already known.
-(Cassandra's assassinate blocked gossip for 34 s.)
+Both operations create a new generation for the target node and set REMOVED_BY in it. This is the only exception to the
+rule that a node's state is written only by that node. Neither operation blocks, because the time of the target's last
+heartbeat is already known. (Cassandra's assassinate blocked gossip for 34 s.)
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def _check_startup_grace(state: ClusterState, slot: int) -> None:
 
 
 def _build_next_generation(state: ClusterState, slot: int, status: str, host_id: str | None) -> EndpointState:
-    """Build the removal generation that directly follows the endpoint's known generation."""
+    """Build the state that records a removal, in the generation after the endpoint's last known one."""
     endpoint = state.table.get_endpoint(slot)
     saved_peer = state.saved_peers.get(endpoint)
     generation = (int(state.table.generation[slot]) if saved_peer is None else saved_peer.generation) + REMOVAL_STEP

@@ -1,4 +1,4 @@
-"""The shadow round, in which a starting node asks the cluster what it knows about its address and host id.
+"""The shadow round, in which a starting node queries the cluster for existing records of its address and host id.
 
 The node sends SYNs with generation 0 and does not gossip what it learns. The round ends with a ``ShadowResult``, or
 with a ``JoinError`` that tells the operator what to do.
@@ -95,9 +95,9 @@ class ShadowResult:
     replaces: str | None
     """The value of REPLACES to publish."""
     is_replacement: bool
-    """Whether this node is replacing another node during this startup, as opposed to an earlier one."""
+    """Whether this startup replaces another node. A replacement made during an earlier run does not count."""
     is_alone: bool
-    """Whether no member replied, so that this node starts a new cluster."""
+    """True if no member replied, in which case this node starts a new cluster."""
     peers: Mapping[str, str]
     """The host ids of the discovered peers, by endpoint. An unknown host id is an empty string."""
     clock_ahead_seconds: float | None = None
@@ -149,12 +149,12 @@ class ShadowRound:
         self._is_incomplete = False
         """Whether the last ACK deferred states that did not fit."""
         self._starting_peers: dict[str, str] = {}
-        """The advertised endpoints of peers that are in their own shadow round, by contacted address."""
+        """A mapping from contacted address to advertised endpoint for peers that are in their own shadow round."""
         self._has_seed_alias = False
-        """Whether a node with a different endpoint replied at a seed address, which makes that seed an alias."""
+        """Whether a seed address turned out to be an alias for a node that advertises a different endpoint."""
         self._peers: dict[str, _ReportedNode] = {}
         self._saved_peers: dict[str, _ReportedNode] = {}
-        """The members of an earlier run that have not been seen since. They count as dead and own no address."""
+        """The members saved by an earlier run and not seen since. They are treated as dead and reserve no address."""
         self._failures: dict[str, TransportError] = {}
         """The last error of each peer that did not reply as a member."""
         self._is_reachable = False
@@ -227,7 +227,7 @@ class ShadowRound:
         self._failures[peer] = error
 
     def handle_request(self, sender: Sender) -> None:
-        """Record an incoming request. One from a member proves that no other node holds this node's address."""
+        """Record an incoming request. A request from a member proves that this node's address is not taken."""
         if sender.cluster_name != self.config.cluster_name or sender.endpoint == self.config.endpoint:
             return
         self._is_reachable |= sender.generation != SHADOW_GENERATION
@@ -245,7 +245,7 @@ class ShadowRound:
         self._failures[peer] = TransportError(message, reason="starting")
 
     def _is_absent(self, peer: str) -> bool:
-        """Return True if ``peer`` is certainly not a member: it refuses connections or permanently rejects us."""
+        """Return True if ``peer`` cannot be a member, because it refused the connection or failed permanently."""
         error = self._failures.get(peer)
         return error is not None and (error.reason == CONNECTION_REFUSED or not error.retriable)
 
@@ -325,9 +325,10 @@ class ShadowRound:
     def _should_start_first(self) -> bool:
         """Return True if this seed can start the cluster without waiting for another node.
 
-        Among seeds that start concurrently, the one with the lowest endpoint starts the cluster and the others join it.
-        Each seed listens before it sends, so at least one of any two knows about the other. An absent former peer must
-        be waited for, because it may be restarting and may know that this node was removed.
+        When several seeds start concurrently, the one with the lowest endpoint starts the cluster and the others join
+        it. Each seed listens before it sends, so in any pair of seeds at least one discovers the other. This node must
+        still wait for absent peers from an earlier run, because they may be restarting and may have a record of its
+        removal.
         """
         local_endpoint, former_peers = self.config.endpoint, self.config.known_peers
         return all(
@@ -338,7 +339,12 @@ class ShadowRound:
         )
 
     def _join_unless_taken(self, now: Now, *, replaces: _ReportedNode | None = None) -> ShadowResult | None:
-        """Return a result unless a live node has this node's address or host id, or None if it is too early to tell."""
+        """Return the result of the round, or None if it is too early to rule out an identity conflict.
+
+        Raises:
+            JoinError: If a live node has the same address or host id, or if this node has left or was removed and
+                ``rejoin`` is not set.
+        """
         config, local_record = self.config, self._peers.get(self.config.endpoint)
         if (
             local_record is not None
@@ -424,8 +430,8 @@ class ShadowRound:
     def _find_identity_conflicts(self) -> list[_ReportedNode]:
         """Return the nodes that have not stopped and share either this node's address or its host id.
 
-        Each is an earlier run of this node or a different node. For example, a container that restarts without a volume
-        is a new node at a known address.
+        Each result is either an earlier run of this node or a different node. For example, a container that restarts
+        without a volume is a new node at a known address.
         """
         return [
             peer
@@ -435,7 +441,7 @@ class ShadowRound:
         ]
 
     def _is_alive(self, peer: _ReportedNode, now: Now) -> bool:
-        """Return True if the peer's heartbeat has kept advancing for too long to be explained by delayed gossip."""
+        """Return True if the peer's heartbeat has advanced over a longer period than gossip delays can explain."""
         return self._may_be_alive(peer, now) and peer.advanced_at - peer.first_seen >= self._stall_seconds
 
     def _may_be_alive(self, peer: _ReportedNode, now: Now) -> bool:

@@ -40,7 +40,7 @@ class LocalHealth:
         self.resumed_at = -math.inf
         """The monotonic time at which the last pause ended."""
         self.paused_seconds = 0.0
-        """The length of the last pause, or 0 if gossip was disabled instead."""
+        """The length of the last pause, or 0 if the last interruption was caused by disabling gossip."""
         self._late_threshold_seconds = max(LATE_SECONDS_MIN, LATE_INTERVALS * interval_seconds)
         self._pause_threshold_seconds = max(PAUSE_SECONDS_MIN, PAUSE_INTERVALS * interval_seconds)
         self._pauses: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)

@@ -106,7 +106,7 @@ class MonitorTarget:
     has_replied: bool = True
     """Whether the endpoint has replied in this interval, or needs no probe in it."""
     refused_at: float = math.inf
-    """The time of the first refused connection, or infinity if there was none or another monitor got through."""
+    """The time of the first refused connection, or infinity if there was none or a relay reached the target."""
     is_suspected: bool = False
     relays: tuple[str, ...] = ()
     """The peers that were asked for an indirect probe in this interval."""
@@ -138,7 +138,7 @@ class Monitors:
         self._suspicions: dict[str, dict[str, Suspicion]] = {}
         """The current suspicions, including this node's own, by endpoint and then by observer."""
         self._relay_requests: dict[str, dict[str, float]] = {}
-        """The pending indirect probes. Each target maps to the peers that requested it and the time of each request."""
+        """The pending indirect probes, as a mapping from target to requesting peer to request time."""
 
     # -- monitor assignment ------------------------------------------------------------------------------------------
 
@@ -208,7 +208,7 @@ class Monitors:
     # -- silence -----------------------------------------------------------------------------------------------------
 
     def silent_since(self) -> NDArray[np.float64]:
-        """Return when each slot fell silent according to the active detector, discounting local pauses."""
+        """Return the time at which each slot fell silent, adjusted for local pauses if monitors are enabled."""
         table = self._state.table
         if not self.policy.count:
             return table.silent_since()
@@ -298,7 +298,7 @@ class Monitors:
         return [Send(peer, request) for peer in target.relays]
 
     def _suspect(self, slots: list[int]) -> list[Effect]:
-        """Mark ``slots`` as suspect, and return the messages that notify them and their other monitors."""
+        """Mark ``slots`` as suspect, and return messages that notify those endpoints and their other monitors."""
         state, outbox = self._state, dict[str, dict[Suspicion, None]]()
         for slot in slots:
             endpoint = state.table.get_endpoint(slot)
@@ -322,7 +322,7 @@ class Monitors:
         return messages
 
     def handle_probe_reply(self, slot: int) -> list[Effect]:
-        """Record a probe reply, and return messages that relay its heartbeat to any indirect probe requesters."""
+        """Record a probe reply, and return messages that relay the heartbeat to peers awaiting an indirect probe."""
         state, now = self._state, self._state.now.monotonic
         self._record_contact(slot)
         requesters = self._relay_requests.pop(state.table.get_endpoint(slot), {})
@@ -331,7 +331,7 @@ class Monitors:
         )
 
     def handle_incoming_probe(self, slot: int) -> None:
-        """Count a probe from a live target as a reply, so that this node does not have to probe it in turn."""
+        """Treat a probe from a live target as a reply, which saves this node from probing the target itself."""
         if self._state.table.liveness[slot] == LivenessCode.ALIVE and slot in self.targets:
             self._state.table.replied_at[slot] = self._state.now.monotonic
             self._record_contact(slot)
@@ -413,7 +413,7 @@ class Monitors:
         return sum(slot is not None and bool(members[slot]) for slot in slots)
 
     def apply_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
-        """Apply the suspicions in ``message``. Return the new ones, and replies that refute any false ones."""
+        """Apply the suspicions in ``message``. Return those that are new, and messages that refute false ones."""
         state, table = self._state, self._state.table
         new_suspicions: list[Suspicion] = []
         refuted_slots: dict[int, None] = {}
