@@ -95,7 +95,7 @@ def add_remote_results(
     if reason is Reason.SHUT_DOWN and probe_result is not None and probe_result.reason == GOSSIP_DISABLED_REASON:
         # Disabling gossip sends the same announcement as a shutdown, but the probe shows that the process is running.
         reason = Reason.GOSSIP_DISABLED
-    return replace(explanation, reason=reason, asked=probe_result, opinions=opinions)
+    return replace(explanation, reason=reason, live_probe=probe_result, opinions=opinions)
 
 
 class _Collector:
@@ -139,26 +139,30 @@ class _Collector:
             liveness=self._get_liveness(),
             reason=reason,
             since_seconds=self._get_verdict_age(),
-            gossip_off_seconds=self._get_age(self.recorder.last_round_at) if self.engine.stopped else None,
+            gossip_disabled_seconds=self._get_age(self.recorder.last_round_at) if self.engine.stopped else None,
             generation=(view.generation if view else self.quarantined_generation or 0)
             or (self.saved_peer.generation if self.saved_peer else 0),
             heartbeat=view.heartbeat if view else 0,
             status=view.status if view else "",
             host_id=self._get_host_id(),
             removed_by=self._get_removed_by(),
-            direct_age_seconds=self._get_age(float(table.replied_at[self.slot])) if view else None,
-            heard_age_seconds=self._get_age(float(table.received_at[self.slot])) if has_heartbeat else None,
-            heard_made_age_seconds=self._get_age(float(table.generated_at[self.slot])) if has_heartbeat else None,
-            heard_from=self._get_heartbeat_source() if has_heartbeat else None,
+            reply_age_seconds=self._get_age(float(table.replied_at[self.slot])) if view else None,
+            heartbeat_received_age_seconds=self._get_age(float(table.received_at[self.slot]))
+            if has_heartbeat
+            else None,
+            heartbeat_generated_age_seconds=self._get_age(float(table.generated_at[self.slot]))
+            if has_heartbeat
+            else None,
+            heartbeat_source=self._get_heartbeat_source() if has_heartbeat else None,
             level=level,
             health=self._get_health(),
             monitors=monitors,
-            monitors_needed=required_count,
+            required_votes=required_count,
             suspected_by=tuple(suspicion.observer for suspicion in self.monitors.get_suspicions(self.endpoint))
             if is_monitored
             else (),
             convicted_by=self._get_convicted_by() if reason is Reason.CONVICTED else (),
-            echos=self._get_history(self.recorder.echos),
+            probe_history=self._get_history(self.recorder.probe_history),
             changes=self.changes,
             not_serving=None if view is None or view.serving else view.health_reason or "no reason given",
         )
@@ -195,7 +199,7 @@ class _Collector:
         if self.reason in {Reason.UNCONFIRMED, Reason.SAVED_PEER_ONLY, Reason.NEVER_ANSWERED}:
             return self._get_age(float(self.table.known_since[self.slot]))
         kinds = _CHANGE_KINDS_BY_REASON.get(self.reason, {"dead"})
-        return next((change.age_seconds for change in reversed(self.changes) if change.what in kinds), None)
+        return next((change.age_seconds for change in reversed(self.changes) if change.kind in kinds), None)
 
     def _get_host_id(self) -> str | None:
         return (self.view.host_id if self.view else None) or (self.saved_peer.host_id if self.saved_peer else None)
@@ -205,7 +209,7 @@ class _Collector:
         return None if host_id is None else self.state.find_endpoint(host_id) or host_id
 
     def _get_convicted_by(self) -> tuple[str, ...]:
-        return next((change.peers for change in reversed(self.changes) if change.what == "dead"), ())
+        return next((change.peers for change in reversed(self.changes) if change.kind == "dead"), ())
 
     # -- evidence ----------------------------------------------------------------------------------------------------
 
@@ -219,7 +223,7 @@ class _Collector:
     def _get_history(self, history: History) -> tuple[HistoryEntry, ...]:
         now = self.now.monotonic
         return tuple(
-            HistoryEntry(max(0.0, now - record.monotonic), record.what, record.reason, record.peers)
+            HistoryEntry(max(0.0, now - record.monotonic), record.kind, record.reason, record.peers)
             for record in history.get(self.endpoint)
         )
 
@@ -249,8 +253,8 @@ class _Collector:
             phi=float(detector.phi(slots, np.array([silence]))[0]),
             threshold=detector.threshold,
             silence_seconds=silence,
-            patience_seconds=base_timeout_seconds * monitors.health.multiplier if uses_probes else base_timeout_seconds,
-            patience_usual_seconds=base_timeout_seconds,
+            timeout_seconds=base_timeout_seconds * monitors.health.multiplier if uses_probes else base_timeout_seconds,
+            base_timeout_seconds=base_timeout_seconds,
             silence_curve=tuple(silences.tolist()),
             round_seconds=self.engine.config.interval_ms / 1000,
         )
@@ -260,7 +264,7 @@ class _Collector:
         is_degraded = bool(self.monitors.policy.count) and health.score > 0
         was_paused = health.paused_seconds > 0
         return ObserverHealth(
-            patience_factor=health.multiplier if is_degraded else 1.0,
+            timeout_multiplier=health.multiplier if is_degraded else 1.0,
             reason=health.reason if is_degraded else "",
             paused_seconds=health.paused_seconds if was_paused else None,
             pause_age_seconds=self._get_age(health.resumed_at) if was_paused else None,

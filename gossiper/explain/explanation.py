@@ -26,7 +26,7 @@ class Reason(StrEnum):
     SUSPECTED = "suspected"
     """SUSPECT: at least one monitor gets no reply from the endpoint."""
     UNCONFIRMED = "unconfirmed"
-    """Other nodes know the endpoint, but it has not replied to the first probe yet."""
+    """Other nodes have reported the endpoint, but it has not replied to the first probe yet."""
     CONVICTED = "convicted"
     """DOWN: the endpoint was silent for too long, according to its monitors or, without monitors, to this node."""
     NEVER_ANSWERED = "never_answered"
@@ -47,10 +47,10 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """A past liveness change (in ``Explanation.changes``) or probe result (in ``Explanation.echos``)."""
+    """A past liveness change (in ``Explanation.changes``) or probe result (in ``Explanation.probe_history``)."""
 
     age_seconds: float
-    what: str
+    kind: str
     """The kind of entry. A change is "alive", "suspected", "trusted", "dead", "restarted", "left", "removed",
     "replaced" or "forgotten". A probe result is "answered", "unanswered", "asked" (an indirect probe was requested from
     ``peers``) or "relayed" (``peers`` received a reply)."""
@@ -60,7 +60,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SuspicionLevel:
-    """An endpoint's phi value, together with the threshold and the period of silence behind it."""
+    """An endpoint's phi value, the conviction threshold, and the period of silence from which phi was computed."""
 
     detector: str
     """Either "monitors" if phi is based on this node's own probes, or "heartbeats" if it is based on gossip digests."""
@@ -69,9 +69,9 @@ class SuspicionLevel:
     threshold: float
     silence_seconds: float
     """The time since the last direct or relayed heartbeat, or since this node resumed after a pause."""
-    patience_seconds: float
+    timeout_seconds: float
     """The effective suspicion timeout in seconds. It is extended while local health is degraded."""
-    patience_usual_seconds: float
+    base_timeout_seconds: float
     """The base suspicion timeout: the seconds of silence after which phi reaches the threshold."""
     silence_curve: tuple[float, ...]
     """The silence in seconds at the end of each recent round (at most 60), oldest first."""
@@ -83,10 +83,10 @@ class SuspicionLevel:
 class ObserverHealth:
     """The local health of the observer, which indicates how reliable its own verdicts are."""
 
-    patience_factor: float
+    timeout_multiplier: float
     """The multiplier that the observer currently applies to its suspicion timeout."""
     reason: str
-    """The reason why the timeout is extended."""
+    """The reason for the extended timeout, or an empty string if it is not extended."""
     paused_seconds: float | None
     """The duration of the most recent pause of the observer's process."""
     pause_age_seconds: float | None
@@ -99,9 +99,10 @@ class ObserverHealth:
 class ProbeResult:
     """The result of the on-demand probe sent for an explanation."""
 
-    answered: bool
+    succeeded: bool
+    """True if the endpoint replied to the probe."""
     reason: str = ""
-    """Why the probe failed: a reason code such as "deadline" or "unavailable", a colon, and the network error."""
+    """The cause of a failure: a reason code such as "deadline" or "unavailable", a colon, and the network error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,28 +119,28 @@ class Explanation:
         liveness: The verdict, or None if the observer does not know the endpoint.
         reason: The reason for the verdict.
         since_seconds: The time since the verdict last changed.
-        gossip_off_seconds: The time since gossip was disabled on the observer, which froze its view, or None if gossip
-            is enabled.
+        gossip_disabled_seconds: The time since gossip was disabled on the observer, which froze its view, or None if
+            gossip is enabled.
         generation: The endpoint's latest known generation, or 0 if it is unknown.
         heartbeat: The endpoint's latest known heartbeat, or 0 if it is unknown.
         status: The first field of the endpoint's STATUS, or an empty string if it is unknown.
         host_id: The endpoint's host id, or None if it is unknown.
         removed_by: The endpoint of the node on which an operator ran the removal, or its host id if the endpoint is
             unknown.
-        direct_age_seconds: The time since the endpoint last replied to a probe from the observer.
-        heard_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
-        heard_made_age_seconds: The time since the endpoint generated that heartbeat.
-        heard_from: The node that delivered that heartbeat.
+        reply_age_seconds: The time since the endpoint last replied to a probe from the observer.
+        heartbeat_received_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
+        heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat.
+        heartbeat_source: The node that delivered that heartbeat.
         level: The endpoint's phi value and its threshold, or None if they are not available.
         health: The local health of the observer, or None if it is not available.
         monitors: The live nodes that monitor the endpoint. It is empty if failure detection uses only heartbeats.
-        monitors_needed: The number of monitors that must agree on a conviction.
+        required_votes: The number of monitors that must agree on a conviction.
         suspected_by: The monitors that currently suspect the endpoint.
         convicted_by: The monitors that agreed on the current conviction.
-        echos: The results of recent probes, oldest first.
+        probe_history: The results of recent probes, oldest first.
         changes: The recent changes of the verdict, oldest first.
-        asked: The result of probing the endpoint for this explanation, or None if it was not probed.
-        opinions: Each live peer's view of the endpoint, including placeholders for peers that did not answer.
+        live_probe: The result of probing the endpoint for this explanation, or None if it was not probed.
+        opinions: Each live peer's view of the endpoint, including placeholders for peers that did not reply.
         not_serving: The reason that the endpoint's application gave for not serving, or None if it is serving.
     """
 
@@ -149,27 +150,27 @@ class Explanation:
     liveness: Liveness | None
     reason: Reason
     since_seconds: float | None = None
-    gossip_off_seconds: float | None = None
+    gossip_disabled_seconds: float | None = None
 
     generation: int = 0
     heartbeat: int = 0
     status: str = ""
     host_id: str | None = None
     removed_by: str | None = None
-    direct_age_seconds: float | None = None
-    heard_age_seconds: float | None = None
-    heard_made_age_seconds: float | None = None
-    heard_from: str | None = None
+    reply_age_seconds: float | None = None
+    heartbeat_received_age_seconds: float | None = None
+    heartbeat_generated_age_seconds: float | None = None
+    heartbeat_source: str | None = None
 
     level: SuspicionLevel | None = None
     health: ObserverHealth | None = None
     monitors: tuple[str, ...] = ()
-    monitors_needed: int = 0
+    required_votes: int = 0
     suspected_by: tuple[str, ...] = ()
     convicted_by: tuple[str, ...] = ()
-    echos: tuple[HistoryEntry, ...] = ()
+    probe_history: tuple[HistoryEntry, ...] = ()
     changes: tuple[HistoryEntry, ...] = ()
 
-    asked: ProbeResult | None = None
+    live_probe: ProbeResult | None = None
     opinions: tuple[Opinion, ...] = ()
     not_serving: str | None = None

@@ -53,8 +53,8 @@ class HistoryRecord(NamedTuple):
     """A timestamped liveness change or probe result of an endpoint."""
 
     monotonic: float
-    what: str
-    """The kind of record, with the same values as ``HistoryEntry.what``."""
+    kind: str
+    """The kind of record, with the same values as ``HistoryEntry.kind``."""
     reason: str = ""
     peers: tuple[str, ...] = ()
 
@@ -69,8 +69,8 @@ class History:
         """Append a record to the history of ``endpoint``, evicting an older one if the history is full."""
         records = self._records.pop(endpoint, ())
         if len(records) >= RECORDS_MAX:
-            latest_by_kind = {existing.what: existing for existing in records}
-            evict_index = next(i for i, existing in enumerate(records) if latest_by_kind[existing.what] is not existing)
+            latest_by_kind = {existing.kind: existing for existing in records}
+            evict_index = next(i for i, existing in enumerate(records) if latest_by_kind[existing.kind] is not existing)
             records = records[:evict_index] + records[evict_index + 1 :]
         self._records[endpoint] = (*records, record)
         if len(self._records) > ENDPOINTS_MAX:
@@ -86,7 +86,7 @@ class Recorder:
 
     def __init__(self, engine: GossipEngine) -> None:
         self.changes = History()
-        self.echos = History()
+        self.probe_history = History()
         self.conviction_curves: OrderedDict[str, NDArray[np.float32]] = OrderedDict()
         """The silence curve of each endpoint at its last conviction. The final value is the silence that caused it."""
         self.last_round_at = engine.state.now.monotonic
@@ -104,9 +104,9 @@ class Recorder:
             case RoundDue() if not self._engine.stopped:
                 self._record_round(now)
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
-                self.echos.add(peer, HistoryRecord(now, "answered"))
+                self.probe_history.add(peer, HistoryRecord(now, "answered"))
             case SendFailed(peer, EchoRequest(), reason) if reason != "busy":  # "busy" means that nothing was sent
-                self.echos.add(peer, HistoryRecord(now, "unanswered", reason))
+                self.probe_history.add(peer, HistoryRecord(now, "unanswered", reason))
             case RequestReceived(GossipDigestAck2() as message) if not message.hops:
                 self._record_relayed_reply(message, now)
         relays_by_target: dict[str, tuple[str, ...]] = {}
@@ -119,7 +119,7 @@ class Recorder:
                     effect.peer,
                 )
         for endpoint, peers in relays_by_target.items():
-            self.echos.add(endpoint, HistoryRecord(now, "asked", peers=peers))
+            self.probe_history.add(endpoint, HistoryRecord(now, "asked", peers=peers))
 
     def get_silence_curve(self, slot: int) -> NDArray[np.float32]:
         """Return the silence in seconds of the endpoint in ``slot`` after each recent round, oldest first.
@@ -153,7 +153,7 @@ class Recorder:
                 and not monitor_state.has_replied
                 and message.sender.endpoint in monitor_state.relays
             ):
-                self.echos.add(state.endpoint, HistoryRecord(now, "relayed", peers=(message.sender.endpoint,)))
+                self.probe_history.add(state.endpoint, HistoryRecord(now, "relayed", peers=(message.sender.endpoint,)))
 
     def _record_change(self, event: Event, now: float) -> None:
         match event:

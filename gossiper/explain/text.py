@@ -99,7 +99,7 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
     if (
         explanation.host_id
         and explanation.reason in _REMOVABLE_REASONS
-        and explanation.gossip_off_seconds is None
+        and explanation.gossip_disabled_seconds is None
         and not _is_isolated(explanation)
     ):
         sentences.append(f"To remove it permanently: nodetool removenode {_sanitize(explanation.host_id)}")
@@ -127,11 +127,11 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.reason is Reason.THIS_NODE:
         return _get_local_verdict(explanation)
     if (
-        explanation.gossip_off_seconds is not None
+        explanation.gossip_disabled_seconds is not None
         and explanation.liveness
         and explanation.reason not in {Reason.LEFT, Reason.REMOVED}
     ):
-        age_text = _format_age(explanation.gossip_off_seconds)
+        age_text = _format_age(explanation.gossip_disabled_seconds)
         return (
             f"was {_LIVENESS_LABELS[explanation.liveness]} {age_text}, when gossip was disabled on this node",
             _ENABLE_GOSSIP_ADVICE,
@@ -142,7 +142,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
         case Reason.SUSPECTED:
             cause, advice = _diagnose(explanation)
             return f"is SUSPECT: {cause}, but too few nodes confirm that", advice
-        case Reason.CONVICTED if explanation.asked is not None and explanation.asked.answered:
+        case Reason.CONVICTED if explanation.live_probe is not None and explanation.live_probe.succeeded:
             return "is DOWN, but is responding again and will be marked UP shortly", ""
         case Reason.CONVICTED if _has_relayed_heartbeat(explanation, explanation.since_seconds):
             return _get_broken_link_verdict("DOWN: it", explanation)
@@ -164,7 +164,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
 
 
 def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
-    if explanation.gossip_off_seconds is not None:
+    if explanation.gossip_disabled_seconds is not None:
         return "is this node. Its gossip is disabled, so other nodes see it as DOWN", _ENABLE_GOSSIP_ADVICE
     dissent_count = sum(opinion.liveness in {Liveness.DOWN, Liveness.SUSPECT} for opinion in explanation.opinions)
     if dissent_count:
@@ -175,27 +175,37 @@ def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
 
 def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
     level = explanation.level
-    if explanation.asked is not None and explanation.asked.reason.startswith(CONNECTION_REFUSED):
+    if explanation.live_probe is not None and explanation.live_probe.reason.startswith(CONNECTION_REFUSED):
         cause, advice = _diagnose(explanation)
         return f"was UP a moment ago, but {cause}", advice
-    if level is not None and level.silence_seconds > _REPORTED_SILENCE_FRACTION * level.patience_seconds:
+    if level is not None and level.silence_seconds > _REPORTED_SILENCE_FRACTION * level.timeout_seconds:
         return f"is UP, but silent for {format_duration(level.silence_seconds)}", ""
-    if explanation.direct_age_seconds is None or level is None or level.detector != "monitors":
-        source = "" if explanation.heard_from in {None, explanation.endpoint} else f", through {explanation.heard_from}"
-        return f"is UP: its last heartbeat arrived {_format_age(explanation.heard_age_seconds or 0.0)}{source}", ""
+    if explanation.reply_age_seconds is None or level is None or level.detector != "monitors":
+        source = (
+            ""
+            if explanation.heartbeat_source in {None, explanation.endpoint}
+            else f", through {explanation.heartbeat_source}"
+        )
+        return (
+            f"is UP: its last heartbeat arrived {_format_age(explanation.heartbeat_received_age_seconds or 0.0)}{source}",
+            "",
+        )
     # A single lost probe is not worth reporting, because it is retried immediately.
-    if not _get_probes_since_reply(explanation.echos) or explanation.direct_age_seconds <= 2 * level.round_seconds:
-        return f"is UP: it replied to this node {_format_age(explanation.direct_age_seconds)}", ""
-    if explanation.asked is not None and explanation.asked.answered:
+    if (
+        not _get_probes_since_reply(explanation.probe_history)
+        or explanation.reply_age_seconds <= 2 * level.round_seconds
+    ):
+        return f"is UP: it replied to this node {_format_age(explanation.reply_age_seconds)}", ""
+    if explanation.live_probe is not None and explanation.live_probe.succeeded:
         return "is UP, but does not always reply in time", "Check its load and the network."
     return _get_broken_link_verdict("UP, but", explanation)
 
 
 def _has_relayed_heartbeat(explanation: Explanation, max_age_seconds: float | None) -> bool:
     """Return True if another node relayed a heartbeat that was generated less than ``max_age_seconds`` ago."""
-    heartbeat_age = explanation.heard_made_age_seconds
+    heartbeat_age = explanation.heartbeat_generated_age_seconds
     return (
-        explanation.heard_from != explanation.endpoint
+        explanation.heartbeat_source != explanation.endpoint
         and heartbeat_age is not None
         and max_age_seconds is not None
         and heartbeat_age < max_age_seconds
@@ -203,16 +213,18 @@ def _has_relayed_heartbeat(explanation: Explanation, max_age_seconds: float | No
 
 
 def _get_broken_link_verdict(verdict: str, explanation: Explanation) -> tuple[str, str]:
-    description = f"is {verdict} does not reply to this node, although {explanation.heard_from} receives its heartbeats"
+    description = (
+        f"is {verdict} does not reply to this node, although {explanation.heartbeat_source} receives its heartbeats"
+    )
     return description, "Check the network between it and this node."
 
 
 def _is_isolated(explanation: Explanation) -> bool:
     """Return True if the observer appears isolated, because neither the endpoint nor any peer replied to it."""
     if (
-        explanation.asked is None
-        or explanation.asked.answered
-        or explanation.asked.reason.startswith(CONNECTION_REFUSED)
+        explanation.live_probe is None
+        or explanation.live_probe.succeeded
+        or explanation.live_probe.reason.startswith(CONNECTION_REFUSED)
     ):
         return False
     return all(opinion.liveness is None for opinion in explanation.opinions)
@@ -220,17 +232,17 @@ def _is_isolated(explanation: Explanation) -> bool:
 
 def _diagnose(explanation: Explanation) -> tuple[str, str]:
     """Return the likely cause and the recommended action for the latest probe error."""
-    last_error = next((echo.reason for echo in reversed(explanation.echos) if echo.what == "unanswered"), "")
-    network_error = last_error if explanation.asked is None else explanation.asked.reason
+    last_error = next((probe.reason for probe in reversed(explanation.probe_history) if probe.kind == "unanswered"), "")
+    network_error = last_error if explanation.live_probe is None else explanation.live_probe.reason
     cause, advice = next(diagnosis for substring, diagnosis in _CAUSES.items() if substring in network_error)
     return cause.format(network_error.partition(": ")[2]), advice
 
 
 def _describe_departure(explanation: Explanation) -> str:
     last_change = next(
-        (change for change in reversed(explanation.changes) if change.what in {"forgotten", "replaced"}), None
+        (change for change in reversed(explanation.changes) if change.kind in {"forgotten", "replaced"}), None
     )
-    if last_change is not None and last_change.what == "replaced":
+    if last_change is not None and last_change.kind == "replaced":
         return f"{last_change.peers[0]} has replaced it"
     return (
         "it was silent for too long"
@@ -249,7 +261,9 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
         yield "Since", f"{since:%Y-%m-%d %H:%M:%S UTC}, {_format_age(explanation.since_seconds)}"
     if explanation.not_serving is not None and explanation.liveness in {Liveness.ALIVE, Liveness.SUSPECT}:
         yield "Not serving", explanation.not_serving
-    ages = [age for age in (explanation.direct_age_seconds, explanation.heard_made_age_seconds) if age is not None]
+    ages = [
+        age for age in (explanation.reply_age_seconds, explanation.heartbeat_generated_age_seconds) if age is not None
+    ]
     if ages and explanation.reason not in {Reason.REMOVED, Reason.LEFT, Reason.THIS_NODE}:
         yield "Last seen", _format_age(min(ages))
     if len(explanation.changes) > 1:
@@ -257,11 +271,11 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
         yield (
             "History",
             ", ".join(
-                f"{_CHANGE_LABELS.get(change.what, change.what)} {_format_age(change.age_seconds)}"
+                f"{_CHANGE_LABELS.get(change.kind, change.kind)} {_format_age(change.age_seconds)}"
                 for change in changes
             ),
         )
-    if explanation.gossip_off_seconds is None:
+    if explanation.gossip_disabled_seconds is None:
         yield from _build_health_rows(explanation)
 
 
@@ -269,34 +283,39 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
     """Yield the (label, value) rows that describe protocol details."""
     if explanation.reason in {Reason.REMOVED, Reason.LEFT}:
         return
-    if explanation.asked is not None:
-        yield "Live probe", "replied" if explanation.asked.answered else f"no reply ({explanation.asked.reason})"
-    if explanation.direct_age_seconds is not None:
+    if explanation.live_probe is not None:
+        yield (
+            "Live probe",
+            "replied" if explanation.live_probe.succeeded else f"no reply ({explanation.live_probe.reason})",
+        )
+    if explanation.reply_age_seconds is not None:
         is_probing = (
             explanation.level is None
             or explanation.level.detector == "monitors"
-            or _get_probes_since_reply(explanation.echos)
+            or _get_probes_since_reply(explanation.probe_history)
         )
         yield (
             "Last reply",
-            f"{_format_age(explanation.direct_age_seconds)}{'' if is_probing else ' (this node is not its monitor)'}",
+            f"{_format_age(explanation.reply_age_seconds)}{'' if is_probing else ' (this node is not its monitor)'}",
         )
     failure_counts = Counter(
-        echo.reason for echo in _get_probes_since_reply(explanation.echos) if echo.what == "unanswered"
+        probe.reason for probe in _get_probes_since_reply(explanation.probe_history) if probe.kind == "unanswered"
     )
     if failure_counts:
         failures = f"{_format_times(failure_counts.total())} since then ({', '.join(failure_counts)})"
         yield "No reply", failures + _describe_indirect_probes(explanation)
-    if explanation.heard_age_seconds is not None:
-        delay_seconds = (explanation.heard_made_age_seconds or 0.0) - explanation.heard_age_seconds
+    if explanation.heartbeat_received_age_seconds is not None:
+        delay_seconds = (
+            explanation.heartbeat_generated_age_seconds or 0.0
+        ) - explanation.heartbeat_received_age_seconds
         delay_text = f", {format_duration(delay_seconds)} late" if delay_seconds > _LATE_HEARTBEAT_SECONDS else ""
-        source = "itself" if explanation.heard_from == explanation.endpoint else explanation.heard_from
-        yield "Last heartbeat", f"{_format_age(explanation.heard_age_seconds)} from {source}{delay_text}"
-    if explanation.level is not None and explanation.gossip_off_seconds is None:
+        source = "itself" if explanation.heartbeat_source == explanation.endpoint else explanation.heartbeat_source
+        yield "Last heartbeat", f"{_format_age(explanation.heartbeat_received_age_seconds)} from {source}{delay_text}"
+    if explanation.level is not None and explanation.gossip_disabled_seconds is None:
         yield from _build_phi_rows(explanation, explanation.level, width)
-    if explanation.monitors and explanation.gossip_off_seconds is None:
+    if explanation.monitors and explanation.gossip_disabled_seconds is None:
         agreement = (
-            f"; {explanation.monitors_needed} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
+            f"; {explanation.required_votes} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
         )
         yield "Monitors", _format_endpoints(explanation.monitors, explanation.observer) + agreement
     if explanation.suspected_by:
@@ -305,17 +324,19 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Confirmed by", _format_endpoints(explanation.convicted_by, explanation.observer)
 
 
-def _get_probes_since_reply(echos: tuple[HistoryEntry, ...]) -> tuple[HistoryEntry, ...]:
+def _get_probes_since_reply(probe_history: tuple[HistoryEntry, ...]) -> tuple[HistoryEntry, ...]:
     """Return the probe results that follow the last successful probe."""
-    reply_indexes = [index for index, echo in enumerate(echos) if echo.what == "answered"]
-    return echos[reply_indexes[-1] + 1 :] if reply_indexes else echos
+    reply_indexes = [index for index, probe in enumerate(probe_history) if probe.kind == "answered"]
+    return probe_history[reply_indexes[-1] + 1 :] if reply_indexes else probe_history
 
 
 def _describe_indirect_probes(explanation: Explanation) -> str:
     """Return a clause that describes whether the endpoint replied to indirect probes, or "" if none were sent."""
-    echos = _get_probes_since_reply(explanation.echos)
-    successful_relays = dict.fromkeys(peer for echo in echos if echo.what == "relayed" for peer in echo.peers)
-    relays = dict.fromkeys(peer for echo in echos if echo.what == "asked" for peer in echo.peers)
+    probe_history = _get_probes_since_reply(explanation.probe_history)
+    successful_relays = dict.fromkeys(
+        peer for probe in probe_history if probe.kind == "relayed" for peer in probe.peers
+    )
+    relays = dict.fromkeys(peer for probe in probe_history if probe.kind == "asked" for peer in probe.peers)
     if successful_relays:
         return f"; but it replies to {_format_endpoints(successful_relays)}"
     return f"; nor does it reply to {_format_endpoints(relays)}" if relays else ""
@@ -325,23 +346,23 @@ def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int)
     is_convicted = explanation.reason is Reason.CONVICTED
     phi = f"over {_DISPLAYED_PHI_MAX:g}" if level.phi > _DISPLAYED_PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
     threshold_text = (
-        f"the threshold is {level.threshold:g}, reached after {format_duration(level.patience_usual_seconds)}"
+        f"the threshold is {level.threshold:g}, reached after {format_duration(level.base_timeout_seconds)}"
     )
     if is_convicted and explanation.convicted_by and level.detector == "heartbeats":
-        threshold_text = f"without monitors, this node would wait for {format_duration(level.patience_seconds)}"
-    elif is_convicted and explanation.echos and explanation.echos[-1].reason == CONNECTION_REFUSED:
+        threshold_text = f"without monitors, this node would wait for {format_duration(level.timeout_seconds)}"
+    elif is_convicted and explanation.probe_history and explanation.probe_history[-1].reason == CONNECTION_REFUSED:
         threshold_text = "a refused connection is enough to convict it"
-    elif level.patience_seconds > level.patience_usual_seconds:
-        threshold_text += f"; this node currently waits for {format_duration(level.patience_seconds)}"
+    elif level.timeout_seconds > level.base_timeout_seconds:
+        threshold_text += f"; this node currently waits for {format_duration(level.timeout_seconds)}"
     silence_text = format_duration(level.silence_seconds)
     yield "Phi", f"{phi} after {silence_text} of silence{', when it went DOWN' * is_convicted}; {threshold_text}"
     if level.silence_curve:
-        legend = f"  silence (full block: {format_duration(level.patience_seconds)})"
+        legend = f"  silence (full block: {format_duration(level.timeout_seconds)})"
         # Show as many of the most recent rounds as fit on the line.
         silences = level.silence_curve[-(width - _INDENT - len(legend)) :]
         duration_text = format_duration(len(silences) * level.round_seconds)
         label = f"  {duration_text} before" if is_convicted else f"  last {duration_text}"
-        yield label, f"{format_sparkline(silences, level.patience_seconds)}{legend}"
+        yield label, f"{format_sparkline(silences, level.timeout_seconds)}{legend}"
 
 
 def format_sparkline(values: Iterable[float], full_scale: float) -> str:
@@ -353,8 +374,8 @@ def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     health = explanation.health
     if health is None:
         return
-    if health.patience_factor > 1:
-        yield "This node", f"may be unhealthy, so it waits {health.patience_factor:g} times as long: {health.reason}"
+    if health.timeout_multiplier > 1:
+        yield "This node", f"may be unhealthy, so it waits {health.timeout_multiplier:g} times as long: {health.reason}"
     if health.grace_seconds > 0:
         cause = "had gossip disabled" if health.paused_seconds is None else "was paused"
         yield "This node", f"{cause}, so it will mark no node DOWN for another {format_duration(health.grace_seconds)}"

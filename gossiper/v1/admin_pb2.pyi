@@ -211,7 +211,7 @@ class PhiView(_message.Message):
     SAMPLE_COUNT_FIELD_NUMBER: _builtins.int
     SILENCE_SECONDS_FIELD_NUMBER: _builtins.int
     LIVENESS_FIELD_NUMBER: _builtins.int
-    PATIENCE_SECONDS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     DETECTOR_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     phi: _builtins.float
@@ -221,7 +221,7 @@ class PhiView(_message.Message):
     silence_seconds: _builtins.float
     """The time since the endpoint was last known to be alive. Negative if it never was."""
     liveness: Global___Liveness.ValueType
-    patience_seconds: _builtins.float
+    timeout_seconds: _builtins.float
     """The length of silence at which phi reaches the threshold. 0 until the first heartbeat arrives."""
     detector: _builtins.str
     """"monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
@@ -234,12 +234,12 @@ class PhiView(_message.Message):
         sample_count: _builtins.int = ...,
         silence_seconds: _builtins.float = ...,
         liveness: Global___Liveness.ValueType = ...,
-        patience_seconds: _builtins.float = ...,
+        timeout_seconds: _builtins.float = ...,
         detector: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detector", b"detector", "endpoint", b"endpoint", "interval_mean_seconds", b"interval_mean_seconds", "liveness", b"liveness", "patience_seconds", b"patience_seconds", "phi", b"phi", "sample_count", b"sample_count", "silence_seconds", b"silence_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detector", b"detector", "endpoint", b"endpoint", "interval_mean_seconds", b"interval_mean_seconds", "liveness", b"liveness", "phi", b"phi", "sample_count", b"sample_count", "silence_seconds", b"silence_seconds", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -939,25 +939,25 @@ class Explanation(_message.Message):
     LIVENESS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     SINCE_SECONDS_FIELD_NUMBER: _builtins.int
-    GOSSIP_OFF_SECONDS_FIELD_NUMBER: _builtins.int
+    GOSSIP_DISABLED_SECONDS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     HOST_ID_FIELD_NUMBER: _builtins.int
     REMOVED_BY_FIELD_NUMBER: _builtins.int
-    DIRECT_AGE_SECONDS_FIELD_NUMBER: _builtins.int
-    HEARD_AGE_SECONDS_FIELD_NUMBER: _builtins.int
-    HEARD_MADE_AGE_SECONDS_FIELD_NUMBER: _builtins.int
-    HEARD_FROM_FIELD_NUMBER: _builtins.int
+    REPLY_AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_RECEIVED_AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_GENERATED_AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_SOURCE_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     MONITORS_FIELD_NUMBER: _builtins.int
-    MONITORS_NEEDED_FIELD_NUMBER: _builtins.int
+    REQUIRED_VOTES_FIELD_NUMBER: _builtins.int
     SUSPECTED_BY_FIELD_NUMBER: _builtins.int
     CONVICTED_BY_FIELD_NUMBER: _builtins.int
-    ECHOS_FIELD_NUMBER: _builtins.int
+    PROBE_HISTORY_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
-    ASKED_FIELD_NUMBER: _builtins.int
+    LIVE_PROBE_FIELD_NUMBER: _builtins.int
     OPINIONS_FIELD_NUMBER: _builtins.int
     NOT_SERVING_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
@@ -966,17 +966,17 @@ class Explanation(_message.Message):
     liveness: Global___Liveness.ValueType
     reason: _builtins.str
     since_seconds: _builtins.float
-    gossip_off_seconds: _builtins.float
+    gossip_disabled_seconds: _builtins.float
     generation: _builtins.int
     heartbeat: _builtins.int
     status: _builtins.str
     host_id: _builtins.str
     removed_by: _builtins.str
-    direct_age_seconds: _builtins.float
-    heard_age_seconds: _builtins.float
-    heard_made_age_seconds: _builtins.float
-    heard_from: _builtins.str
-    monitors_needed: _builtins.int
+    reply_age_seconds: _builtins.float
+    heartbeat_received_age_seconds: _builtins.float
+    heartbeat_generated_age_seconds: _builtins.float
+    heartbeat_source: _builtins.str
+    required_votes: _builtins.int
     not_serving: _builtins.str
     """The reason that the endpoint's application gave for not serving. Unset if it is serving."""
     @_builtins.property
@@ -990,11 +990,11 @@ class Explanation(_message.Message):
     @_builtins.property
     def convicted_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
-    def echos(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryEntry]: ...
+    def probe_history(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryEntry]: ...
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryEntry]: ...
     @_builtins.property
-    def asked(self) -> Global___ProbeResult: ...
+    def live_probe(self) -> Global___ProbeResult: ...
     @_builtins.property
     def opinions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerOpinion]: ...
     def __init__(
@@ -1006,78 +1006,78 @@ class Explanation(_message.Message):
         liveness: Global___Liveness.ValueType = ...,
         reason: _builtins.str = ...,
         since_seconds: _builtins.float | None = ...,
-        gossip_off_seconds: _builtins.float | None = ...,
+        gossip_disabled_seconds: _builtins.float | None = ...,
         generation: _builtins.int = ...,
         heartbeat: _builtins.int = ...,
         status: _builtins.str = ...,
         host_id: _builtins.str | None = ...,
         removed_by: _builtins.str | None = ...,
-        direct_age_seconds: _builtins.float | None = ...,
-        heard_age_seconds: _builtins.float | None = ...,
-        heard_made_age_seconds: _builtins.float | None = ...,
-        heard_from: _builtins.str | None = ...,
+        reply_age_seconds: _builtins.float | None = ...,
+        heartbeat_received_age_seconds: _builtins.float | None = ...,
+        heartbeat_generated_age_seconds: _builtins.float | None = ...,
+        heartbeat_source: _builtins.str | None = ...,
         level: Global___SuspicionLevel | None = ...,
         health: Global___ObserverHealth | None = ...,
         monitors: _abc.Iterable[_builtins.str] | None = ...,
-        monitors_needed: _builtins.int = ...,
+        required_votes: _builtins.int = ...,
         suspected_by: _abc.Iterable[_builtins.str] | None = ...,
         convicted_by: _abc.Iterable[_builtins.str] | None = ...,
-        echos: _abc.Iterable[Global___HistoryEntry] | None = ...,
+        probe_history: _abc.Iterable[Global___HistoryEntry] | None = ...,
         changes: _abc.Iterable[Global___HistoryEntry] | None = ...,
-        asked: Global___ProbeResult | None = ...,
+        live_probe: Global___ProbeResult | None = ...,
         opinions: _abc.Iterable[Global___PeerOpinion] | None = ...,
         not_serving: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_asked", b"_asked", "_direct_age_seconds", b"_direct_age_seconds", "_gossip_off_seconds", b"_gossip_off_seconds", "_health", b"_health", "_heard_age_seconds", b"_heard_age_seconds", "_heard_from", b"_heard_from", "_heard_made_age_seconds", b"_heard_made_age_seconds", "_host_id", b"_host_id", "_level", b"_level", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_since_seconds", b"_since_seconds", "asked", b"asked", "direct_age_seconds", b"direct_age_seconds", "gossip_off_seconds", b"gossip_off_seconds", "health", b"health", "heard_age_seconds", b"heard_age_seconds", "heard_from", b"heard_from", "heard_made_age_seconds", b"heard_made_age_seconds", "host_id", b"host_id", "level", b"level", "not_serving", b"not_serving", "removed_by", b"removed_by", "since_seconds", b"since_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "not_serving", b"not_serving", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "since_seconds", b"since_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_asked", b"_asked", "_direct_age_seconds", b"_direct_age_seconds", "_gossip_off_seconds", b"_gossip_off_seconds", "_health", b"_health", "_heard_age_seconds", b"_heard_age_seconds", "_heard_from", b"_heard_from", "_heard_made_age_seconds", b"_heard_made_age_seconds", "_host_id", b"_host_id", "_level", b"_level", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_since_seconds", b"_since_seconds", "asked", b"asked", "changes", b"changes", "convicted_by", b"convicted_by", "direct_age_seconds", b"direct_age_seconds", "echos", b"echos", "endpoint", b"endpoint", "generation", b"generation", "gossip_off_seconds", b"gossip_off_seconds", "health", b"health", "heard_age_seconds", b"heard_age_seconds", "heard_from", b"heard_from", "heard_made_age_seconds", b"heard_made_age_seconds", "heartbeat", b"heartbeat", "host_id", b"host_id", "level", b"level", "liveness", b"liveness", "monitors", b"monitors", "monitors_needed", b"monitors_needed", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "reason", b"reason", "removed_by", b"removed_by", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "changes", b"changes", "convicted_by", b"convicted_by", "endpoint", b"endpoint", "generation", b"generation", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat", b"heartbeat", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "liveness", b"liveness", "monitors", b"monitors", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "probe_history", b"probe_history", "reason", b"reason", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "required_votes", b"required_votes", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__asked: _TypeAlias = _typing.Literal["asked"]  # noqa: Y015
-    _WhichOneofArgType__asked: _TypeAlias = _typing.Literal["_asked", b"_asked"]  # noqa: Y015
-    _WhichOneofReturnType__direct_age_seconds: _TypeAlias = _typing.Literal["direct_age_seconds"]  # noqa: Y015
-    _WhichOneofArgType__direct_age_seconds: _TypeAlias = _typing.Literal["_direct_age_seconds", b"_direct_age_seconds"]  # noqa: Y015
-    _WhichOneofReturnType__gossip_off_seconds: _TypeAlias = _typing.Literal["gossip_off_seconds"]  # noqa: Y015
-    _WhichOneofArgType__gossip_off_seconds: _TypeAlias = _typing.Literal["_gossip_off_seconds", b"_gossip_off_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["gossip_disabled_seconds"]  # noqa: Y015
+    _WhichOneofArgType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds"]  # noqa: Y015
     _WhichOneofReturnType__health: _TypeAlias = _typing.Literal["health"]  # noqa: Y015
     _WhichOneofArgType__health: _TypeAlias = _typing.Literal["_health", b"_health"]  # noqa: Y015
-    _WhichOneofReturnType__heard_age_seconds: _TypeAlias = _typing.Literal["heard_age_seconds"]  # noqa: Y015
-    _WhichOneofArgType__heard_age_seconds: _TypeAlias = _typing.Literal["_heard_age_seconds", b"_heard_age_seconds"]  # noqa: Y015
-    _WhichOneofReturnType__heard_from: _TypeAlias = _typing.Literal["heard_from"]  # noqa: Y015
-    _WhichOneofArgType__heard_from: _TypeAlias = _typing.Literal["_heard_from", b"_heard_from"]  # noqa: Y015
-    _WhichOneofReturnType__heard_made_age_seconds: _TypeAlias = _typing.Literal["heard_made_age_seconds"]  # noqa: Y015
-    _WhichOneofArgType__heard_made_age_seconds: _TypeAlias = _typing.Literal["_heard_made_age_seconds", b"_heard_made_age_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__heartbeat_generated_age_seconds: _TypeAlias = _typing.Literal["heartbeat_generated_age_seconds"]  # noqa: Y015
+    _WhichOneofArgType__heartbeat_generated_age_seconds: _TypeAlias = _typing.Literal["_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__heartbeat_received_age_seconds: _TypeAlias = _typing.Literal["heartbeat_received_age_seconds"]  # noqa: Y015
+    _WhichOneofArgType__heartbeat_received_age_seconds: _TypeAlias = _typing.Literal["_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__heartbeat_source: _TypeAlias = _typing.Literal["heartbeat_source"]  # noqa: Y015
+    _WhichOneofArgType__heartbeat_source: _TypeAlias = _typing.Literal["_heartbeat_source", b"_heartbeat_source"]  # noqa: Y015
     _WhichOneofReturnType__host_id: _TypeAlias = _typing.Literal["host_id"]  # noqa: Y015
     _WhichOneofArgType__host_id: _TypeAlias = _typing.Literal["_host_id", b"_host_id"]  # noqa: Y015
     _WhichOneofReturnType__level: _TypeAlias = _typing.Literal["level"]  # noqa: Y015
     _WhichOneofArgType__level: _TypeAlias = _typing.Literal["_level", b"_level"]  # noqa: Y015
+    _WhichOneofReturnType__live_probe: _TypeAlias = _typing.Literal["live_probe"]  # noqa: Y015
+    _WhichOneofArgType__live_probe: _TypeAlias = _typing.Literal["_live_probe", b"_live_probe"]  # noqa: Y015
     _WhichOneofReturnType__not_serving: _TypeAlias = _typing.Literal["not_serving"]  # noqa: Y015
     _WhichOneofArgType__not_serving: _TypeAlias = _typing.Literal["_not_serving", b"_not_serving"]  # noqa: Y015
     _WhichOneofReturnType__removed_by: _TypeAlias = _typing.Literal["removed_by"]  # noqa: Y015
     _WhichOneofArgType__removed_by: _TypeAlias = _typing.Literal["_removed_by", b"_removed_by"]  # noqa: Y015
+    _WhichOneofReturnType__reply_age_seconds: _TypeAlias = _typing.Literal["reply_age_seconds"]  # noqa: Y015
+    _WhichOneofArgType__reply_age_seconds: _TypeAlias = _typing.Literal["_reply_age_seconds", b"_reply_age_seconds"]  # noqa: Y015
     _WhichOneofReturnType__since_seconds: _TypeAlias = _typing.Literal["since_seconds"]  # noqa: Y015
     _WhichOneofArgType__since_seconds: _TypeAlias = _typing.Literal["_since_seconds", b"_since_seconds"]  # noqa: Y015
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__asked) -> _WhichOneofReturnType__asked | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__direct_age_seconds) -> _WhichOneofReturnType__direct_age_seconds | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__gossip_off_seconds) -> _WhichOneofReturnType__gossip_off_seconds | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gossip_disabled_seconds) -> _WhichOneofReturnType__gossip_disabled_seconds | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__health) -> _WhichOneofReturnType__health | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__heard_age_seconds) -> _WhichOneofReturnType__heard_age_seconds | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__heartbeat_generated_age_seconds) -> _WhichOneofReturnType__heartbeat_generated_age_seconds | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__heard_from) -> _WhichOneofReturnType__heard_from | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__heartbeat_received_age_seconds) -> _WhichOneofReturnType__heartbeat_received_age_seconds | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__heard_made_age_seconds) -> _WhichOneofReturnType__heard_made_age_seconds | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__heartbeat_source) -> _WhichOneofReturnType__heartbeat_source | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__host_id) -> _WhichOneofReturnType__host_id | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__level) -> _WhichOneofReturnType__level | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__live_probe) -> _WhichOneofReturnType__live_probe | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__not_serving) -> _WhichOneofReturnType__not_serving | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__removed_by) -> _WhichOneofReturnType__removed_by | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reply_age_seconds) -> _WhichOneofReturnType__reply_age_seconds | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__since_seconds) -> _WhichOneofReturnType__since_seconds | None: ...
 
@@ -1091,16 +1091,16 @@ class SuspicionLevel(_message.Message):
     PHI_FIELD_NUMBER: _builtins.int
     THRESHOLD_FIELD_NUMBER: _builtins.int
     SILENCE_SECONDS_FIELD_NUMBER: _builtins.int
-    PATIENCE_SECONDS_FIELD_NUMBER: _builtins.int
-    PATIENCE_USUAL_SECONDS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    BASE_TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     SILENCE_CURVE_FIELD_NUMBER: _builtins.int
     ROUND_SECONDS_FIELD_NUMBER: _builtins.int
     detector: _builtins.str
     phi: _builtins.float
     threshold: _builtins.float
     silence_seconds: _builtins.float
-    patience_seconds: _builtins.float
-    patience_usual_seconds: _builtins.float
+    timeout_seconds: _builtins.float
+    base_timeout_seconds: _builtins.float
     round_seconds: _builtins.float
     @_builtins.property
     def silence_curve(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
@@ -1111,14 +1111,14 @@ class SuspicionLevel(_message.Message):
         phi: _builtins.float = ...,
         threshold: _builtins.float = ...,
         silence_seconds: _builtins.float = ...,
-        patience_seconds: _builtins.float = ...,
-        patience_usual_seconds: _builtins.float = ...,
+        timeout_seconds: _builtins.float = ...,
+        base_timeout_seconds: _builtins.float = ...,
         silence_curve: _abc.Iterable[_builtins.float] | None = ...,
         round_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detector", b"detector", "patience_seconds", b"patience_seconds", "patience_usual_seconds", b"patience_usual_seconds", "phi", b"phi", "round_seconds", b"round_seconds", "silence_curve", b"silence_curve", "silence_seconds", b"silence_seconds", "threshold", b"threshold"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_timeout_seconds", b"base_timeout_seconds", "detector", b"detector", "phi", b"phi", "round_seconds", b"round_seconds", "silence_curve", b"silence_curve", "silence_seconds", b"silence_seconds", "threshold", b"threshold", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1128,12 +1128,12 @@ Global___SuspicionLevel: _TypeAlias = SuspicionLevel  # noqa: Y015
 class ObserverHealth(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    PATIENCE_FACTOR_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MULTIPLIER_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     PAUSED_SECONDS_FIELD_NUMBER: _builtins.int
     PAUSE_AGE_SECONDS_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
-    patience_factor: _builtins.float
+    timeout_multiplier: _builtins.float
     reason: _builtins.str
     paused_seconds: _builtins.float
     pause_age_seconds: _builtins.float
@@ -1141,7 +1141,7 @@ class ObserverHealth(_message.Message):
     def __init__(
         self,
         *,
-        patience_factor: _builtins.float = ...,
+        timeout_multiplier: _builtins.float = ...,
         reason: _builtins.str = ...,
         paused_seconds: _builtins.float | None = ...,
         pause_age_seconds: _builtins.float | None = ...,
@@ -1149,7 +1149,7 @@ class ObserverHealth(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "grace_seconds", b"grace_seconds", "patience_factor", b"patience_factor", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "grace_seconds", b"grace_seconds", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds", "reason", b"reason", "timeout_multiplier", b"timeout_multiplier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pause_age_seconds: _TypeAlias = _typing.Literal["pause_age_seconds"]  # noqa: Y015
     _WhichOneofArgType__pause_age_seconds: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds"]  # noqa: Y015
@@ -1167,11 +1167,11 @@ class HistoryEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
-    WHAT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     age_seconds: _builtins.float
-    what: _builtins.str
+    kind: _builtins.str
     reason: _builtins.str
     @_builtins.property
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1179,13 +1179,13 @@ class HistoryEntry(_message.Message):
         self,
         *,
         age_seconds: _builtins.float = ...,
-        what: _builtins.str = ...,
+        kind: _builtins.str = ...,
         reason: _builtins.str = ...,
         peers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "peers", b"peers", "reason", b"reason", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "kind", b"kind", "peers", b"peers", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1195,19 +1195,19 @@ Global___HistoryEntry: _TypeAlias = HistoryEntry  # noqa: Y015
 class ProbeResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ANSWERED_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
-    answered: _builtins.bool
+    succeeded: _builtins.bool
     reason: _builtins.str
     def __init__(
         self,
         *,
-        answered: _builtins.bool = ...,
+        succeeded: _builtins.bool = ...,
         reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "succeeded", b"succeeded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -289,7 +289,7 @@ class CompactAnswer(_message.Message):
     ESCAPES_FIELD_NUMBER: _builtins.int
     REQUEST_GAPS_FIELD_NUMBER: _builtins.int
     REQUEST_VERSIONS_FIELD_NUMBER: _builtins.int
-    BEHIND_HEARTBEATS_FIELD_NUMBER: _builtins.int
+    LAGGING_HEARTBEATS_FIELD_NUMBER: _builtins.int
     DIFFERS_FIELD_NUMBER: _builtins.int
     alphabet: _builtins.bytes
     """A column of the number of ticks by which each heartbeat is newer at the responder. A symbol s >= 1 means s - 1
@@ -308,7 +308,7 @@ class CompactAnswer(_message.Message):
     @_builtins.property
     def request_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def behind_heartbeats(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def lagging_heartbeats(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If `behind_hash` did not match, the responder's heartbeats for the entries it covers (0 if unknown in that generation)."""
 
     def __init__(
@@ -320,12 +320,12 @@ class CompactAnswer(_message.Message):
         escapes: _abc.Iterable[_builtins.int] | None = ...,
         request_gaps: _abc.Iterable[_builtins.int] | None = ...,
         request_versions: _abc.Iterable[_builtins.int] | None = ...,
-        behind_heartbeats: _abc.Iterable[_builtins.int] | None = ...,
+        lagging_heartbeats: _abc.Iterable[_builtins.int] | None = ...,
         differs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "behind_heartbeats", b"behind_heartbeats", "bits", b"bits", "differs", b"differs", "escapes", b"escapes", "request_gaps", b"request_gaps", "request_versions", b"request_versions", "rice", b"rice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "bits", b"bits", "differs", b"differs", "escapes", b"escapes", "lagging_heartbeats", b"lagging_heartbeats", "request_gaps", b"request_gaps", "request_versions", b"request_versions", "rice", b"rice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -71,7 +71,7 @@ def reloadseeds(options: Options) -> None:
     with connect(options) as node:
         response = node.execute("ReloadSeeds")
     content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed")}
-    content["faults"] = list(response.errors)
+    content["errors"] = list(response.errors)
     options.show(content, _format_seeds("Updated seed node IP list", response.seeds))
     if response.errors:
         error_text = "; ".join(map(to_single_line, response.errors))

@@ -16,7 +16,7 @@ from peerkit.logs import escape_unprintable
 @node_command(
     "nodetool decommission",
     "nodetool decommission --wait-seconds 60",
-    "nodetool decommission --output json | jq '.unaware'",
+    "nodetool decommission --output json | jq '.uninformed_peers'",
 )
 @click.option("-f", "--force", is_flag=True, help="Leave even if the other nodes cannot serve without this one.")
 @click.option(
@@ -38,7 +38,11 @@ def decommission(options: Options, *, force: bool, wait_seconds: float) -> None:
     live_peer_count = len(response.informed_peers) + len(response.uninformed_peers)
     content = {"endpoint": response.endpoint, "live_peer_count": live_peer_count}
     options.show(
-        {**content, "knowing": list(response.informed_peers), "unaware": list(response.uninformed_peers)},
+        {
+            **content,
+            "informed_peers": list(response.informed_peers),
+            "uninformed_peers": list(response.uninformed_peers),
+        },
         f"Left the cluster: confirmed by {len(response.informed_peers)} of {live_peer_count} live peers",
     )
     if response.uninformed_peers:

@@ -99,7 +99,9 @@ def query(
     answers = [(reply.endpoint, _decode_payload(reply.payload)) for reply in response.answers]
     content = [{"endpoint": endpoint, "payload": text} for endpoint, text in answers]
     lines = format_table([(escape_unprintable(endpoint), escape_unprintable(text)) for endpoint, text in answers])
-    options.show({"name": name, "answers": content, "silent": list(response.unresponsive_peers)}, "\n".join(lines))
+    options.show(
+        {"name": name, "answers": content, "unresponsive_peers": list(response.unresponsive_peers)}, "\n".join(lines)
+    )
     if where and not answers and not response.unresponsive_peers:
         click.echo(f"nodetool: no nodes were queried: no live node publishes {'='.join(where)}", err=True)
     if response.unresponsive_peers:

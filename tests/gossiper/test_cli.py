@@ -204,7 +204,7 @@ def make_view(generation: int = 5, **states: str) -> EndpointView:
         ),
         (
             EndpointRestarted(ENDPOINT, make_view(), make_view(9)),
-            "restarted 127.0.0.1:7001 generation=9 host_id=h-1 generation_before=5",
+            "restarted 127.0.0.1:7001 generation=9 host_id=h-1 previous_generation=5",
         ),
         (
             StateChanged(ENDPOINT, make_view(), make_view(role="d\x1bb"), ("role", "zone")),

@@ -259,8 +259,8 @@ def test_cut_before_the_epoch_is_rejected() -> None:
         (set_fields(request_gaps=[0, 19]), "index 20 "),
         (set_fields(request_versions=[0, 2**62]), "states_versions must"),
         (set_fields(request_gaps=[0] * 21, request_versions=[0] * 21), "21 indices"),
-        (set_fields(behind_heartbeats=[1] * 21), "21 behind_heartbeats"),
-        (set_fields(behind_heartbeats=[2**63]), "behind_heartbeats must"),
+        (set_fields(lagging_heartbeats=[1] * 21), "21 lagging_heartbeats"),
+        (set_fields(lagging_heartbeats=[2**63]), "lagging_heartbeats must"),
     ],
 )
 def test_invalid_reply_columns_are_rejected(change: Callable[[WireReply], None], pattern: str) -> None:

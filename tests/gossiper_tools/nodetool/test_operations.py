@@ -154,7 +154,12 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
     assert "1 of 8" in result.out
     json_result = await run(node, "decommission", "--output", "json")
     assert json_result.status == 4
-    assert json_result.json == {"endpoint": A, "live_peer_count": 8, "knowing": [B], "unaware": uninformed}
+    assert json_result.json == {
+        "endpoint": A,
+        "live_peer_count": 8,
+        "informed_peers": [B],
+        "uninformed_peers": uninformed,
+    }
 
 
 # --- other operations
@@ -178,7 +183,7 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
         (
             ["reloadseeds"],
             f"Updated seed node IP list, excluding the current node's IP: {B} {C}\n",
-            {"seeds": [B, C], "added": [B], "removed": [A], "faults": []},
+            {"seeds": [B, C], "added": [B], "removed": [A], "errors": []},
         ),
         (["waitsettled"], "settled\n", {"settled": True}),
         (["event", "deploy", "v42"], "", {"endpoint": A, "name": "deploy", "payload": "v42"}),
@@ -188,7 +193,7 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
             {
                 "name": "load",
                 "answers": [{"endpoint": A, "payload": "1"}, {"endpoint": B, "payload": "\\xff\n"}],
-                "silent": [],
+                "unresponsive_peers": [],
             },
         ),
     ],
@@ -224,7 +229,7 @@ async def test_reloadseeds_reports_invalid_seed_sources(run: Run) -> None:
     )
     json_result = await run(node, "reloadseeds", "--output", "json")
     assert json_result.status == 4
-    assert json_result.json["faults"] == list(node.seed_errors)
+    assert json_result.json["errors"] == list(node.seed_errors)
 
 
 async def test_waitsettled_fails_if_gossip_does_not_settle(run: Run) -> None:
