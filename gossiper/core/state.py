@@ -146,7 +146,7 @@ class ClusterState:
 
     @property
     def latest_wall_seconds(self) -> float:
-        """The highest wall-clock time seen so far. It never decreases, so valid input cannot become invalid."""
+        """The wall-clock time, ignoring backward jumps so that they cannot make valid input invalid."""
         self._wall_offset = max(self._wall_offset, self.now.wall - self.now.monotonic)
         return self.now.monotonic + self._wall_offset
 
