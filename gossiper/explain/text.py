@@ -186,10 +186,8 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
             if explanation.heartbeat_source in {None, explanation.endpoint}
             else f", through {explanation.heartbeat_source}"
         )
-        return (
-            f"is UP: its last heartbeat arrived {_format_age(explanation.heartbeat_received_age_seconds or 0.0)}{source}",
-            "",
-        )
+        age_text = _format_age(explanation.heartbeat_received_age_seconds or 0.0)
+        return f"is UP: its last heartbeat arrived {age_text}{source}", ""
     # A single lost probe is not worth reporting, because it is retried immediately.
     if (
         not _get_probes_since_reply(explanation.probe_history)
