@@ -180,11 +180,11 @@ class Members(MemoryCluster):
             ):  # missed timer ticks are coalesced into one
                 deferred_events.append(event)
 
-        cast("Any", member._runner).report = defer
+        member._runner.dispatch = defer  # type: ignore[method-assign]  # mypy still checks that the method exists
 
     def resume(self, member: AsyncGossiper) -> None:
         """Resume a paused member, and deliver the events that were deferred."""
-        del cast("Any", member._runner).report
+        del cast("Any", member._runner).dispatch
         for event in self._deferred_events.pop(member):
             member._runner.dispatch(event)
         self.network.resume(member.endpoint)
