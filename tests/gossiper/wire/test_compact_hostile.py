@@ -187,7 +187,8 @@ def assert_only_heartbeats_changed(node: GossipEngine, before: dict[str, Any], n
     after = get_known_states(node)
     assert after.keys() == before.keys()
     table = node.state.table
-    limits = (now.wall + 86_400 - table.generation) * 1000 / np.maximum(table.interval_ms, 1)
+    # The margin is one day for a generation that is ahead of the clock, plus one day for clock skew.
+    limits = (now.wall + 2 * 86_400 - table.generation) * 1000 / np.maximum(table.interval_ms, 1)
     for endpoint, (generation, heartbeat, version, values) in after.items():
         assert (generation, version, values) == (before[endpoint][0], before[endpoint][2], before[endpoint][3])
         assert before[endpoint][1] <= heartbeat <= max(before[endpoint][1], limits[table.find_slot(endpoint)])
