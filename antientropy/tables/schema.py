@@ -193,5 +193,5 @@ def _find_common_kind(name: str, pair: tuple[Column, Column], tables: tuple[Tabl
         return next(kind for kind in kinds if kind is not Kind.ANY)
     raise TableRejectedError(
         f"{tables[0].name}: column {name} cannot be compared because it is {pair[0].type} in the first database and"
-        f" {pair[1].type} in the second; use --columns to list the other columns"
+        f" {pair[1].type} in the second; use --columns to select only the other columns"
     )

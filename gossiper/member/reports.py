@@ -195,7 +195,7 @@ def event_to_dict(event: Event) -> dict[str, Any]:
     if isinstance(event, EndpointRestarted):
         fields["previous_generation"] = event.old.generation
     if isinstance(event, EndpointReplaced):
-        fields |= {"endpoint_before": event.old.endpoint, "host_id_before": event.old.host_id}
+        fields |= {"previous_endpoint": event.old.endpoint, "previous_host_id": event.old.host_id}
     fields |= {key: getattr(event, key) for key in ("reason", "removed_by", "count", "name") if hasattr(event, key)}
     if hasattr(event, "payload"):
         fields["payload"] = event.payload.decode(errors="backslashreplace")

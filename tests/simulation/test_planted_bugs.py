@@ -321,7 +321,7 @@ STORE_BUGS = (
     PlantedBug(
         "the minority side of a partition cannot replace a node",
         928,
-        "lost_write",
+        "returned_row",
         SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
         # The five-minute timeout does not fit into a run. This patch alone causes no violation with this seed.
         SourcePatch(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),

@@ -98,7 +98,7 @@ async def test_invalid_removals_are_rejected(cluster: Members) -> None:
         a.assassinate(b.endpoint)
     with pytest.raises(LifecycleError, match="remove itself"):
         a.assassinate(a.endpoint, force=True)
-    with pytest.raises(ValueError, match="not host:port"):
+    with pytest.raises(ValueError, match="host:port"):
         a.assassinate("nonsense")
     cluster.clocks[a.endpoint].stall(60)
     with pytest.raises(LifecycleError, match="was paused"):

@@ -60,7 +60,7 @@ async def test_gossip_can_be_disabled_and_enabled(cluster: Members) -> None:
     for node in (b, c):
         await node.enable_gossip()
     assert b.generation > generation
-    with pytest.raises(LifecycleError, match="is running"):
+    with pytest.raises(LifecycleError, match="already running"):
         await b.enable_gossip()
     await cluster.heal()
     assert cluster.get_events(a, b)[-3:] == ["dead: shutdown", "restarted", "alive"]
