@@ -55,7 +55,7 @@ class Batcher(Generic[Request, Response]):
         self._queue_size = 0
         self._worker: asyncio.Task[None] | None = None
         self._expected_count = 1
-        """The number of requests that the next batch waits for: those processed or queued during the last batch."""
+        """The number of requests that the next batch waits for: the size of the last batch plus the queue behind it."""
         self._batch_ready = asyncio.Event()
         self._linger_seconds = 0.0
 

@@ -153,7 +153,7 @@ class Bootstrap:
             self.generation, self.complete_until = max(self.generation, generation), complete_until
 
     async def wait_initialized(self) -> None:
-        """Wait until :meth:`initialize` has finished. Writing before then could mask missing rows."""
+        """Wait until :meth:`initialize` has finished. An earlier write could hide the fact that rows are missing."""
         if not self._initialized.is_set():
             await self._initialized.wait()
 
@@ -197,18 +197,18 @@ class Bootstrap:
         if not self.reason and not (self._is_new_node and fill_new_node):
             return
         waited_seconds, backoff_seconds = 0.0, _INITIAL_BACKOFF_SECONDS
-        peers_seen = 0
-        """The highest peer count seen so far. Peers that have since been removed are not waited for."""
+        highest_peer_count = 0
+        """The highest peer count so far. A peer that is removed later still counts as discovered."""
         while True:
             placement = get_placement()
             peers = frozenset(placement.endpoints) - {local_endpoint}
-            peers_seen = max(peers_seen, len(peers))
+            highest_peer_count = max(highest_peer_count, len(peers))
             required, total = placement.majority
             synced_peers = (
                 await self._repair_with_peers(repair_service, peers) if peers & placement.alive else frozenset()
             )
             complete_peers = synced_peers - get_placement().awaiting_rows
-            is_synced_with_all = bool(synced_peers) and synced_peers >= peers and peers_seen >= total - 1
+            is_synced_with_all = bool(synced_peers) and synced_peers >= peers and highest_peer_count >= total - 1
             if total == 1 or len(complete_peers) >= min(required, total - 1) or is_synced_with_all:
                 _log.info("startup repair finished; the store has %d rows", self._store.row_count)
                 break

@@ -151,11 +151,11 @@ class Replica(Protocol):
     """A local or remote replica. Every method returns or raises :class:`KvStoreError` within a bounded time."""
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return the current version of each key. A write must have a higher version to be stored."""
+        """Return the version that a write must exceed to be stored, for each key in ``keys``."""
         ...
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
-        """Return the row (or None) for each key. The size limit may truncate the result, but never to zero rows."""
+        """Return the row (or None) for each key. A size limit may cut the result short after the first key."""
         ...
 
     async def apply_rows(self, rows: Sequence[Row], *, is_read_repair: bool) -> None:
@@ -315,7 +315,7 @@ class Coordinator:
     async def _reconcile(
         self, placement: Placement, responses: Sequence[Mapping[bytes, Row]], deadline: float
     ) -> dict[bytes, Row]:
-        """Return the newest row for each key, after writing it back to a majority if the replicas disagree."""
+        """Return the newest row for each key. Rows on which the replicas disagree are written back to a majority."""
         newest: dict[bytes, Row] = {}
         for response in responses:
             for key, row in response.items():
@@ -368,7 +368,7 @@ class Coordinator:
                 return
 
     async def _scan_page(self, consistency: Consistency, after_key: bytes, rows_max: int) -> Page:
-        """Return the next page, merged from a majority of the replicas and limited to the range they all covered."""
+        """Return the next page. At QUORUM, merge the replicas' pages and stop where the shortest one ends."""
         if consistency is Consistency.LOCAL:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
@@ -382,8 +382,8 @@ class Coordinator:
         replica_rows = [
             {row.key: row for row in page.rows if _scan_position(row.key) <= last_position} for page in pages
         ]
-        newest = await self._reconcile(placement, replica_rows, deadline)
-        return Page([newest[key] for key in sorted(newest, key=_scan_position)], end_key)
+        newest_rows = await self._reconcile(placement, replica_rows, deadline)
+        return Page([newest_rows[key] for key in sorted(newest_rows, key=_scan_position)], end_key)
 
     # --- Replica calls ---
 
@@ -410,19 +410,19 @@ class Coordinator:
             TimeoutError: The event loop's clock reached ``deadline``.
         """  # noqa: DOC501 - ruff mistakes the factory function for an exception
         loop = asyncio.get_running_loop()
-        spares = deque(sorted(endpoints, key=self._rank_replica))
+        spare_endpoints = deque(sorted(endpoints, key=self._rank_replica))
         calls: dict[asyncio.Task[_T], str] = {}
         responses: list[_T] = []
         failures: dict[str, BaseException] = {}
-        target_count = len(spares) if broadcast else required
+        target_count = len(spare_endpoints) if broadcast else required
         while len(responses) < required:
-            while spares and len(calls) + len(responses) < target_count:
-                endpoint = spares.popleft()
+            while spare_endpoints and len(calls) + len(responses) < target_count:
+                endpoint = spare_endpoints.popleft()
                 calls[self._start_call(endpoint, call, is_write=broadcast)] = endpoint
             if len(calls) + len(responses) < required:
                 raise _combine_errors(failures, *self._get_placement().majority)
             remaining_seconds = deadline - loop.time()
-            wait_seconds = min(remaining_seconds, SPECULATIVE_RETRY_SECONDS) if spares else remaining_seconds
+            wait_seconds = min(remaining_seconds, SPECULATIVE_RETRY_SECONDS) if spare_endpoints else remaining_seconds
             done, _ = await asyncio.wait(calls, timeout=max(0.0, wait_seconds), return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 if loop.time() >= deadline:

@@ -34,7 +34,7 @@ StopCallback = Callable[[], Awaitable[None]]
 
 #: The concurrency limit, the permitted roles and the connection options of each listener. Admin connections have no
 #: maximum age, because an operator may follow a repair for days.
-_LISTENERS: Final[Mapping[str, tuple[int, Sequence[str], Mapping[str, int]]]] = {
+_LISTENER_SETTINGS: Final[Mapping[str, tuple[int, Sequence[str], Mapping[str, int]]]] = {
     "clients": (CLIENT_RPCS_MAX, (CLIENT, OPERATOR), CONNECTION_AGE_OPTIONS),
     "admin": (ADMIN_RPCS_MAX, (OPERATOR,), {}),
 }
@@ -100,7 +100,7 @@ class Environment:
             StartError: The port is in use, or the address does not belong to this machine.
         """
         address, tls = getattr(config, f"listen_{name}"), config.credentials()
-        calls_max, roles, options = _LISTENERS[name]
+        calls_max, roles, options = _LISTENER_SETTINGS[name]
         server = new_server(calls_max=calls_max, tls=tls, roles=roles, on_malformed=on_malformed, **options)
         for register in services:
             register(server)

@@ -55,17 +55,17 @@ def load_file(client: KeyValueClient, path: Path) -> int:
         InputError: The file cannot be read, or a line is invalid. The rows before that line have been written.
         KvStoreError: A write failed. The message includes the number of rows written.
     """
-    count = 0
+    rows_written = 0
     try:
         with sys.stdin.buffer if path == Path("-") else path.open("rb") as file:
             for batch in _split_into_batches(_read_rows(file, path)):
                 client.write(batch)
-                count += len(batch)
+                rows_written += len(batch)
     except OSError as error:
         raise InputError(f"cannot read {path}: {error.strerror}") from None
     except KvStoreError as error:
-        raise type(error)(f"{error} ({count:,} rows were written)") from None
-    return count
+        raise type(error)(f"{error} ({rows_written:,} rows were written)") from None
+    return rows_written
 
 
 def _split_into_batches(rows: Iterator[tuple[str, Mutation]]) -> Iterator[list[Mutation]]:

@@ -33,7 +33,7 @@ SCAN_SLICE_ROWS: Final = 32
 QUEUED_WRITE_BYTES_MAX: Final = 64 * 1024 * 1024
 #: The maximum size of a transaction. It is large enough to amortize the fsync without delaying the next one for long.
 COMMIT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: The maximum size of the unacknowledged writes to one replica. If it hangs, they stay in memory until their deadline.
+#: The maximum size of the unacknowledged writes to one replica. Writes to a hung replica use memory until they expire.
 REPLICA_BYTES_IN_FLIGHT_MAX: Final = 32 * 1024 * 1024
 #: The maximum number of concurrent client calls. Further calls fail with RESOURCE_EXHAUSTED.
 CLIENT_RPCS_MAX: Final = 512
@@ -52,9 +52,9 @@ MAP_BYTES_MAX: Final = 16 * 1024**4
 REPLICATION_FACTOR_MAX: Final = 99
 #: The maximum number of nodes that ``kvstore cluster`` starts. Each uses about 45 MB of memory.
 LOCAL_NODES_MAX: Final = 20
-#: The time that must pass without a failed write before a node reports itself healthy again after a disk failure.
+#: How long a node with a failed disk must go without write errors before it reports itself healthy again.
 DISK_RECOVERY_SECONDS: Final = 10.0
-#: The maximum length of a health reason. Every node stores it, so it only has room for a path and a sentence.
+#: The maximum length of a health reason, in characters. Every node stores the reason, so it must be short.
 REASON_LENGTH_MAX: Final = 200
 #: The interval at which a node checks for state changes to publish.
 ANNOUNCE_INTERVAL_SECONDS: Final = 1.0
@@ -66,7 +66,7 @@ REPAIR_PERIOD_SECONDS: Final = 3_600.0
 BOOTSTRAP_TIMEOUT_SECONDS: Final = 300.0
 #: The maximum delay between two attempts to fetch the missing rows.
 BOOTSTRAP_RETRY_SECONDS_MAX: Final = 30.0
-#: The minimum repair period. Below this, the duration of a repair determines how often repairs run.
+#: The minimum repair period. With a shorter one, repairs would simply run back to back.
 REPAIR_PERIOD_SECONDS_MIN: Final = 1.0
 #: The default scrub period. Every row is read and verified once a week.
 SCRUB_PERIOD_SECONDS: Final = 604_800.0

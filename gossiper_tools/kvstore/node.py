@@ -339,7 +339,7 @@ class KvStoreNode:
     # --- Shutdown ---
 
     async def wait_stopped(self) -> None:
-        """Wait until the gossiper stops. The node cannot operate without it, so the caller should then stop the node.
+        """Wait until the gossiper stops. The caller should then stop the node, which cannot run without gossip.
 
         Raises:
             NotRunningError: The node has not been started.
@@ -353,7 +353,7 @@ class KvStoreNode:
             raise LifecycleError(self.gossiper.failure)
 
     async def stop(self) -> None:
-        """Notify clients and peers, finish the requests in progress, and close all resources. This is idempotent."""
+        """Notify clients and peers, finish pending requests and release all resources. Safe to call more than once."""
         if self._service is not None:
             self._service.stop()
         if self._event_task is not None:
@@ -395,7 +395,7 @@ class KvStoreNode:
             )
 
     def check_remove(self) -> None:
-        """Check that this node can reach a majority before it removes another node.
+        """Check that this node can reach a majority, which is required before it removes another node.
 
         Otherwise the unreachable nodes may be on the other side of a partition, where they still accept writes.
 

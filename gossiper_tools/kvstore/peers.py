@@ -34,8 +34,8 @@ if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
 
 _Request = TypeVar("_Request", bound=Message)
 _Response = TypeVar("_Response", bound=Message)
-#: The interval at which a blocked call checks whether this node is still isolated.
-_OUTAGE_POLL_SECONDS: Final = 0.1
+#: The interval at which a blocked call checks whether the simulated partition has ended.
+_PARTITION_POLL_SECONDS: Final = 0.1
 
 
 class RemoteReplica:
@@ -101,7 +101,7 @@ def _rpc_handler(
     @wraps(method)
     async def handler(service: ReplicaService, request: _Request, context: _Context) -> _Response:
         while service.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
-            await asyncio.sleep(_OUTAGE_POLL_SECONDS)
+            await asyncio.sleep(_PARTITION_POLL_SECONDS)
         try:
             service.check_cluster(request.cluster_name)  # type: ignore[attr-defined]  # Every request has this field.
             return await method(service, request)

@@ -87,7 +87,7 @@ class LocalReplica:
     # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
-        """Return the current version of each key. A write must have a higher version to be stored.
+        """Return the version that a write must exceed to be stored, for each key in ``keys``.
 
         Raises:
             StorageError: The store cannot be read.

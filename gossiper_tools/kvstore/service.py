@@ -150,7 +150,7 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
 
 
 def split_into_chunks(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """Split rows into chunks that each fit in a message. A page merged from several replicas may be too large."""
+    """Split rows into chunks that each fit in a gRPC message, which a page merged from several replicas may not."""
     start = size_bytes = 0
     for index, row in enumerate(rows):
         size_bytes += len(row.key) + len(row.value)

@@ -54,13 +54,13 @@ class NodeClient:
 
     def __init__(self, host: str, port: int, timeout_seconds: float, tls: Path | None = None) -> None:
         path = socket_path(port)
-        is_local = not host and is_listening(path)
+        use_unix_socket = not host and is_listening(path)
         self._tls = tls
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
-        if is_local or tls is None:
-            self._channel = grpc.insecure_channel(f"unix:{path}" if is_local else self.address, options=options)
+        if use_unix_socket or tls is None:
+            self._channel = grpc.insecure_channel(f"unix:{path}" if use_unix_socket else self.address, options=options)
         else:
             try:
                 self._channel = grpc.secure_channel(self.address, Tls(tls).credentials(), options=options)
@@ -78,7 +78,7 @@ class NodeClient:
         self._channel.close()
 
     def query(self, method: str, **fields: Any) -> Any:
-        """Call a read-only method of ``GossipAdminService``, as in ``node.query("GetNodeInfo")``."""
+        """Call a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``, and return its response."""
         return self._call("gossip", method, 0.0, fields)
 
     def execute(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
@@ -107,7 +107,7 @@ class NodeClient:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
-        """Call a ``RepairAdminService`` method. ``service`` is the name to report if the node does not implement it."""
+        """Call a ``RepairAdminService`` method. ``service`` names the feature in the error if it is unsupported."""
         return self._call(service, method, 0.0, fields)
 
     def _call(self, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
@@ -182,7 +182,7 @@ class NodeClient:
         return True
 
     def _has_gossip_service(self) -> bool:
-        """Return True if the gossip admin service is available, as it is on the admin port of every node."""
+        """Return False if the port lacks the gossip admin service, which means that it is not an admin port."""
         try:
             self.query("GetNodeInfo")
         except UnsupportedServiceError:

@@ -59,7 +59,7 @@ class ReplicaSummary:
     row_count: int
     tombstone_count: int
     repaired_at: float | None
-    """When the least recently repaired range was repaired (Unix time), or None if any range is unrepaired."""
+    """The Unix time of the oldest of the ranges' latest repairs, or None if any range is unrepaired."""
     now: float
     """The current time according to the node."""
     unreachable_replicas: tuple[str, ...] = ()

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')
 #: The message kinds, in the order in which an exchange uses them. Unknown kinds from a newer node are listed last.
-_KINDS: Final = ("syn", "ack", "ack2", "ack2_reply", "echo_request", "echo_reply")
-_FORMS: Final = ("compact", "plain", "unknown")
+_MESSAGE_KINDS: Final = ("syn", "ack", "ack2", "ack2_reply", "echo_request", "echo_reply")
+_MESSAGE_FORMS: Final = ("compact", "plain", "unknown")
 #: The counters that are kept for each combination of message kind and form.
 _TRAFFIC_COUNTERS: Final = ("sent_count", "sent_bytes", "received_count", "received_bytes")
 _EXCHANGE_FORMS: Final = ("compact", "plain")
@@ -52,7 +52,7 @@ class NetworkStatistics:
                     self.rejections[labels.get("reason", "unknown")] = value
                 case "gossiper_send_failures_total":
                     self.send_failures[labels.get("reason", "unknown")] = value
-        order = {key: index for index, key in enumerate(_KINDS + _FORMS)}
+        order = {key: index for index, key in enumerate(_MESSAGE_KINDS + _MESSAGE_FORMS)}
         unknown_rank = len(order)
         self.messages = dict(
             sorted(traffic.items(), key=lambda item: (*(order.get(word, unknown_rank) for word in item[0]), *item[0]))
@@ -68,7 +68,7 @@ class NetworkStatistics:
         return count / self.exchange_count if self.exchange_count else 0.0
 
     def sum_counters(self) -> Counter[str]:
-        """Return the counters summed over all message kinds and encodings."""
+        """Return the traffic counters, summed over all message kinds and forms."""
         return sum(self.messages.values(), Counter())
 
 

@@ -72,7 +72,7 @@ class Options:
         print_result(self.output, {"time": format_rfc3339(time.time()), **content}, text)
 
     def watch(self, poll: Callable[[], tuple[Mapping[str, Any], str]]) -> None:
-        """Call ``poll`` until Ctrl-C. Redraw the result in place on a terminal. Otherwise, print it when it changes."""
+        """Call ``poll`` until Ctrl-C and show its result: redrawn in place on a terminal, otherwise on each change."""
         from rich.live import Live  # noqa: PLC0415 - slow to import
         from rich.text import Text  # noqa: PLC0415 - slow to import
 

@@ -22,7 +22,7 @@ _LISTED_ENDPOINTS_MAX: Final = 5
 #: The letter and the word for each value of the protobuf ``Liveness`` enum.
 LIVENESS_LABELS: Final = {1: ("U", "up"), 2: ("D", "down"), 4: ("?", "suspect")}
 #: The protobuf fields that are renamed in the JSON output, for example to add a unit.
-_JSON_KEYS: Final = {
+_JSON_KEYS_BY_FIELD: Final = {
     "progress": "progress_ratio",
     "failures": "failure_count",
     "first": "first_token",
@@ -38,7 +38,7 @@ def to_single_line(text: str) -> str:
 
 
 def format_endpoints(endpoints: Sequence[str]) -> str:
-    """Format endpoints for an error message, listing the first few and counting the rest."""
+    """Format the first few endpoints for an error message, followed by the number of those omitted."""
     remaining_count = len(endpoints) - _LISTED_ENDPOINTS_MAX
     names = ", ".join(map(escape_unprintable, endpoints[:_LISTED_ENDPOINTS_MAX]))
     return f"{names} and {remaining_count} more" if remaining_count > 0 else names
@@ -112,7 +112,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     """
     content: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
-        name, value = _JSON_KEYS.get(field.name, field.name), getattr(message, field.name)
+        name, value = _JSON_KEYS_BY_FIELD.get(field.name, field.name), getattr(message, field.name)
         if name in {"token_range", "statistics"}:
             content |= message_to_dict(value)
             continue

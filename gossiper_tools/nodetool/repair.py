@@ -282,10 +282,10 @@ def _open_display(options: Options) -> Iterator[_UpdateHandler]:
 
     # NO_COLOR disables color, but not the progress bar.
     console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
-    is_piped = not options.json and not sys.stdout.isatty()
+    is_stdout_redirected = not options.json and not sys.stdout.isatty()
     # The lines appear above the progress bar, unless standard output is redirected.
-    write = _make_echo(sys.stdout) if is_piped else lambda line: console.print(line, markup=False)
-    write_line = _LineWriter(write, show_numbers=is_piped)
+    write = _make_echo(sys.stdout) if is_stdout_redirected else lambda line: console.print(line, markup=False)
+    write_line = _LineWriter(write, show_numbers=is_stdout_redirected)
     with _open_progress_bar(console) as update_bar:
 
         def show(update: RepairUpdate) -> None:
@@ -300,13 +300,13 @@ def _open_progress_bar(console: Console) -> Iterator[_UpdateHandler]:
     """Yield a function that displays an update in a progress bar at the bottom of the terminal."""
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
 
-    is_wide = console.width >= _WIDE_BAR_COLUMNS_MIN
-    templates = ["{task.fields[percent]:>4}", "{task.fields[rows]}", *["{task.fields[size]}"] * is_wide]
+    is_wide_terminal = console.width >= _WIDE_BAR_COLUMNS_MIN
+    templates = ["{task.fields[percent]:>4}", "{task.fields[rows]}", *["{task.fields[size]}"] * is_wide_terminal]
     columns = (
         TextColumn("{task.description:<9}", markup=False),
         BarColumn(bar_width=None, complete_style="green", finished_style="green"),
         *(TextColumn(template, markup=False) for template in templates),
-        *[TimeElapsedColumn()] * is_wide,
+        *[TimeElapsedColumn()] * is_wide_terminal,
     )
     # Keep Rich from capturing the lines that are meant for a redirected standard output.
     with Progress(*columns, console=console, redirect_stdout=False, expand=True, transient=True) as progress:

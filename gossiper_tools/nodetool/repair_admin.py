@@ -108,13 +108,15 @@ def cancel(options: Options, *, repair_id: str, repair_id_option: str, cancel_al
     if bool(requested_id) == cancel_all or (repair_id and repair_id_option):
         raise click.UsageError("specify either one repair ID or --all", click.get_current_context())
     with connect(options) as node:
-        cancelled = node.call_repair("CancelRepairs", repair_id=requested_id, all=not requested_id).cancelled
+        cancelled_repairs = node.call_repair("CancelRepairs", repair_id=requested_id, all=not requested_id).cancelled
     lines = [
         f"Cancelled {format_short_id(repair)} "
         f"({escape_unprintable(repair.keyspace)}, at {format_percent(repair.progress)})"
-        for repair in cancelled
+        for repair in cancelled_repairs
     ]
-    options.show({"cancelled": [message_to_dict(repair) for repair in cancelled]}, "\n".join(lines) or "no repairs")
+    options.show(
+        {"cancelled": [message_to_dict(repair) for repair in cancelled_repairs]}, "\n".join(lines) or "no repairs"
+    )
 
 
 @node_command(

@@ -86,16 +86,16 @@ SHOWN_RANGES_MAX: Final = 24
 #: The terminal width below which tokens are abbreviated to their first two hexadecimal digits.
 _FULL_TOKENS_COLUMNS_MIN: Final = 100
 _SHORT_TOKEN_SHIFT_BITS: Final = 56
-_SHORT_TITLES: Final = {
+_SHORT_COLUMN_TITLES: Final = {
     "last repaired": "repaired",
     "rows differed": "differed",
     "rows streamed": "streamed",
 }
-_RESTRICTED_NOTE: Final = "* not a repair of all replicas: some were skipped, or --force was used"
+_RESTRICTED_REPAIR_NOTE: Final = "* not a repair of all replicas: some were skipped, or --force was used"
 
 
 def format_rough_duration(seconds: float) -> str:
-    """Format a duration in a single unit, such as ``40 s``, ``4 min``, ``19 h`` or ``10 d``."""
+    """Format a duration rounded to a single unit, such as ``40 s``, ``4 min``, ``19 h`` or ``10 d``."""
     if not math.isfinite(seconds):
         return "?"
     for unit_seconds, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
@@ -132,7 +132,7 @@ def format_range(token_range: TokenRange) -> str:
 def format_fitted_table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format a table, dropping columns from the right until it fits the terminal."""
     return format_table(
-        rows, get_terminal_width(sys.stdout), short_titles=_SHORT_TITLES, optional_columns=rows[0][:0:-1]
+        rows, get_terminal_width(sys.stdout), short_titles=_SHORT_COLUMN_TITLES, optional_columns=rows[0][:0:-1]
     )
 
 
@@ -168,7 +168,7 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
     if set(tokens) != {"all tokens"}:
         rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(rows, ["tokens", *tokens], strict=True)]
     lines = format_fitted_table(rows)
-    notes = [_RESTRICTED_NOTE] if any(_format_state(repair).endswith("*") for repair in repairs) else []
+    notes = [_RESTRICTED_REPAIR_NOTE] if any(_format_state(repair).endswith("*") for repair in repairs) else []
     notes += [f"{format_short_id(repair)}: {to_single_line(repair.detail)}" for repair in repairs if repair.detail]
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
@@ -191,7 +191,7 @@ def _format_state(repair: RepairInfo) -> str:
 
 
 def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_all: bool) -> str:
-    """Format the last repair time of each range. A long list is limited to the least recently repaired ranges."""
+    """Format each range's last repair time. Without ``show_all``, a long list shows only the oldest repairs."""
     if not ranges:
         return "no stats"
     visible_ranges = ranges

@@ -28,7 +28,7 @@ from peerkit.logs import escape_unprintable
 if TYPE_CHECKING:
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
-#: The polling interval of ``--wait-alive``. It is too short to notice, but much longer than a poll takes.
+#: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
 WAIT_POLL_SECONDS: Final = 0.2
 WAIT_SECONDS_DEFAULT: Final = 30.0
 
@@ -121,8 +121,8 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         failure = escape_unprintable(info.failure)
         notes.append(f"gossip has stopped on the queried node, so this view may be stale: {failure}")
     elif not info.gossip_active:
-        can_enable = info.status != "LEFT" and info.health_reason != "draining"
-        hint = " (nodetool enablegossip)" if can_enable else ""
+        can_enable_gossip = info.status != "LEFT" and info.health_reason != "draining"
+        hint = " (nodetool enablegossip)" if can_enable_gossip else ""
         notes.append(f"gossip is off on the queried node, so this view may be stale{hint}")
     notes += [
         f"{addresses.format(member.endpoint)} is up but not serving: "

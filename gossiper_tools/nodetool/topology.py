@@ -47,8 +47,8 @@ def decommission(options: Options, *, force: bool, wait_seconds: float) -> None:
     )
     if response.uninformed_peers:
         raise NodetoolError(
-            f"the node has left, but {format_endpoints(response.uninformed_peers)} did not confirm this within "
-            f"{wait_seconds:g} s; the other nodes will spread the update",
+            f"the node has left, but {format_endpoints(response.uninformed_peers)} did not acknowledge its departure "
+            f"within {wait_seconds:g} s; the update will spread through gossip",
             ExitStatus.PARTIAL_SUCCESS,
         )
 

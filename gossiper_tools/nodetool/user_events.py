@@ -19,7 +19,7 @@ def _decode_payload(payload: bytes) -> str:
 
 
 def _validate_utf8(text: str) -> str:
-    """Validate that an argument is UTF-8. Python decodes other bytes to surrogates, which protobuf cannot encode."""
+    """Check that an argument is valid UTF-8. Python turns invalid bytes into surrogates, which protobuf rejects."""
     try:
         text.encode()
     except UnicodeEncodeError:

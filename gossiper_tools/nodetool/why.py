@@ -45,8 +45,10 @@ def why(options: Options, endpoint: str) -> int:
     columns_max = min(get_terminal_width(sys.stdout) or 0, _COLUMNS_MAX)
     with connect(options) as node:
         response = node.execute("Explain", _EXPLAIN_WAIT_SECONDS, endpoint=endpoint, columns_max=columns_max)
-        is_unknown = response.explanation.reason == "never_heard_of"
-        known_endpoints = [view.endpoint for view in node.query("GetClusterView").endpoints] if is_unknown else []
+        is_unknown_endpoint = response.explanation.reason == "never_heard_of"
+        known_endpoints = (
+            [view.endpoint for view in node.query("GetClusterView").endpoints] if is_unknown_endpoint else []
+        )
     text = "\n".join(map(escape_unprintable, response.text.splitlines()))
     summary = " ".join(text.partition("\n\n")[0].split())
     if known_endpoints:
@@ -60,4 +62,4 @@ def why(options: Options, endpoint: str) -> int:
         {"summary": summary, **message_to_dict(response.explanation)},
         highlight_verdict(text) if should_use_color(sys.stdout) else text,
     )
-    return int(ExitStatus.FAILED if is_unknown else ExitStatus.SUCCESS)
+    return int(ExitStatus.FAILED if is_unknown_endpoint else ExitStatus.SUCCESS)

@@ -64,7 +64,7 @@ class Child:
         return self.process is not None and self.process.poll() is None
 
     def is_ready(self) -> bool:
-        """Return True if the child has written its ready file, and load that file into :attr:`ready`.
+        """Return True if the child has written its ready file. The contents are loaded into :attr:`ready`.
 
         Raises:
             ChildError: The child is not running.
@@ -89,7 +89,7 @@ class Child:
             self.process.stdin.flush()
 
     def wait(self, seconds_max: float = STOP_SECONDS_MAX) -> int:
-        """Wait for the child to exit and return its exit status. Kill it if it takes longer than ``seconds_max``."""
+        """Wait for the child to exit and return its exit status. The child is killed after ``seconds_max`` seconds."""
         if self.process is None:
             return 0
         try:

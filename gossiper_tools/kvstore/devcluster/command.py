@@ -112,7 +112,7 @@ def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
 
 
 def _listen(page: ClusterPage, base_port: int | None) -> WebListener:
-    """Serve the page on its default port, or on a free port if that one is in use."""
+    """Serve the page on the default port or ``base_port + 300``, falling back to a free port."""
     port = WEB_PORT if base_port is None else base_port and base_port + 300
     try:
         return WebListener(page, str(port))

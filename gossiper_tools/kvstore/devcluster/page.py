@@ -51,7 +51,7 @@ class ClusterPage:
     # --- Actions ---
 
     def list_actions(self, name: str) -> list[str]:
-        """Return the actions available for a node. The last running node cannot be killed."""
+        """Return the actions available for a node. "kill" is not offered for the last running node."""
         node = self._nodes[name]
         if not node.is_running:
             return ["start"]

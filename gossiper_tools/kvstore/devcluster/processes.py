@@ -21,7 +21,7 @@ from peerkit.tls.credentials import NODE, OPERATOR, TlsError
 
 LISTENERS: Final = ("peers", "clients", "admin")
 #: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.
-_READY_INTERVALS_MAX: Final = 40.0
+_EXTRA_STARTUP_INTERVALS: Final = 40.0
 
 
 class LocalNode(Child):
@@ -98,7 +98,7 @@ class LocalNode(Child):
     def wait_ready(self) -> None:
         """Wait until the node is ready to serve clients."""
         interval_seconds = float(str(self.settings.get("interval_seconds", 1.0)))
-        seconds_max = READY_SECONDS_MAX + _READY_INTERVALS_MAX * interval_seconds
+        seconds_max = READY_SECONDS_MAX + _EXTRA_STARTUP_INTERVALS * interval_seconds
         wait_until(self.is_ready, f"{self.name} is not ready; see {self.log_path}", seconds_max)
 
     def close(self) -> None:
@@ -112,7 +112,7 @@ class LocalNode(Child):
         return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, tls=self.client_tls)
 
     def alive_count(self) -> int:
-        """Return the number of replicas that this node considers alive, including itself, or 0 if the call fails."""
+        """Return how many replicas this node considers alive (including itself), or 0 if the request fails."""
         with self.client(timeout_seconds=2.0) as client:
             try:
                 return sum(replica.alive for replica in client.describe().replicas)
