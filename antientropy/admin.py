@@ -206,7 +206,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         """Cancel one running repair, or all of them.
 
         Args:
-            request: Either a repair ID (or a unique prefix of one) or the ``all`` flag.
+            request: A request that sets either ``repair_id`` (an ID or a unique prefix) or the ``all`` flag.
             context: The gRPC context of the call.
 
         Returns:
@@ -223,8 +223,8 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
             for repair in targets:
                 await self._service.cancel(repair.repair_id)
-            finished_by_id = {repair.repair_id: repair for repair in await self._service.history()}
-            cancelled_repairs = [finished_by_id.get(repair.repair_id, repair) for repair in targets]
+            finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
+            cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
             return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
         _raise_unreachable()
 

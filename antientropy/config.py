@@ -29,10 +29,10 @@ class RepairConfig:
         rpc_timeout_seconds: The deadline for a call, and for each message of a stream. If it is too short, a peer that
             is computing a large tree or waiting for its disk is treated as failed. If it is too long, repairs are slow
             to detect a stalled peer.
-        sessions_max: The maximum number of snapshots held open for peers at the same time. Each takes 3 MB, or 28 MB if
-            the store has more than two million rows.
-        passes_max: The maximum number of times that rows are streamed and compared again. Rows that still differ after
-            that were written during the repair, and are left to normal replication.
+        sessions_max: The maximum number of snapshots held open for peers at the same time. Each uses 3 MB of memory, or
+            28 MB if the store has more than two million rows.
+        passes_max: The maximum number of passes, each of which streams rows and compares the replicas again. Rows that
+            still differ afterward were written during the repair, and are left to normal replication.
         bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
             1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up, and below 32 KiB
             the transfer of large rows times out. The limit can be changed while the service is running.
@@ -50,8 +50,8 @@ class RepairConfig:
             probably still on its way to the other replicas.
         propagation_delay_seconds: The time after which a write is assumed to have left every queue. A repair covers
             the writes that are at least this much older than its start.
-        vouch_step_seconds: The granularity of the version that a repair covers. Repairs that start within the same step
-            cover the same version. If it is too short, frequent repairs each rewrite the store's watermarks. If it is
+        vouch_step_seconds: The granularity of the repaired watermark. Repairs that start within the same step record
+            the same watermark. If the step is too short, frequent repairs each rewrite the store's watermarks. If it is
             too long, tombstones are kept longer than necessary.
         purge: The rule that decides when tombstones are removed permanently.
         gc_grace_seconds: The age at which tombstones are purged with ``PurgeMode.TIME``. The default is ten days, as in

@@ -60,7 +60,7 @@ class UnknownKeyspaceError(RepairRequestError):
 
 
 class RepairRunningError(RepairError):
-    """This node is already coordinating a repair of the keyspace."""
+    """This node is already coordinating a repair that overlaps the requested ranges."""
 
 
 class ServiceStoppedError(RepairError):

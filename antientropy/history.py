@@ -50,7 +50,7 @@ class RepairedRange:
     replicas: tuple[str, ...]
     """The sorted endpoints of the participants. The entry is valid only for this exact set of replicas."""
     session: int
-    """The session ID, which the next repair of the range sends to the replicas as confirmation of completion."""
+    """The session ID. The next repair of the range sends it to the replicas to confirm that the session completed."""
     acknowledged_version: int
     """The repaired watermark that every replica has durably recorded. Older tombstones may be purged."""
     repaired_at: float
@@ -184,7 +184,7 @@ def _format_line(entry: dict[str, Any]) -> str:
 
 
 def _format_repair(repair: RepairInfo) -> str:
-    # The file format calls a repair a "session". Other keys would make existing histories unreadable.
+    # The file format calls a repair a "session". Renaming the keys would make existing histories unreadable.
     fields = asdict(repair)
     return _format_line({"session": {"session_id": fields.pop("repair_id"), **fields}})
 

@@ -38,11 +38,11 @@ DIFFERENCE_ROWS_MAX: Final = 1_000_000
 TREE_DEPTH_MAX: Final = 5
 #: The maximum size of a keyspace name, which is well above Cassandra's limit.
 KEYSPACE_BYTES_MAX: Final = 255
-#: The maximum number of replicas of a range. A replica set has a handful of nodes, so more indicates a caller's bug.
+#: The maximum number of replicas of a range. A replica set has only a few nodes, so more indicates a misconfiguration.
 REPLICAS_MAX: Final = 64
-#: The maximum number of updates queued for a slow listener. When the queue is full, the repair waits.
+#: The maximum number of updates queued for a slow listener. When the queue is full, the oldest update is dropped.
 UPDATES_QUEUED_MAX: Final = 256
-#: The maximum number of changes queued for the index. Beyond it, the writer applies them, which takes 1 to 2 ms.
+#: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.
 PENDING_CHANGES_MAX: Final = 1_024
 #: The maximum size of a metadata value. It leaves ample room for a bitmap and a few numbers for each of 256 buckets.
 METADATA_BYTES_MAX: Final = 64 * 1024
@@ -66,14 +66,14 @@ PASS_ROWS_MAX: Final = 100_000
 PASS_BYTES_MAX: Final = 256 * 1024 * 1024
 #: The maximum number of detail messages per repair. More than a page or two would bury the important ones.
 DETAIL_LINES_MAX: Final = 50
-#: The maximum number of tombstones purged at a time. This takes milliseconds, so it barely delays foreground writes.
+#: The maximum number of tombstones purged in one batch. A batch takes milliseconds, so it barely delays other writes.
 PURGE_ROWS_PER_SLICE_MAX: Final = 2_000
 #: The maximum number of keys that a preview shows for each direction.
 PREVIEW_KEYS_MAX: Final = 10
 #: The tolerated clock skew. A version further ahead of the local clock comes from a wrong clock, not a recent write.
 CLOCK_AHEAD_SECONDS_MAX: Final = 60.0
-#: The number of closed sessions whose last reply is cached, at a few hundred bytes each. The cache lets a node tell
-#: a late or duplicate message for a closed session from a message for a lost one.
+#: The number of closed sessions whose last reply is cached, at a few hundred bytes each. The cache lets a node
+#: distinguish a late or duplicate message for a closed session from a message for a lost session.
 FINISHED_SESSIONS_MAX: Final = 1_024
 #: The maximum number of open sessions, with or without a snapshot, across all keyspaces. Each leases a disjoint range.
 OPEN_SESSIONS_MAX: Final = 256
@@ -81,17 +81,18 @@ OPEN_SESSIONS_MAX: Final = 256
 LEASE_AGE_SECONDS_MAX: Final = 24 * 3600.0
 #: The period within which the scrub rereads all rows. Riak also uses one week.
 SCRUB_PERIOD_SECONDS: Final = 7 * 24 * 3600.0
-#: The furthest that a peer's hash epoch may be ahead. A rebuild adds only one, so a larger gap means a faulty peer.
+#: The maximum lead of a peer's hash epoch over the local one. A rebuild adds only 1, so more indicates a faulty peer.
 EPOCH_LEAD_MAX: Final = 1_000
 #: The maximum number of repaired ranges that a node reports. This is ample, as a node owns at most 256 tokens.
 REPAIRED_RANGES_MAX: Final = 1_024
 #: The maximum number of symbols in one request. The reply takes 900 kB, under a quarter of gRPC's default limit.
 SYMBOLS_PER_REQUEST_MAX: Final = 40_960
-#: The maximum number of symbols in one sketch, enough for 12,000 differing rows. Beyond it, the tree is descended.
+#: The maximum number of symbols in one sketch, enough for 12,000 differing rows. Larger differences use tree descent.
 SYMBOLS_PER_SKETCH_MAX: Final = 16_384
 #: The maximum number of nodes whose child hashes are sent in one request (64 kB). If all differ, the reply takes 1 MiB.
 HASH_NODES_PER_REQUEST_MAX: Final = 1_024
-#: The maximum number of rows listed in one reply (1 MiB with digests). One extra row signals that a token overflows it.
+#: The maximum number of rows listed in one reply (1 MiB with digests). A reply includes one extra row to signal that a
+#: single token has more rows than this.
 ROWS_LISTED_PER_REPLY_MAX: Final = 32_768
 #: The maximum number of requests in one search, so that a peer cannot prolong it forever. A million rows need dozens.
 LOCATE_REQUESTS_MAX: Final = 4_096

@@ -6,8 +6,8 @@ The scrub slowly rereads a store to find two kinds of corruption that comparing 
   The row is quarantined, and the next repair restores it.
 - An index that does not match the rows. The index is rebuilt.
 
-The scrub reads one bucket (1/256 of the token space) at a time. The next bucket is saved in the store's metadata, so
-the scrub resumes after a restart.
+The scrub reads one bucket (1/256 of the token space) at a time. The number of the next bucket is saved in the store's
+metadata, so the scrub resumes after a restart.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ logger = get_logger(__name__)
 
 
 #: The number of checks for expired sessions per lease period.
-_SWEEPS_PER_LEASE: Final = 5
+_EXPIRY_CHECKS_PER_LEASE: Final = 5
 
 
 class Maintenance:
@@ -124,7 +124,7 @@ class Maintenance:
 
     async def _expire_sessions(self) -> None:
         while True:
-            await asyncio.sleep(self._config.lease_seconds / _SWEEPS_PER_LEASE)
+            await asyncio.sleep(self._config.lease_seconds / _EXPIRY_CHECKS_PER_LEASE)
             await self._peer_service.close_expired_sessions()
 
     async def _build_index(self, keyspace: str) -> None:
@@ -189,7 +189,7 @@ class Maintenance:
         return removed_count
 
     def _compute_purge_limits(self, keyspace: str, repaired_ranges: Sequence[RepairedRange]) -> tombstones.Versions:
-        """Return the per-bucket versions below which tombstones may be purged."""
+        """Return the purge limit of each bucket. Tombstones older than the limit may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
             return tombstones.compute_time_based_watermarks(

@@ -168,7 +168,7 @@ def _validate_endpoints(local_endpoint: str, other_replicas: Sequence[str]) -> l
 
 @dataclass(frozen=True, slots=True)
 class SelectedRange:
-    """A range that was selected for a repair, and the peers to repair it with."""
+    """A range that was selected for a repair, together with the peers that participate."""
 
     token_range: TokenRange
     replicas: tuple[str, ...]
@@ -225,9 +225,11 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
 def _check_ranges_are_local(
     requested_ranges: Sequence[TokenRange], local_ranges: Sequence[ReplicatedRange], keyspace: str
 ) -> None:
-    for previous, following in pairwise(requested_ranges):
-        if following.first <= previous.last:
-            raise RepairRequestError(f"token ranges {previous} and {following} overlap or are not in ascending order")
+    for previous_range, next_range in pairwise(requested_ranges):
+        if next_range.first <= previous_range.last:
+            raise RepairRequestError(
+                f"token ranges {previous_range} and {next_range} overlap or are not in ascending order"
+            )
     for token_range in requested_ranges:
         if gaps := subtract(token_range, sorted(local_range.token_range for local_range in local_ranges)):
             raise RepairRequestError(f"tokens {gaps[0]} of keyspace {keyspace} are not held by this node")

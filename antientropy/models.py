@@ -25,7 +25,7 @@ class RepairOptions:
             that host. If empty, all replicas are used. The coordinator always participates.
         datacenters: Repair only with replicas in these data centers (``-dc``, ``-local``). If empty, all are used.
         mode: Whether to repair all replicas, pull rows to this node only, or preview the differences.
-        full: Make every participant rebuild its hash tree from its row digests, instead of trusting the tree that it
+        full: Make every participant rebuild its hash tree with a new hash seed, instead of trusting the tree that it
             maintains incrementally (``-full``).
         force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
             never counts as a repair of all replicas.
@@ -214,7 +214,7 @@ class RangeSummary:
         keyspace: The keyspace of the range.
         token_range: The range.
         repaired_at: The start time of the last complete repair in seconds since the epoch, or None if there was none.
-        purged_version: The purge watermark. Tombstones with a lower version have been purged.
+        purged_version: The purge watermark. Tombstones older than this version have been purged.
         differences_last: The number of differing rows that the last repair found.
         due_at: The time of the next scheduled repair in seconds since the epoch, or None if none is scheduled.
         stalled: Whether the range has gone unrepaired for longer than the repair period allows.

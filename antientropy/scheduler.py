@@ -32,8 +32,8 @@ class RepairScheduler:
     service.
 
     The time of each range's last repair comes from the histories of all replicas. A restart therefore loses only the
-    failure counts, and a range that another node has just repaired is not repaired again. Ranges with a replica that is
-    down are skipped, because their repair could not complete. :meth:`status` reports them.
+    failure counts, and a range that another node has just repaired is not repaired again. A range is skipped while one
+    of its replicas is down, because its repair could not complete. :meth:`status` reports such ranges.
 
     Args:
         service: The service that runs the repairs.
@@ -161,7 +161,7 @@ class RepairScheduler:
     def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
         """Add scheduling information to range summaries.
 
-        A range that another replica is responsible for has no due time. It is reported as stalled if its last repair is
+        A range whose primary replica is another node has no due time. It is reported as stalled if its last repair is
         older than this node's repair period.
 
         Args:

@@ -40,8 +40,8 @@ from antientropy.rpc.transport import GrpcTransport, PeerTransport, register
 from antientropy.stores.base import RowStore
 from peerkit.tracing import span
 
-#: How long to wait for an overlapping repair on this node, such as a scheduled one. Most take less than a second, or a
-#: few seconds under a steady write load.
+#: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
+#: second, or a few seconds under a steady write load.
 _OVERLAP_WAIT_SECONDS_MAX: Final = 30.0
 _OVERLAP_POLL_SECONDS: Final = 0.02
 
@@ -162,7 +162,7 @@ class RepairService:
         await self._maintenance.start()
 
     async def stop(self) -> None:
-        """Cancel all repairs and close all sessions and channels. This is idempotent and cannot be undone."""
+        """Cancel all repairs and close all sessions and channels. This is idempotent. A restart is not possible."""
         self._is_started = False
         for repair_id, task in list(self._tasks.items()):
             self._repairs[repair_id].cancel_reason = "this node was stopped"
@@ -247,8 +247,8 @@ class RepairService:
 
         Args:
             keyspace: The name of the keyspace.
-            ask_peers: Also fetch the histories of the other live replicas. Each node records only the repairs that it
-                coordinated. This takes one round trip, or two seconds if a replica does not respond.
+            ask_peers: Also fetch the histories of the other live replicas, because each node records only the repairs
+                that it coordinated. Fetching takes one round trip, or two seconds if a replica does not respond.
 
         Returns:
             One summary for each range that this node holds.
@@ -364,12 +364,12 @@ class RepairService:
         Raises:
             RepairRunningError: An overlapping repair did not finish in time.
         """
-        now = asyncio.get_running_loop().time
-        deadline = now() + min(_OVERLAP_WAIT_SECONDS_MAX, self._config.lease_wait_seconds)
+        monotonic_clock = asyncio.get_running_loop().time
+        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, self._config.lease_wait_seconds)
         while overlapping_repairs := [
             repair for repair in self._repairs.values() if _overlaps(repair, keyspace, ranges)
         ]:
-            if now() >= deadline:
+            if monotonic_clock() >= deadline:
                 raise RepairRunningError(
                     f"repair {overlapping_repairs[0].context.repair_id} of keyspace {keyspace} is already "
                     "running on this node; wait for it to finish, or cancel it"

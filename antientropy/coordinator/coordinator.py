@@ -1,7 +1,7 @@
 """Coordinates one repair by running a session for each of its ranges in turn.
 
-A replica that fails is skipped in all later ranges, so a dead node causes timeouts only once. The repair is completed
-only if every range was synchronized on every selected replica.
+A replica that fails is skipped in all later ranges, so a dead node causes timeouts only once. The repair counts as
+completed only if every range was synchronized on every selected replica.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from antientropy.replica.watermarks import compute_repair_version
 _BACKOFF_BASE_SECONDS: Final = 0.5
 #: The maximum backoff while another repair holds a range.
 _BACKOFF_SECONDS_MAX: Final = 8.0
-_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
+_PEER_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
 _UNKNOWN_REPLICAS_NOTE: Final = (
     "any replicas that have been down since this node started are unknown to it and were not repaired"
 )
@@ -52,7 +52,7 @@ class RepairCoordinator:
             context = replace(context, ranges=live_ranges)
         self.context: Final = context
         self.progress: Final = RepairProgress(context.repair_id, context.clock, trace=context.options.trace)
-        self._failed_peers = {} if context.options.force else dict.fromkeys(self._down_peers, _DOWN_REASON)
+        self._failed_peers = {} if context.options.force else dict.fromkeys(self._down_peers, _PEER_DOWN_REASON)
         """The replicas that are excluded from the remaining ranges, with the reason for each."""
         self._skipped_ranges: dict[TokenRange, str] = {}
         """The ranges that may still be out of sync, with the reason for each."""
@@ -166,13 +166,13 @@ class RepairCoordinator:
     async def _run_session(
         self, selection: SelectedRange, peers: tuple[str, ...], fraction_span: tuple[float, float]
     ) -> SessionResult | None:
-        """Run a session for one range, waiting first for any other repair that holds the range.
+        """Run a session for one range, retrying with backoff while another repair holds the range.
 
         A peer that still reports a conflicting lease after ``lease_wait_seconds`` is skipped, so that a faulty peer
         cannot block the repair of the other replicas.
 
         Returns:
-            The result of the session, or None if the range did not become available in time.
+            The result of the session, or None if the range is still leased on this node or on every peer.
         """
         context, loop = self.context, asyncio.get_running_loop()
         deadline = loop.time() + context.config.lease_wait_seconds
@@ -201,7 +201,7 @@ class RepairCoordinator:
                     continue
                 if backoff_seconds == _BACKOFF_BASE_SECONDS:
                     self.progress.report(f"Waiting: {error}")
-            # The delay is random so that one of two conflicting repairs gets through.
+            # Randomize the delay so that two conflicting repairs do not keep blocking each other.
             backoff_seconds = min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
             await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
         return None
@@ -213,7 +213,7 @@ class RepairCoordinator:
     # --- tombstone purging ---
 
     def _build_watermarks(self, selection: SelectedRange, peers: Collection[str]) -> SessionWatermarks:
-        """Return the watermarks to send to ``peers``. They are empty unless the session covers all replicas."""
+        """Return the watermarks to send to ``peers``, or empty ones if the session does not cover all replicas."""
         context = self.context
         is_restricted = context.options.is_restricted or not selection.is_complete
         if not self._repaired_version or not tombstones.counts_as_repaired(
@@ -231,7 +231,7 @@ class RepairCoordinator:
         return SessionWatermarks(
             repaired_version=self._repaired_version,
             replicas=replicas,
-            # A request can confirm only one session. If there were several, they count once a session covers them all.
+            # A request can confirm only one session. If several cover the range, wait until one replaces them all.
             confirmed_session=session_ids.pop() if len(session_ids) == 1 else 0,
             purge_version=0
             if gaps or not previous_repairs
@@ -284,7 +284,7 @@ class RepairCoordinator:
         reasons = [f"{endpoint} {reason}" for endpoint, reason in self._failed_peers.items()]
         reasons += [f"tokens {token_range}: {reason}" for token_range, reason in self._skipped_ranges.items()]
         if not self._participating_peers and (reasons or self._down_peers):
-            reasons = reasons or [f"{endpoint} {_DOWN_REASON}" for endpoint in self._down_peers]
+            reasons = reasons or [f"{endpoint} {_PEER_DOWN_REASON}" for endpoint in self._down_peers]
             return RepairState.FAILED, f"{operation} failed: no replica participated: {'; '.join(reasons)}"
         if not self._participating_peers:
             if all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):

@@ -175,7 +175,7 @@ class RepairProgress:
         self._statistics.round_trips += round_trips
 
     def add_preview(self, source: str, target: str, sums: RowSums) -> None:
-        """Add ``sums`` to the preview of the rows to stream from ``source`` to ``target``."""
+        """Add the row totals in ``sums`` to the preview of the transfer from ``source`` to ``target``."""
         self._previews[source, target] = self._previews.get((source, target), RowSums()).plus(sums)
 
     # --- updates ---

@@ -49,12 +49,12 @@ from antientropy.replica.watermarks import check_not_stale
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
 
-#: The timeout for closing a session on a peer. A peer that misses it closes the session when the lease expires.
+#: The timeout for closing a session on a peer. After a timeout, the peer closes the session when its lease expires.
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
 #: The interval between polls of a replica that is not ready, for example because it is building its index.
 _NOT_READY_POLL_SECONDS: Final = 0.2
 #: The share of a range's progress that is assigned to streaming. The rest is assigned to the final comparison.
-_STREAMING_FRACTION: Final = 0.95
+_STREAMING_PROGRESS_FRACTION: Final = 0.95
 _SALT_BITS: Final = 32
 
 
@@ -325,7 +325,7 @@ class RepairSession:
             )
 
     async def _wait_for_unready_peers(self) -> bool:
-        """Sleep briefly and return True if any peer is not ready. Peers that stall too long are marked as failed."""
+        """Sleep briefly and return True if any peer is not ready. Mark peers as failed if they stall for too long."""
         reasons = {
             endpoint: reason
             for endpoint, result in self._compare_results.items()
@@ -350,14 +350,15 @@ class RepairSession:
     def _get_not_ready_reason(self, endpoint: str, result: CompareResult) -> str:
         if result.rejection is not None:
             return result.rejection.detail
-        is_behind = result.epoch < self._epoch
-        return f"{endpoint} has not finished rebuilding its index" if is_behind else ""
+        is_epoch_behind = result.epoch < self._epoch
+        return f"{endpoint} has not finished rebuilding its index" if is_epoch_behind else ""
 
     async def _adopt_peer_watermarks(self) -> bool:
         """Adopt the highest purge watermarks that the peers reported.
 
-        Replicas purge only what all of them have repaired. If a minority of peers claims to have purged more, those
-        peers are marked as failed, because their watermarks would cause the majority to be rejected as stale.
+        Tombstones are purged only after all replicas have been repaired. If a minority of peers reports a watermark
+        above the local repaired watermark, those peers are marked as failed. Adopting their watermarks would cause the
+        majority to be rejected as stale.
 
         Returns:
             True if any watermark rose, in which case the range must be validated again.
@@ -452,22 +453,22 @@ class RepairSession:
         async with self._snapshot_lock:
             difference = await context.run_in_thread(lambda: locator.difference)
         self._progress.add_strategies(locator.rows_by_strategy)
-        is_complete = locator.complete_to == TOKEN_MAX
+        is_search_complete = locator.complete_to == TOKEN_MAX
         # A write between the root comparison and the snapshot may have brought the replicas in sync.
         is_root_unchanged = snapshot.root == self._root
         return DiffResult(
             difference,
             complete_to=locator.complete_to,
             with_digests=with_digests,
-            has_inconsistent_hashes=is_complete and is_root_unchanged and not len(difference),
+            has_inconsistent_hashes=is_search_complete and is_root_unchanged and not len(difference),
         )
 
     @property
     def _pass_rows_max(self) -> int:
         """The maximum number of differing rows to find in one pass.
 
-        A normal repair is also limited in bytes. Previews and pulls use the hard limit, because they leave differences
-        in place and a second pass would find the same rows again.
+        A normal repair is also limited by ``pass_bytes_max``. Previews and pulls use ``DIFFERENCE_ROWS_MAX`` instead,
+        because they leave differences in place and a second pass would find the same rows again.
         """
         config = self._context.config
         if self._context.options.mode is not RepairMode.REPAIR:
@@ -510,14 +511,15 @@ class RepairSession:
             self._range.last - self._range.first + 1
         )
         self._progress.start_streaming_pass(
-            plan.copies, start_fraction + (end_fraction - start_fraction) * _STREAMING_FRACTION * range_fraction
+            plan.copies,
+            start_fraction + (end_fraction - start_fraction) * _STREAMING_PROGRESS_FRACTION * range_fraction,
         )
         clients = [self._clients[endpoint] for endpoint in self._state_machine.active_peers]
         sync_task = SyncTask(self._context, self._progress, self._state_machine, clients, self._open_session)
         self._state_machine.record_streamed(all_delivered=await sync_task.run(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
-        """Open a session on a peer that is already in sync with this node, so that it can receive rows."""
+        """Open a session on a peer that has none because it is in sync with this node, so that it can receive rows."""
         result = await client.compare(
             self._root,
             self._purge_watermarks,

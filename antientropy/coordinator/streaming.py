@@ -180,7 +180,7 @@ class SyncTask:
         return False
 
     async def _sync_colliding_tokens(self, plan: RepairPlan) -> bool:
-        """Sync the rows whose keys share a token, by fetching them from all peers and then pushing them back."""
+        """Sync rows whose keys share a token: fetch them from all peers and, except in pull mode, push them back."""
         all_succeeded = True
         for index, client in enumerate(self._clients, start=1):
             all_succeeded &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)

@@ -68,7 +68,7 @@ class RowHandlers:
         """Handle one step of the search for differences, using the session's snapshot."""
         session = self._registry.get(request.session)
         body = await self._registry.run_in_thread(_handle_locate, request.body, session.get_snapshot())
-        # Charge these bytes to the next rows, because waiting for the throttle now could miss the call's deadline.
+        # Defer these bytes until rows are streamed, because waiting for the throttle now could exceed the deadline.
         session.deferred_bytes += len(request.body) + len(body)
         return pb.LocateResponse(body=body)
 
@@ -92,8 +92,8 @@ class RowHandlers:
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
         """Apply a stream of rows to the store.
 
-        Each chunk is validated in full, its winning rows are applied, and the write is durable before the next chunk is
-        read. A duplicate chunk has no effect.
+        Each chunk is validated in full, and its rows are applied if they supersede the stored ones. The write is
+        durable before the next chunk is read. A duplicate chunk has no effect.
 
         Returns:
             The numbers of rows received and applied.

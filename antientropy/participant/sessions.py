@@ -31,7 +31,8 @@ from peerkit.logs import get_logger
 
 #: The number of random bits in a session ID. Two sessions started in the same tick collide with probability 2**-27.
 _SESSION_ID_RANDOM_BITS: Final = 27
-#: The log2 of the tick length in ms. The high bits of a session ID count 32 ms ticks and overflow in the year 2109.
+#: The base-2 logarithm of the tick length in milliseconds. The high bits of a session ID count 32 ms ticks and
+#: overflow in the year 2109.
 _TICK_SHIFT_BITS: Final = 5
 
 
@@ -142,7 +143,7 @@ class ParticipantSession:
     """The endpoint of the coordinator."""
     snapshot: ReplicaSnapshot | None = None
     last_sequence: int = -1
-    """The sequence number of the last Compare request that was handled. A duplicate gets ``last_response`` again."""
+    """The sequence number of the last handled Compare request. A duplicate request receives ``last_response``."""
     last_response: pb.CompareResponse | None = None
     hash_scheme: int = 0
     """The hash function version and the epoch that the coordinator uses, encoded as one integer."""
@@ -215,7 +216,7 @@ class SessionRegistry:
         return sum(session.snapshot is not None for session in self.sessions.values())
 
     def open(self, keyspace: str, token_range: TokenRange, owner: str, session_id: int) -> ParticipantSession | Lease:
-        """Open and return a session, or return the conflicting lease if its range is already leased."""
+        """Open and return a session, or return the conflicting lease if the range is already leased."""
         conflict = self.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=_now())
         if conflict is not None:
             return conflict
@@ -225,7 +226,7 @@ class SessionRegistry:
         )
 
     def find(self, session_id: int) -> ParticipantSession | None:
-        """Renew the lease of an open session and return the session, or return None if it is not open."""
+        """Renew the lease of a session and return the session, or return None if the session is not open."""
         return self.sessions.get(session_id) if self.leases.renew(session_id, _now()) else None
 
     def get(self, session_id: int) -> ParticipantSession:

@@ -37,7 +37,7 @@ from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: How long a comparison waits for an index build. This is enough for a small index and far below the RPC deadline.
+#: How long a comparison waits for an index build. It is enough for a small index and well within the RPC deadline.
 _INDEX_WAIT_SECONDS: Final = 1.0
 
 
@@ -208,11 +208,11 @@ class Validator:
             return response
         snapshot = await self._open_snapshot(session, replica, purge_watermarks)
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
-        has_purged = not np.array_equal(
+        has_purged_tombstones = not np.array_equal(
             await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request), purge_watermarks
         )
         if (
-            has_purged
+            has_purged_tombstones
             or snapshot.root == remote_root
             or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
         ):
@@ -274,7 +274,7 @@ class Validator:
         )
 
     def _decode_past_version(self, data: bytes) -> int:
-        """Decode a version, and reject it if it is in the future, because such a write fence would block new writes."""
+        """Decode a version and reject it if it is in the future, where a write fence would block new writes."""
         version = codec.decode_version(data)
         self._check_not_in_future(version)
         return version
@@ -320,9 +320,9 @@ class Validator:
             self._adopt_epoch(replica, epoch, local_epoch)
             # Report the old epoch even if a small index has already been rebuilt, because nothing was compared.
             return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, local_epoch))
-        is_equal = local_root == remote_root
+        are_roots_equal = local_root == remote_root
         response = pb.CompareResponse(
-            equal=is_equal, row_count_delta=0 if is_equal else local_root.count - remote_root.count
+            equal=are_roots_equal, row_count_delta=0 if are_roots_equal else local_root.count - remote_root.count
         )
         # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
         encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, token_range)

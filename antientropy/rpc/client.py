@@ -1,8 +1,8 @@
 """The client side of the peer protocol: typed calls to one replica, with deadlines, retries, validation and accounting.
 
 Every request is idempotent, because the participant gives a duplicate the same response as the original. A call that is
-interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Half of
-each delay is fixed, which guarantees a minimum delay that full jitter would not. Every failure of a peer is raised as
+interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Only half
+of each delay is random, so there is always a minimum delay. Every failure of a peer is raised as
 :class:`~antientropy.errors.PeerError`.
 """
 
@@ -44,7 +44,7 @@ ThrottleFunction = Callable[[int], Awaitable[None]]
 #: A callback that receives the number of rows sent so far in a transfer. The count restarts on a retry.
 ProgressCallback = Callable[[int], None]
 
-_RETRYABLE_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
+_RETRYABLE_STATUS_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
 
 
 def _ignore_progress(rows: int) -> None:
@@ -56,14 +56,14 @@ class RetryPolicy:
     """The attempt limit and backoff for calls that are interrupted or time out."""
 
     attempts_max: int = 4
-    """The maximum number of attempts. With a 10 s deadline they take 40 s, after which the peer is presumed dead."""
+    """The maximum number of attempts. With a 10 s deadline, an unresponsive peer is marked as failed after 40 s."""
     initial_delay_seconds: float = 0.1
     """The delay before the first retry. It doubles with each further retry."""
     delay_seconds_max: float = 2.0
     """The upper limit of the delay, which matches the default heartbeat interval."""
 
     def compute_delay(self, attempt: int, random: Random) -> float:
-        """Return the delay after the zero-based ``attempt``: a random 50% to 100% of the exponential backoff."""
+        """Return the delay in seconds after the zero-based ``attempt``: 50% to 100% of the exponential backoff."""
         backoff_seconds: float = min(self.delay_seconds_max, self.initial_delay_seconds * 2**attempt)
         return backoff_seconds * (0.5 + 0.5 * random.random())
 
@@ -164,7 +164,7 @@ class PeerClient:
         is not open. :mod:`antientropy.core.tombstones` explains their rules.
 
         Args:
-            root: The local root of the range, excluding tombstones below ``purge_watermarks``.
+            root: The local root of the range, excluding tombstones older than ``purge_watermarks``.
             purge_watermarks: The purge watermark of each bucket, with shape (256,). None means all zeros.
             epoch: The hash epoch of ``root``.
             open_session: The condition under which the peer opens the session or keeps it open.
@@ -395,7 +395,8 @@ class PeerClient:
         """Ask the peer to stream its rows at ``tokens`` (strictly ascending) directly to the replica ``target``.
 
         The session must also be open on the target. Use ``OpenSession.ALWAYS`` to open it on a target that is in sync.
-        The traffic between the two peers is added to this client's statistics, and reported to ``on_progress``.
+        The traffic between the two peers is added to this client's statistics. ``on_progress`` receives the number of
+        rows sent so far.
 
         Returns:
             The numbers of rows sent and applied.
@@ -562,7 +563,7 @@ class PeerClient:
         try:
             yield
         except CallError as error:
-            if error.code in _RETRYABLE_CODES:
+            if error.code in _RETRYABLE_STATUS_CODES:
                 raise _RetryableError(self.endpoint, _describe_call_error(error)) from error
             if error.code is grpc.StatusCode.ABORTED:
                 self._is_open = self._needs_close = False

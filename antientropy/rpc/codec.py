@@ -34,12 +34,12 @@ from antientropy.stores.base import check_row
 from antientropy.v1 import repair_pb2 as pb
 
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
-_UNIFORM_MARKER: Final = 255
+_UNIFORM_VERSION_MARKER: Final = 255
 #: The mask for the hash of a replica set. 21 bits fit into a three-byte varint.
 _REPLICAS_HASH_MASK: Final = 2**21 - 1
 #: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
-_ALL_TOMBSTONES: Final = 1
-_SOME_TOMBSTONES: Final = 2
+_TOMBSTONE_MODE_ALL: Final = 1
+_TOMBSTONE_MODE_SOME: Final = 2
 #: The number of hash function versions that can be encoded together with the epoch in one integer.
 _HASH_VERSION_COUNT: Final = 16
 #: The maximum row count, which ensures that the difference of two counts fits into a signed 64-bit integer.
@@ -119,7 +119,7 @@ def check_endpoint(endpoint: str) -> str:
 
 
 def write_range(request: pb.CompareRequest | pb.RepairedRange, token_range: TokenRange) -> None:
-    """Write the inclusive bounds of a range into a message. The full range encodes to zero bytes."""
+    """Write the inclusive bounds of a range into a message. The full range takes no space on the wire."""
     request.first_token, request.tokens_after = token_range.first, TOKEN_MAX - token_range.last
 
 
@@ -151,7 +151,7 @@ def encode_purge_watermarks(watermarks: NDArray[np.uint64], token_range: TokenRa
     if not range_watermarks.any():
         return b""
     if bool((range_watermarks == range_watermarks[0]).all()):
-        return bytes([_UNIFORM_MARKER]) + encode_version(int(range_watermarks[0]))
+        return bytes([_UNIFORM_VERSION_MARKER]) + encode_version(int(range_watermarks[0]))
     return pack_column(range_watermarks)
 
 
@@ -159,7 +159,7 @@ def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.
     """Decode purge watermarks into an array of shape (256,), with 0 for the buckets outside the range."""
     watermarks = NO_PURGE_WATERMARKS.copy()
     first, last = node_span(token_range, BUCKET_LEVEL)
-    if data.startswith(bytes([_UNIFORM_MARKER])):
+    if data.startswith(bytes([_UNIFORM_VERSION_MARKER])):
         watermarks[first : last + 1] = decode_version(data[1:])
     elif data:
         watermarks[first : last + 1], end = unpack_column(data, last + 1 - first)
@@ -169,7 +169,7 @@ def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.
 
 
 def encode_version(version: int) -> bytes:
-    """Encode a version as 8 big-endian bytes without trailing zeros, which keeps whole-second versions short."""
+    """Encode a version as big-endian bytes, dropping trailing zero bytes to keep whole-second versions short."""
     return version.to_bytes(8, "big").rstrip(b"\0")
 
 
@@ -191,7 +191,7 @@ def decode_hash_scheme(hash_scheme: int) -> tuple[int, int]:
 
 
 def check_epoch(peer_epoch: int, local_epoch: int) -> None:
-    """Reject an implausible hash epoch, because adopting a new epoch requires a scan of all rows.
+    """Check that a peer's hash epoch is plausible, because adopting it requires a scan of all rows.
 
     Raises:
         PeerMessageError: The peer's epoch is too far ahead of the local one.
@@ -260,14 +260,14 @@ def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
 def _encode_chunk(rows: list[Row]) -> EncodedChunk:
     tombstone_flags = np.array([row.deleted for row in rows], np.bool_)
     tombstone_mode = (
-        _SOME_TOMBSTONES if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
+        _TOMBSTONE_MODE_SOME if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
     )
     columns = (
         varint(len(rows) << 2 | tombstone_mode),
         pack_column(np.array([len(row.key) for row in rows], np.uint64)),
         pack_column(np.array([len(row.value) for row in rows], np.uint64)),
         pack_column(np.array([row.version for row in rows], np.uint64)),
-        np.packbits(tombstone_flags, bitorder="little").tobytes() if tombstone_mode == _SOME_TOMBSTONES else b"",
+        np.packbits(tombstone_flags, bitorder="little").tobytes() if tombstone_mode == _TOMBSTONE_MODE_SOME else b"",
         _xor_digests([row.digest for row in rows]),
     )
     content = b"".join([row.key for row in rows]) + b"".join([row.value for row in rows])
@@ -291,7 +291,7 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
     data = message.columns
     header, start = _unpack_header(data)
     count, tombstone_mode = header >> 2, header & 3
-    if not 0 < count <= CHUNK_ROWS_MAX or tombstone_mode > _SOME_TOMBSTONES or message.ByteSize() > CHUNK_BYTES_MAX:
+    if not 0 < count <= CHUNK_ROWS_MAX or tombstone_mode > _TOMBSTONE_MODE_SOME or message.ByteSize() > CHUNK_BYTES_MAX:
         raise PeerMessageError(
             f"invalid chunk: expected 1 to {CHUNK_ROWS_MAX} rows in at most {CHUNK_BYTES_MAX} bytes and a known "
             f"tombstone mode, got {count} rows in {message.ByteSize()} bytes and mode {tombstone_mode}"
@@ -352,8 +352,8 @@ def _unpack_header(data: bytes) -> tuple[int, int]:
 
 def _unpack_flags(data: bytes, count: int, tombstone_mode: int, start: int) -> tuple[NDArray[np.bool_], int]:
     """Decode the tombstone flags of a chunk, and return them and their end offset."""
-    if tombstone_mode != _SOME_TOMBSTONES:
-        return np.full(count, tombstone_mode == _ALL_TOMBSTONES), start
+    if tombstone_mode != _TOMBSTONE_MODE_SOME:
+        return np.full(count, tombstone_mode == _TOMBSTONE_MODE_ALL), start
     end = start + (count + 7) // 8
     if end > len(data):
         raise PeerMessageError("invalid chunk: the tombstone flags are truncated")

@@ -38,7 +38,7 @@ class Throttle:
 
     Args:
         bytes_per_second: The limit, or None for no limit.
-        metrics: The metrics that count the throttled bytes and the time spent waiting.
+        metrics: The metrics that count the throttled bytes and the time spent waiting. If None, a new instance is used.
 
     Raises:
         RepairRequestError: The limit is not a finite number greater than 0.

@@ -131,7 +131,7 @@ class PeerTransport(Protocol):
     """A factory for connections to peers."""
 
     def connect(self, endpoint: str) -> PeerConnection:
-        """Return a connection to the peer at ``endpoint``. It is established on the first call."""
+        """Return a connection to the peer at ``endpoint``. The connection is established lazily, by the first RPC."""
         ...
 
     async def close(self) -> None:
@@ -158,7 +158,7 @@ class PeerHandler(Protocol):
         ...
 
 
-_NO_DETAIL: Final = "no reason was given"
+_DEFAULT_ERROR_DETAIL: Final = "no reason was given"
 #: The message that grpcio reports instead of the real status if the peer ends a request stream while a message is being
 #: sent (https://github.com/grpc/grpc/issues/36066). A retry receives the real status.
 _LOST_STATUS_DETAIL: Final = "Internal error from Core"
@@ -305,7 +305,7 @@ def _translate_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
     try:
         yield
     except grpc.aio.AioRpcError as error:
-        code, detail = error.code(), error.details() or _NO_DETAIL
+        code, detail = error.code(), error.details() or _DEFAULT_ERROR_DETAIL
         if code is grpc.StatusCode.INTERNAL and detail == _LOST_STATUS_DETAIL:
             code, detail = grpc.StatusCode.UNAVAILABLE, "the peer ended the call while messages were still being sent"
         raise CallError(code, detail) from error
