@@ -107,7 +107,9 @@ def format_examples(*lines: str) -> str:
 
 
 def seconds(text: str) -> float:
-    """Parse the value of a duration option. Click derives the option's metavar from the name of this function.
+    """Parse the value of a duration option.
+
+    The function is named after its unit because Click derives the option's metavar from the name.
 
     Returns:
         The duration in seconds.

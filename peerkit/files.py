@@ -36,13 +36,13 @@ def replace_file(path: Path, *parts: bytes) -> None:
 
 
 def read_file(path: Path) -> bytes:
-    """Return the contents of a file. The open is non-blocking, so a named pipe with no writer cannot hang the call."""
+    """Return the contents of a file, without blocking if it is a named pipe that has no writer."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         return file.read()
 
 
 def sync_file(descriptor: int) -> None:
-    """Flush a file to stable storage. On macOS, a plain ``fsync`` leaves the data in the drive's cache."""
+    """Flush a file to stable storage, using ``F_FULLFSYNC`` on macOS, where ``fsync`` leaves data in the disk cache."""
     full_fsync = getattr(fcntl, "F_FULLFSYNC", None)
     with contextlib.suppress(OSError):  # Not every file system supports F_FULLFSYNC.
         if full_fsync is not None:

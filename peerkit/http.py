@@ -23,7 +23,7 @@ from peerkit.rpc.channels import is_loopback, make_listen_error
 logger = get_logger(__name__)
 
 #: The maximum number of concurrent requests, including open live pages. Further connections are closed immediately.
-REQUESTS_MAX: Final = 32
+CONCURRENT_REQUESTS_MAX: Final = 32
 #: The timeout for each read from or write to a client.
 CLIENT_TIMEOUT_SECONDS: Final = 10.0
 
@@ -122,7 +122,7 @@ class _HttpServer(ThreadingMixIn, WSGIServer):
 
     def __init__(self, address: tuple[str, int], handler: Callable[..., WSGIRequestHandler]) -> None:
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        self._request_slots = threading.Semaphore(REQUESTS_MAX)
+        self._request_slots = threading.Semaphore(CONCURRENT_REQUESTS_MAX)
         super().__init__(address, handler)
 
     def server_bind(self) -> None:

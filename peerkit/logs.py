@@ -56,7 +56,7 @@ class LogLimiter:
     Args:
         clock: A monotonic clock that returns seconds.
         interval_seconds: The minimum time between two lines with the same key.
-        keys_max: The maximum number of lines per interval, across all keys.
+        keys_max: The maximum number of distinct keys that may be logged within one interval.
     """
 
     def __init__(
@@ -73,7 +73,11 @@ class LogLimiter:
         self._last_logged: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
 
     def acquire(self, key: Hashable) -> int | None:
-        """Return the number of lines suppressed since ``key`` was last logged, or None if it is still rate limited."""
+        """Request permission to log a line for ``key``.
+
+        Returns:
+            None if the line must be suppressed, or else the number of lines suppressed since ``key`` was logged.
+        """
         now = self._clock()
         logged_at, suppressed_count = self._last_logged.get(key, (None, 0))
         if logged_at is not None and now - logged_at < self._interval_seconds:

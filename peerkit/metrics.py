@@ -128,7 +128,7 @@ class Metrics:
         """Return the current values of all series.
 
         Returns:
-            Pairs of the name with its labels and the value, sorted by name.
+            Sorted ``(series, value)`` pairs, where ``series`` is the metric name followed by its labels.
         """
         return sorted((str(sample), float(sample.value)) for sample in self.samples())
 

@@ -48,7 +48,7 @@ def _format_row_count(count: int) -> str:
 
 
 def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
-    """Print the summary line, followed by a table that shows both values of each differing row side by side."""
+    """Print the summary line, followed by a table that shows the differing values side by side."""
     click.echo(format_summary(result))
     result = replace(result, rows=tuple(rows))
     if result.rows:
@@ -76,7 +76,10 @@ def _format_table(result: Comparison) -> Iterator[str]:
 
 
 def _format_row(row: RowDifference) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the key, the column name and both values for each differing column. Only the first line has the key."""
+    """Yield ``(key, column name, value in A, value in B)`` for each differing column of ``row``.
+
+    Only the first tuple includes the key. A row that exists in only one table yields a single tuple without values.
+    """
     key = ", ".join(map(_format_value, row.key))
     if row.first is None or row.second is None:
         yield key, "only in B" if row.first is None else "only in A", "", ""

@@ -102,7 +102,7 @@ def watch_tables(
     output: str,
     **options: Any,
 ) -> int:
-    """Compare tables periodically, until a difference is found."""
+    """Compare tables periodically and report any differences."""
     if webhook is not None and not webhook.startswith(("http://", "https://")):
         raise click.UsageError(f"--webhook must be an http:// or https:// URL, got {webhook!r}")
     samples: dict[str, Sequence[Sample]] = {}

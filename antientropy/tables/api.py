@@ -101,7 +101,7 @@ def create_table_pair(
 def compare_pair(
     pair: TablePair, table: str, *, rows_max: int | None, lag_seconds: float, throttle: float = 1.0
 ) -> tuple[Comparison, Iterator[RowDifference]]:
-    """Compare a table pair. Return the counts, and an iterator that fetches the differing rows lazily."""
+    """Compare two tables, and return a summary without rows and a lazy iterator over the differing rows."""
     difference, unsettled_keys = pair.settle(pair.find_difference(throttle), lag_seconds)
     result = Comparison(
         table=table,

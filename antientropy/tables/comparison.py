@@ -46,10 +46,10 @@ SAMPLE_STRIDE: Final = 64
 #: The number of times that constantly changing rows are rechecked before they are reported as unsettled.
 RECHECKS_MAX: Final = 5
 #: The maximum number of times that the key range is halved after interrupted reads, which gives 1,024 ranges.
-HALVINGS_MAX: Final = 10
+RANGE_HALVINGS_MAX: Final = 10
 #: The interval between checks for sessions that are waiting on our locks. It limits how long an ALTER TABLE waits for
 #: a scan, which matters because all other queries queue up behind the ALTER TABLE.
-LOCK_CHECK_SECONDS: Final = 1.0
+LOCK_CHECK_INTERVAL_SECONDS: Final = 1.0
 #: The target duration of each burst of a throttled scan.
 THROTTLED_SCAN_SECONDS: Final = 0.5
 
@@ -68,7 +68,7 @@ class TablePair:
         self._cancel_event = threading.Event()
 
     def find_difference(self, throttle: float = 1.0) -> TableDifference:
-        """Return the current difference between the two tables. This scans both of them.
+        """Return the current difference between the two tables, found by scanning both.
 
         Args:
             throttle: The fraction of the time that the databases spend scanning. A value below 1 needs an integer key.
@@ -84,7 +84,7 @@ class TablePair:
             )
         bounds = self._fetch_key_bounds()
         first, last = bounds or (0, 0)
-        width_min = max(1, (last - first) >> HALVINGS_MAX)
+        width_min = max(1, (last - first) >> RANGE_HALVINGS_MAX)
         width = width_min if throttle < 1.0 else last - first + 1
         differences = []
         while first <= last:
@@ -97,8 +97,8 @@ class TablePair:
             except ReadInterruptedError as error:
                 if width <= width_min:
                     raise ReadInterruptedError(
-                        f"{error}; the table cannot be read in smaller ranges, so retry when it is not being altered,"
-                        " or increase the statement timeout"
+                        f"{error}; the scan cannot be split into smaller key ranges, so increase the statement timeout,"
+                        " or retry when the table is not being altered"
                     ) from error
                 width //= 2
                 self._refresh()
@@ -161,7 +161,11 @@ class TablePair:
             raise DatabaseError("the operation was cancelled")
 
     def scan(self, layout: SegmentLayout) -> TableDifference:
-        """Return the difference in the key range of ``layout``. Only differing segments are read more than once."""
+        """Return the difference in the key range of ``layout``.
+
+        After one full scan, the segments whose digests differ are read again. If the result does not account for the
+        totals, for example because of a digest collision, all segments are read again.
+        """
         totals = self._run_on_both(lambda database, selection: database.scan(selection, layout))
         self.counts = (self.counts[0] + totals[0][0], self.counts[1] + totals[1][0])
         if totals[0] == totals[1]:
@@ -260,11 +264,13 @@ class TablePair:
                 pool.submit(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)
             ]
             try:
-                done_futures, pending_futures = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
+                done_futures, pending_futures = wait(futures, LOCK_CHECK_INTERVAL_SECONDS, return_when=FIRST_EXCEPTION)
                 while pending_futures and not any(future.exception() for future in done_futures):
                     if any(database.is_blocking_others() for database in self.databases):
                         break  # The scan resumes with half the range, and the waiting sessions run in between.
-                    done_futures, pending_futures = wait(futures, LOCK_CHECK_SECONDS, return_when=FIRST_EXCEPTION)
+                    done_futures, pending_futures = wait(
+                        futures, LOCK_CHECK_INTERVAL_SECONDS, return_when=FIRST_EXCEPTION
+                    )
             except BaseException:
                 self._cancel_queries()
                 raise

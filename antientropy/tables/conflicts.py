@@ -21,7 +21,7 @@ _TIMESTAMP_MIN: Final = 10**9
 
 #: Pairs of (exclusive upper limit, microseconds per unit) for Unix times in seconds, milliseconds and microseconds.
 #: Larger numbers are treated as nanoseconds.
-_UNIT_THRESHOLDS: Final = ((10**11, 10**6), (10**14, 10**3), (10**17, 1))
+_TIME_UNIT_THRESHOLDS: Final = ((10**11, 10**6), (10**14, 10**3), (10**17, 1))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -124,4 +124,4 @@ def parse_timestamp_micros(text: str | None) -> int:
             f"invalid timestamp {text}: --newest requires a column that holds each row's modification time;"
             " a version counter is unsafe because it restarts when a row is deleted and inserted again"
         )
-    return int(next((number * factor for limit, factor in _UNIT_THRESHOLDS if number < limit), number / 1000))
+    return int(next((number * factor for limit, factor in _TIME_UNIT_THRESHOLDS if number < limit), number / 1000))

@@ -71,7 +71,7 @@ class TableDifference:
         )
 
     def split_by_keys(self, batches: Iterable[U64]) -> Iterator[TableDifference]:
-        """Yield the part of this difference for each batch. The batches must be consecutive slices of :attr:`keys`."""
+        """Split this difference into one part per batch of keys. Batches must be consecutive slices of :attr:`keys`."""
         first, second = self.first.sort_by_key(), self.second.sort_by_key()
         for keys in batches:
             yield TableDifference(first.slice_by_key(keys[0], keys[-1]), second.slice_by_key(keys[0], keys[-1]))

@@ -96,7 +96,10 @@ class Elements:
 
 
 def is_in(keys: U64, candidates: U64) -> NDArray[np.bool_]:
-    """Return a mask of the ``keys`` that are in ``candidates``. ``np.isin`` is 10 times slower for millions of keys."""
+    """Return a Boolean mask of the ``keys`` that are in ``candidates``.
+
+    This is equivalent to ``np.isin``, but 10 times as fast for millions of keys.
+    """
     if not len(keys) or not len(candidates):
         return np.zeros(len(keys), np.bool_)
     sorted_candidates = np.sort(candidates)

@@ -39,7 +39,7 @@ class Kind(StrEnum):
 
 
 #: The kind that is used to compare two columns of different but compatible kinds.
-_COMMON_KINDS = {
+_COMMON_KIND_BY_PAIR = {
     frozenset((Kind.NUMBER, Kind.FLOAT)): Kind.FLOAT,
     frozenset((Kind.TEXT, Kind.UUID)): Kind.UUID,
     frozenset((Kind.TEXT, Kind.JSON)): Kind.JSON,
@@ -164,7 +164,7 @@ def _find_common_key(tables: tuple[Table, Table]) -> tuple[str, ...]:
 
 
 def _list_column_names(tables: tuple[Table, Table]) -> Iterable[str]:
-    """Yield the non-generated columns of both tables, so that a column missing from either is rejected later."""
+    """Yield the names of the non-generated columns of both tables, including columns that only one table has."""
     for table in tables:
         yield from (column.name for column in table.columns if not column.is_generated)
 
@@ -187,7 +187,7 @@ def _find_common_kind(name: str, pair: tuple[Column, Column], tables: tuple[Tabl
         return Kind.TEXT
     if len(kinds) == 1:
         return pair[0].kind
-    if (kind := _COMMON_KINDS.get(frozenset(kinds))) is not None:
+    if (kind := _COMMON_KIND_BY_PAIR.get(frozenset(kinds))) is not None:
         return kind
     if Kind.ANY in kinds:
         return next(kind for kind in kinds if kind is not Kind.ANY)

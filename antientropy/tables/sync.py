@@ -38,7 +38,7 @@ _ROWS_PER_RETRY_BATCH: Final = 100_000
 _REPORTED_ROWS_MAX: Final = 20
 _CONCURRENT_CHANGE_REASON: Final = "it was modified during the repair"
 _SAME_TIMESTAMP_REASON: Final = "both versions of the row have the same timestamp"
-_ONE_SIDED_REASON: Final = (
+_MISSING_ROW_REASON: Final = (
     "it exists in only one database, so it may be new there or deleted in the other; specify the column that marks"
     " deleted rows with --deleted, or choose a database with --source"
 )
@@ -210,7 +210,7 @@ def _make_timestamp_planner(pair: TablePair, newest: str, deleted: str | None) -
                 _KEY_COLLISION_REASON,
             )
         if deleted is None:
-            skip(np.concatenate((difference.only_first, difference.only_second)), _ONE_SIDED_REASON)
+            skip(np.concatenate((difference.only_first, difference.only_second)), _MISSING_ROW_REASON)
         rows = timestamp_pair.fetch_differing_rows(difference.changed)
         change_sets = plan_by_timestamp(
             difference,
@@ -279,7 +279,7 @@ class _TableRepairer:
         return self._build_result(difference, np.array(sorted(self._skip_reasons), np.uint64))
 
     def apply(self) -> TableRepair:
-        """Write and compare repeatedly until the tables are equal or a pass makes no progress."""
+        """Write the differing rows and compare again, until the tables are equal or a pass makes no progress."""
         difference, batch_size = self._find_difference(), ROWS_PER_BATCH
         while len(difference.keys):
             previous_difference_count, previous_write_count = len(difference.keys), self._write_counts.total()

@@ -33,7 +33,7 @@ def normalize_number(value: Value) -> str:
 
 
 def format_time(moment: datetime | time) -> str:
-    """Format a time or timestamp in ISO 8601 without a time zone, a ``T`` separator or trailing fractional zeros."""
+    """Format a time or timestamp as in ``2026-01-31 12:00:00.5``, with no time zone or trailing fractional zeros."""
     text = moment.replace(tzinfo=None).isoformat(*[" "] * isinstance(moment, datetime))
     return text.rstrip("0") if moment.microsecond else text
 

@@ -99,7 +99,10 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Return the wrapped handler for the requested method. The handler must not call ``context.read``."""
+        """Return the requested method's handler wrapped in admission control, or None if the method is unknown.
+
+        The wrapper reads the requests, so handlers must not call ``context.read`` themselves.
+        """
         name = handler_call_details.method
         if name not in self._methods and (method := await continuation(handler_call_details)) is not None:
             self._methods[name] = self._wrap_method(name, method)
@@ -148,7 +151,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
                     iter_requests(context) if method.request_streaming else parse(await read(context)), context
                 )
             except Exception as error:
-                await self._handle_failure(name, context, error, is_large=context in budget)
+                await self._handle_failure(name, context, error, is_large_request=context in budget)
                 raise
             else:
                 self._mark_verified(context.peer())
@@ -166,7 +169,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
                         self._mark_verified(context.peer())
                         await context.write(response)
             except Exception as error:
-                await self._handle_failure(name, context, error, is_large=context in budget)
+                await self._handle_failure(name, context, error, is_large_request=context in budget)
                 raise
             finally:
                 finish_call(context)
@@ -213,14 +216,20 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             grpc.StatusCode.PERMISSION_DENIED, f"access denied for {caller_name}: only {allowed_identities} may call"
         )
 
-    async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large: bool) -> None:
-        """Clean up after a failed call, and penalize the caller if it sent a large malformed request."""
+    async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large_request: bool) -> None:
+        """Clean up after a failed call, and reject it if its request could not be parsed.
+
+        If the request was both large and malformed, the connection becomes unverified and its host is penalized.
+
+        Raises:
+            CancelledError: If the caller has disconnected.
+        """
         cause: BaseException | None = error
         while cause is not None:  # The frames would keep the request alive until the next garbage collection.
             traceback.clear_frames(cause.__traceback__)
             cause = cause.__context__
         # Depending on the gRPC version, code() returns either the status or its numeric value.
-        if is_large and (
+        if is_large_request and (
             isinstance(error, DecodeError) or context.code() in {_MALFORMED_STATUS, _MALFORMED_STATUS.value[0]}
         ):
             self._verified_connections.pop(context.peer(), None)
@@ -293,7 +302,7 @@ class _ReadLimiter:
                 await self._abort_tasks.pop(context)
 
     def _check_slow_reads(self, previous_reads: set[Any]) -> None:
-        """Abort reads that have been in progress since the previous check, and reschedule if calls are waiting."""
+        """Abort the reads that were already in progress at the previous check, and check again if calls are waiting."""
         loop = asyncio.get_running_loop()
         for context in previous_reads.intersection(self._active_reads):
             loop.call_later(_ABORT_GRACE_SECONDS, self._abort_read, context)

@@ -166,7 +166,7 @@ class Channels:
             task.add_done_callback(self._closing_channels.pop)
 
     async def close(self) -> None:
-        """Close all channels. Calling this more than once has no effect."""
+        """Close all channels. It is safe to call this more than once."""
         self._closed = True
         for endpoint in list(self._channels):
             self.forget(endpoint)

@@ -90,7 +90,11 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 @cache
 def _classify_tags(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
-    """Return a mapping from tag to type for the nested messages to scan, and the tags of packed repeated fields."""
+    """Return the field tags that :func:`count_fields` must treat specially.
+
+    Returns:
+        A mapping from tag to message type for the nested messages to scan, and the tags of packed repeated fields.
+    """
     fields = {field.number << 3 | 2: field for field in descriptor.fields}
     nested_types = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
     packed_tags = {tag for tag, field in fields.items() if field.is_packed}

@@ -150,7 +150,7 @@ class Tls:
         return self.current_files().expires_at - time.time()
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return the current channel credentials. A new object is returned after the files have been reloaded."""
+        """Return the current channel credentials. The same object is returned until the files are reloaded."""
         return self.current_files().channel
 
     async def credentials_for(self, endpoint: str) -> grpc.ChannelCredentials | None:
@@ -341,7 +341,7 @@ def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:
             context.wrap_socket(connection, server_hostname=host) as tls_socket,
         ):
             if not tls_socket.recv(1):
-                return "the peer rejected our certificate; ca.crt on both sides must contain the CAs of both"
+                return "the peer rejected our certificate; ca.crt on each side must contain the other side's CA"
     except ssl.SSLCertVerificationError as error:
         return f"the peer's certificate was rejected: {error.verify_message}"
     except ssl.SSLError as error:

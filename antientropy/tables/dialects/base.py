@@ -101,7 +101,7 @@ class Database(ABC):
 
     @abstractmethod
     def fetch_segment_digests(self) -> bytes:
-        """Return the low ``SEGMENT_DIGEST_BYTES`` bytes of each segment digest from the last :meth:`scan`."""
+        """Return the segment digests of the last :meth:`scan`, each cut to its low ``SEGMENT_DIGEST_BYTES`` bytes."""
 
     @abstractmethod
     def build_iblt(self, selection: Selection, condition: str | None, size: int) -> tuple[int, Iblt]:
@@ -245,7 +245,7 @@ class Database(ABC):
         return signed_values
 
     def fetch_key_bounds(self, selection: Selection) -> tuple[int, int] | None:
-        """Return the lowest and the highest integer key using the index, or None if the table is empty."""
+        """Return the lowest and the highest integer key, or None if the table is empty."""
         key = self.quote(selection.key[0].name)
         ((first, last),) = self.execute(f"select min({key}), max({key}) from {selection.table.name}")
         return None if first is None else (first, last)

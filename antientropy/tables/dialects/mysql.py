@@ -273,7 +273,10 @@ def _render_index_series(count: int) -> str:
 
 
 def _render_packed_concat(expressions: Sequence[tuple[str, int]]) -> str:
-    """Return SQL that packs ``(expression, width in bytes)`` pairs in ``place`` order, with zeros for empty places."""
+    """Return an SQL aggregate that packs the rows into one binary string, ordered by their ``place`` column.
+
+    ``expressions`` holds ``(SQL expression, width in bytes)`` pairs. NULL values are packed as zeros.
+    """
     packed_sql = ", ".join(
         f"coalesce({_render_packed_integer(expression, width)}, x'{'00' * width}')" for expression, width in expressions
     )
@@ -327,7 +330,7 @@ def _render_float_text(name: str) -> str:
 
 
 class _MysqlWriter(Writer):
-    """A writer for MySQL and MariaDB. It rejects tables that have triggers, because they cannot be disabled."""
+    """A writer for MySQL and MariaDB. It rejects tables with triggers, which these databases cannot disable."""
 
     parent_lock_clause = " lock in share mode"
     drop_temp_table_template = "drop temporary table if exists {}"
@@ -357,8 +360,8 @@ class _MysqlWriter(Writer):
             where privilege_type = 'TRIGGER' and {schema} like s and t = {name} limit 1"""
         ):
             raise TableRejectedError(
-                f"cannot check whether {self._name} has triggers, which would fire for each repaired row, without the"
-                f" TRIGGER privilege; grant it with: grant trigger on {self._name} to this_user"
+                f"cannot check whether {self._name} has triggers because this user lacks the TRIGGER privilege;"
+                f" grant it with: grant trigger on {self._name} to this_user"
             )
         triggers = execute(
             f"""select trigger_name from information_schema.triggers
@@ -414,7 +417,7 @@ class _MysqlWriter(Writer):
         return render_number if field.kind is Kind.NUMBER else quote_string
 
     def list_preserved_columns(self) -> Iterator[str]:
-        """Yield the uncompared columns, which ``ON UPDATE CURRENT_TIMESTAMP`` could otherwise modify."""
+        """Yield the quoted names of the uncompared columns, which ``ON UPDATE CURRENT_TIMESTAMP`` could modify."""
         compared_names = {field.name for field in self.fields}
         for column in self.selection.table.columns:
             if column.name not in compared_names and not column.is_generated:

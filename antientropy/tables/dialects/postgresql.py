@@ -46,7 +46,7 @@ _POSSIBLY_EMPTY_KINDS: Final = FREE_FORM_KINDS | {Kind.BYTES}
 _INTEGER_TYPES: Final = ("smallint", "integer", "bigint")
 #: A query that fingerprints the server's hash function and detects Citus. It hashes strings of every length that the
 #: function handles differently, so two servers with the same result have the same hash function.
-_PROBE_QUERY: Final = """select bit_xor(hashtextextended(repeat('gossip ', n) collate "C", n)) h,
+_SERVER_PROBE_QUERY: Final = """select bit_xor(hashtextextended(repeat('gossip ', n) collate "C", n)) h,
     to_regclass('pg_dist_partition') is not null c from generate_series(0, 9) n"""
 #: A query that describes a table in one JSON value, because separate results would each carry their own header.
 _DESCRIBE_QUERY: Final = """select json_build_array(
@@ -113,7 +113,7 @@ class _Postgresql(Database):
                 self._connection.read_only = True
                 self._connection.autocommit = False
             encoding = self._connection.info.parameter_status("server_encoding")
-            ((probe, self._is_citus),) = self._connection.execute(_PROBE_QUERY, binary=True)
+            ((probe, self._is_citus),) = self._connection.execute(_SERVER_PROBE_QUERY, binary=True)
         self.native_hash_id = f"postgresql {probe}" if encoding == "UTF8" else ""
         if self._is_citus:
             self.refresh()
@@ -310,7 +310,7 @@ def _render_text(name: str, field: Field) -> str:
 
 
 class _PostgresqlWriter(Writer):
-    """A writer for PostgreSQL. If permitted, it uses the replica role to skip triggers and foreign keys."""
+    """A writer for PostgreSQL. If permitted, it uses the replica role to skip triggers and foreign key checks."""
 
     def prepare(self) -> None:
         execute = self.database.execute
@@ -340,7 +340,7 @@ class _PostgresqlWriter(Writer):
             if mode == "O":
                 raise TableRejectedError(
                     f"{self.table} has a trigger, {name}, that would fire for each repaired row, and this user is not"
-                    " allowed to disable it; repair as a superuser, or (PostgreSQL 15 and later) have one run:"
+                    " allowed to disable it; repair as a superuser, or (PostgreSQL 15+) ask a superuser to run:"
                     " grant set on parameter session_replication_role to this_user"
                 )
             raise TableRejectedError(

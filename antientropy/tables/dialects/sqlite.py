@@ -228,7 +228,7 @@ class _Sqlite(Database):
         return f"cast({_render_text(self.quote(field.name), field)} as blob)"
 
     def render_delimited_text(self, field: Field) -> str:
-        """Return SQL for text that is unambiguous across storage classes. As in SQL, 1.0 equals 1."""
+        """Return SQL for the text of a field. Values of different storage classes differ, except that 1.0 equals 1."""
         if field.kind is not Kind.ANY:
             return super().render_delimited_text(field)
         name = self.quote(field.name)
@@ -310,7 +310,8 @@ class _SqliteWriter(Writer):
     def render_begin(self) -> Iterator[str]:
         """Yield statements that begin a transaction and drop the table's triggers.
 
-        SQLite cannot disable triggers. They are recreated before the commit, so other connections are not affected.
+        SQLite cannot disable triggers, so they are dropped and then recreated in the same transaction. Other
+        connections are not affected.
         """
         yield "begin immediate"
         self._triggers = self.database.execute(

@@ -275,7 +275,7 @@ class Writer(ABC):
         yield from self.render_sequence_updates(STAGING_TABLE)
 
     def render_script(self, batch: Batch, expected_rows: Elements, skip_reasons: dict[int, str]) -> Iterator[str]:
-        """Yield an SQL script that applies ``batch`` row by row, for the user to review or run.
+        """Yield the lines of an SQL script that applies ``batch`` row by row, for the user to review or run.
 
         Args:
             batch: The rows to write or delete.
@@ -353,7 +353,11 @@ class Writer(ABC):
     def _attempt_with_bisection(
         self, batch: Batch, strategies: Sequence[Callable[[Batch], SkipReasons]]
     ) -> dict[int, str]:
-        """Try each strategy in turn, bisecting the batch if all of them fail. Return the skip reasons by key."""
+        """Return the skip reasons, by key, from the first strategy that succeeds for ``batch``.
+
+        If all strategies fail, the two halves of the batch are retried separately. A single row that fails is skipped,
+        as is every failing batch once ``_REJECTED_ROWS_MAX`` rows have been rejected.
+        """
         first_error: RowsRejectedError | None = None
         for strategy in strategies:
             try:
@@ -398,7 +402,7 @@ class Writer(ABC):
             raise
 
     def _find_concurrent_changes(self, batch: Batch, expected_rows: Elements) -> SkipReasons:
-        """Return the rows that have changed since the comparison, after locking all rows of the batch.
+        """Return skip reasons for the rows that another session has modified or locked, and lock the other rows.
 
         Raises:
             RowsRejectedError: The table has a row whose key equals a staged key only under the column's collation.
@@ -440,7 +444,7 @@ class Writer(ABC):
         return dict.fromkeys(range(len(batch.rows)), "it depends on a skipped row through a long chain of references")
 
     def _find_foreign_key_violations(self, parent_lock_clause: str, *, is_deletion: bool) -> SkipReasons:
-        """Return the staged rows that would leave a dangling reference if they were applied."""
+        """Return skip reasons for the staged rows that would leave a dangling reference."""
         if self.is_self_referencing:
             self.database.execute(self.drop_temp_table_template.format(STAGING_COPY_TABLE))
             self.database.execute(f"create temporary table {STAGING_COPY_TABLE} as select * from {STAGING_TABLE}")
@@ -464,7 +468,7 @@ class Writer(ABC):
         )
 
     def _find_referenced_rows(self, foreign_key: ForeignKey, *, is_deletion: bool) -> SkipReasons:
-        """Return the staged rows that would delete or change a value that ``foreign_key`` still references."""
+        """Return skip reasons for the staged rows that would delete or change a value referenced by ``foreign_key``."""
         written_names = {field.name for field in self.fields[self.selection.key_length :]}
         updated_columns = [self.database.quote(name) for name in foreign_key.parent_columns if name in written_names]
         if not is_deletion and not updated_columns:
@@ -483,7 +487,7 @@ class Writer(ABC):
         return dict.fromkeys((position for (position,) in self.database.execute(query)), reason)
 
     def _find_orphaned_rows(self, foreign_key: ForeignKey, lock_clause: str) -> SkipReasons:
-        """Return the staged rows whose parent row under ``foreign_key`` does not exist."""
+        """Return skip reasons for the staged rows that reference a missing parent row through ``foreign_key``."""
         if not {field.name for field in self.fields}.issuperset(foreign_key.columns):
             return {}
         is_self_reference = foreign_key.parent == self.table
