@@ -90,7 +90,7 @@ def epoch_digests(digests: NDArray[np.uint64], epoch: int) -> NDArray[np.uint64]
     """
     seed_high = _derive_seed(2 * epoch + 1)
     seed_low = _derive_seed(2 * epoch + 2)
-    mixed = np.empty((len(digests), 2), np.uint64)
+    mixed_digests = np.empty((len(digests), 2), np.uint64)
     for start in range(0, len(digests), _BLOCK_ROWS):
         high = digests[start : start + _BLOCK_ROWS, 0] ^ seed_high
         low = digests[start : start + _BLOCK_ROWS, 1] ^ seed_low
@@ -98,11 +98,11 @@ def epoch_digests(digests: NDArray[np.uint64], epoch: int) -> NDArray[np.uint64]
         high ^= _finalize(low)
         low += _finalize(high)
         high ^= _finalize(low)
-        mixed[start : start + _BLOCK_ROWS, 0] = high
-        mixed[start : start + _BLOCK_ROWS, 1] = low
+        mixed_digests[start : start + _BLOCK_ROWS, 0] = high
+        mixed_digests[start : start + _BLOCK_ROWS, 1] = low
     if EPOCH_DIGEST_MASK != _FULL_MASK:
-        mixed &= np.array(EPOCH_DIGEST_MASK, np.uint64)
-    return mixed
+        mixed_digests &= np.array(EPOCH_DIGEST_MASK, np.uint64)
+    return mixed_digests
 
 
 def _derive_seed(number: int) -> np.uint64:

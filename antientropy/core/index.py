@@ -60,7 +60,7 @@ class Index:
         return Index(self.tree.copy(), self.bank.copy())
 
     def edges(self, token_range: TokenRange) -> list[TokenRange]:
-        """Return the partially covered leaves or buckets at the two ends of a range, clipped to that range."""
+        """Return the parts at either end of `token_range` that only partially cover a leaf or a bucket."""
         return find_edges(token_range, min(self.depth, BUCKET_LEVEL))
 
     def copy_range(self, token_range: TokenRange) -> Index:
@@ -88,10 +88,10 @@ class Index:
 
 def _filter_rows(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:
     """Return the rows that are in any of `ranges`."""
-    keep = np.zeros(len(rows), np.bool_)
+    is_in_ranges = np.zeros(len(rows), np.bool_)
     for part in ranges:
-        keep |= part.contains_each(rows.tokens)
-    return rows.take(keep)
+        is_in_ranges |= part.contains_each(rows.tokens)
+    return rows.take(is_in_ranges)
 
 
 class SearchSnapshot(Protocol):
@@ -113,7 +113,7 @@ class SearchSnapshot(Protocol):
         ...
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Yield the digests of all rows in ascending, disjoint ranges, in token order and in bounded batches."""
+        """Yield the digests of the rows in `ranges` in token order. The ranges must be ascending and disjoint."""
         ...
 
 

@@ -94,7 +94,7 @@ class Level:
         )
 
     def copy_range(self, where: slice) -> Level:
-        """Return a copy in which only the selected nodes are set. The empty nodes use no physical memory."""
+        """Return a copy in which all nodes outside `where` are empty. Those nodes use no physical memory."""
         size = len(self.counts)
         level = Level(np.zeros(size, np.uint64), np.zeros(size, np.uint64), np.zeros(size, np.int64))
         level.high[where], level.low[where], level.counts[where] = self.high[where], self.low[where], self.counts[where]
@@ -159,8 +159,8 @@ class HashTree:
 
         # Sorting once and reducing runs of equal nodes is about twice as fast as bitwise_xor.at on each level. For
         # 1,000,000 rows it takes 0.18 s instead of 0.32 s, including 0.1 s for the sort.
-        mixed = hashing.epoch_digests(digests, self.epoch)
-        high, low, counts = mixed[:, 0], mixed[:, 1], signs.astype(np.int64)
+        mixed_digests = hashing.epoch_digests(digests, self.epoch)
+        high, low, counts = mixed_digests[:, 0], mixed_digests[:, 1], signs.astype(np.int64)
         nodes = nodes_for_tokens(tokens, LEVEL_BITS * self.depth)
         if len(nodes) > 1 and bool((nodes[1:] < nodes[:-1]).any()):
             order = np.argsort(nodes, kind="stable")
@@ -222,7 +222,7 @@ class HashTree:
         """Find the parts of a range that only partially cover a leaf. :meth:`trim` needs their rows.
 
         Args:
-            token_range: The range.
+            token_range: The token range whose ends are examined.
 
         Returns:
             At most two ranges, in ascending order.
@@ -262,10 +262,10 @@ class HashTree:
         for part in self.edges(token_range):
             leaf = node_span(part, self.depth)[0]
             leaves.clear(slice(leaf, leaf + 1))
-        mixed = hashing.epoch_digests(edge_rows.digests, self.epoch)
+        mixed_digests = hashing.epoch_digests(edge_rows.digests, self.epoch)
         nodes = nodes_for_tokens(edge_rows.tokens, LEVEL_BITS * self.depth)
-        np.bitwise_xor.at(leaves.high, nodes, mixed[:, 0])
-        np.bitwise_xor.at(leaves.low, nodes, mixed[:, 1])
+        np.bitwise_xor.at(leaves.high, nodes, mixed_digests[:, 0])
+        np.bitwise_xor.at(leaves.low, nodes, mixed_digests[:, 1])
         np.add.at(leaves.counts, nodes, 1)
         _recompute_ancestors(self.levels, node_span(token_range, self.depth))
 
@@ -304,7 +304,7 @@ class HashTree:
 
 
 def _recompute_ancestors(levels: list[Level], leaves: tuple[int, int]) -> None:
-    """Recompute the ancestors of two leaves from their children. All other nodes must already be correct."""
+    """Recompute the ancestors of the two given leaves, bottom-up. All other nodes must already be correct."""
     depth = len(levels) - 1
     for level in range(depth - 1, -1, -1):
         child_level, tree_level = levels[level + 1], levels[level]

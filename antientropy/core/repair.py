@@ -92,7 +92,7 @@ class Finish:
     """False if rows that were written before the repair started may still differ."""
 
     def is_settled(self, version: int) -> bool:
-        """Return True if every replica has every row below `version`, or a newer row for the same key."""
+        """Return True if all writes older than `version` have reached every replica or been superseded there."""
         return self.remaining is None or (self.complete and version > 0 and self.remaining.is_settled(version))
 
 
@@ -129,7 +129,7 @@ class _PeerState:
     """Whether the peer's root equals the local root, or None if it has yet to be compared."""
     diff: DiffResult | None = None
     streamed: Difference | None = None
-    """The differences that the last pass streamed. If they reappear unchanged, a replica did not store the rows."""
+    """The differences streamed in the last pass. If they reappear unchanged, a replica failed to store the rows."""
     has_differed: bool = False
     retries: int = 0
     failure: str = ""
@@ -185,7 +185,7 @@ class SessionStateMachine:
 
     @property
     def pairs_equal(self) -> int:
-        """The number of peers that had no differences other than in-flight writes."""
+        """The number of active peers that had no differences other than in-flight writes."""
         return sum(not peer.failure and not peer.has_differed for peer in self._states.values())
 
     # --- outcomes of steps ---
@@ -274,8 +274,8 @@ class SessionStateMachine:
         due_plan = plan.select(~in_flight)
         for endpoint, diff in diffs_by_peer.items():
             difference = diff.difference
-            differs = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due_plan.tokens).any())
-            self._states[endpoint].has_differed |= differs
+            has_difference = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due_plan.tokens).any())
+            self._states[endpoint].has_differed |= has_difference
         is_preview = self.mode is RepairMode.PREVIEW
         if not self._has_waited and (is_preview or due_plan.is_idle) and (written_before & in_flight).any():
             self._has_waited = True
@@ -345,7 +345,7 @@ class SessionStateMachine:
         self._counted_tokens = tokens
 
     def _find_contradiction(self, endpoint: str) -> str:
-        """Return why the diff with `endpoint` is inconsistent with the hashes or the last pass, or "" if it is not."""
+        """Describe how the diff with `endpoint` contradicts the hashes or the last pass, or return "" if it doesn't."""
         peer = self._states[endpoint]
         if peer.diff is None:
             return ""

@@ -167,12 +167,14 @@ class PlannedRange:
 
 @dataclass(slots=True)
 class RepairSchedule:
-    """The schedule of the ranges that a node repairs automatically.
+    """Tracks the ranges that a node repairs automatically, and decides when each is due.
 
     Args:
-        settings: The scheduler settings.
-        started_at: The time at which the initial delay starts.
-        phase: A random number from 0 to 1 that selects a point between ``DUE_FRACTION_MIN`` and ``DUE_FRACTION_MAX``.
+        settings: The repair period, time windows and retry delays.
+        started_at: The Unix time in seconds at which the scheduler started. The initial delay counts from this time.
+        phase: A random number from 0 to 1 that staggers repairs across nodes. A higher value makes ranges due later in
+            their period and lengthens the initial delay.
+        ranges: The ranges that are currently scheduled.
     """
 
     settings: SchedulerSettings
@@ -185,7 +187,7 @@ class RepairSchedule:
         self.windows = tuple(map(Window.parse, self.settings.windows))
 
     def observe(self, planned: Sequence[PlannedRange], now: float) -> None:
-        """Replace the scheduled ranges with `planned`, keeping the failure state of any that are still unrepaired."""
+        """Replace the scheduled ranges with `planned`. A range keeps its failure state until it has been repaired."""
         self.started_at = min(self.started_at, now)
         previous_ranges = {
             (previous.keyspace, previous.token_range, previous.replicas): previous for previous in self.ranges
@@ -201,7 +203,7 @@ class RepairSchedule:
         self.ranges = list(planned)
 
     def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[PlannedRange]:
-        """Return the ranges that are due for repair, limited to the keyspace that has waited the longest."""
+        """Return the due ranges of one keyspace, choosing the keyspace that has gone unrepaired the longest."""
         if not self.is_in_window(now, utc_offset):
             return []
         due_ranges = [

@@ -109,7 +109,7 @@ class Symbols:
         return all(np.array_equal(left, right) for left, right in columns)
 
     def encode(self, bits: int = 0) -> bytes:
-        """Encode the symbols column by column, for nodes with a prefix of `bits` bits."""
+        """Encode the symbols column by column, omitting token bytes that the node's `bits`-bit prefix determines."""
         return b"".join(
             (
                 encode_column(self.tokens, _token_bytes(bits)),
@@ -164,7 +164,12 @@ def decode_column(data: bytes, width: int) -> U64:
 
 
 def expand_spans(firsts: Indices, lasts: Indices) -> tuple[Indices, Indices]:
-    """Concatenate the spans [first, last), and return the span number and the index of each element."""
+    """Expand the half-open intervals ``[firsts[i], lasts[i])`` into one flat sequence of integers.
+
+    Returns:
+        Two arrays of equal length: the interval number i of each integer, and the integer itself. For example, the
+        intervals [2, 4) and [7, 8) give ``[0, 0, 1]`` and ``[2, 3, 7]``.
+    """
     lengths = lasts - firsts
     spans = np.repeat(np.arange(len(lengths)), lengths)
     starts = np.cumsum(lengths) - lengths
@@ -197,7 +202,7 @@ def hashes(tokens: U64, versions: U64, epoch: int) -> tuple[U64, U64]:
 
 
 def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
-    """Generate the indices, below `last`, of the symbols that each item is mapped to.
+    """Generate the indices of the symbols that contain each item, up to but excluding index `last`.
 
     The index that follows i is the smallest j with (j + 1) (j + 2) >= (i + 1) (i + 2) / u, where u is uniform in
     (0, 1). This is equivalent to choosing each symbol t independently with probability 2 / (t + 2). IEEE 754 specifies
@@ -213,10 +218,10 @@ def walk(seeds: U64, last: int) -> Iterator[tuple[Indices, Indices]]:
         states = states * _MCG_MULTIPLIER
         uniform = ((states >> np.uint64(32)).view(np.int64) + 0.5) * 2.0**-32
         indices = np.ceil(np.sqrt((indices + 1.0) * (indices + 2.0) / uniform + 0.25) - 1.5)
-        keep = np.flatnonzero(indices < last)
-        if not len(keep):
+        remaining_indices = np.flatnonzero(indices < last)
+        if not len(remaining_indices):
             return
-        positions, states, indices = positions[keep], states[keep], indices[keep]
+        positions, states, indices = positions[remaining_indices], states[remaining_indices], indices[remaining_indices]
         yield positions, indices.astype(np.int64)
 
 
@@ -336,7 +341,7 @@ class SketchBank:
         return bank
 
     def apply_changes(self, tokens: U64, versions: U64, signs: NDArray[np.int8] | Indices | None) -> None:
-        """Apply row changes, with sign +1 for an added row and -1 for a removed row. All shapes are (n,)."""
+        """Add rows with sign +1 and remove rows with sign -1. If `signs` is None, add all rows. Shapes are (n,)."""
         if not len(tokens):
             return
         wide_signs = None if signs is None else signs.astype(np.int64)

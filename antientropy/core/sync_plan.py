@@ -36,7 +36,7 @@ class RowStates:
 
     @classmethod
     def at(cls, rows: RowDigests, tokens: NDArray[np.uint64]) -> RowStates:
-        """Look up ascending `tokens` in `rows`, which must have at most one row at each of these tokens."""
+        """Return the state of `rows` at each of the ascending `tokens`. No token may have more than one row."""
         if not len(rows):
             return cls(np.zeros(len(tokens), np.bool_), np.zeros(len(tokens), np.uint64), _zero_digests(len(tokens)))
         where = np.minimum(np.searchsorted(rows.tokens, tokens), len(rows) - 1)
@@ -61,7 +61,7 @@ class RowStates:
         return wins
 
     def below(self, version: int) -> RowStates:
-        """Return a copy that keeps only the rows with versions below `version`."""
+        """Return a copy in which only the rows older than `version` are present."""
         keep = self.present & (self.versions < np.uint64(version))
         return RowStates(
             keep, np.where(keep, self.versions, np.uint64(0)), np.where(keep[:, None], self.digests, np.uint64(0))
@@ -142,9 +142,9 @@ def difference(local: RowDigests, remote: RowDigests) -> Difference:
         tokens = np.setdiff1d(tokens, shared_tokens, assume_unique=True)
     local_states, remote_states = RowStates.at(local, tokens), RowStates.at(remote, tokens)
     differs = ~local_states.matches(remote_states)
-    colliding = [token for token in shared_tokens.tolist() if _rows_at(local, token) != _rows_at(remote, token)]
+    colliding_tokens = [token for token in shared_tokens.tolist() if _rows_at(local, token) != _rows_at(remote, token)]
     return Difference(
-        tokens[differs], local_states.take(differs), remote_states.take(differs), np.array(colliding, np.uint64)
+        tokens[differs], local_states.take(differs), remote_states.take(differs), np.array(colliding_tokens, np.uint64)
     )
 
 
@@ -187,7 +187,7 @@ class RepairPlan:
     tokens: NDArray[np.uint64]
     """The differing tokens in ascending order, excluding colliding ones. Shape (m,)."""
     replica_rows: tuple[RowStates, ...]
-    """The known rows of each replica at these tokens. The coordinator's rows come from its snapshot."""
+    """The rows that each replica is known to have at ``tokens``. The coordinator's rows come from its snapshot."""
     winners: RowStates
     """The winning row at each token, which every replica should end up with."""
     lacks: NDArray[np.bool_]
@@ -201,7 +201,7 @@ class RepairPlan:
     determine which of them are new.
     """
     conflicting: NDArray[np.bool_]
-    """Whether some replica has the winning version with different content. Shape (m,)."""
+    """Whether any replica has a row with the winner's version but different content. Shape (m,)."""
 
     def __len__(self) -> int:
         """Return the number of differing tokens, including colliding ones."""
@@ -250,7 +250,7 @@ class RepairPlan:
         return [transfer for transfer in transfers if len(transfer.tokens)]
 
     def is_settled(self, as_of: int) -> bool:
-        """Return True if every replica has every write below version `as_of`, or a newer row for the same key.
+        """Return True if all writes older than version `as_of` have reached every replica or been superseded there.
 
         It is not enough that the winner is newer than `as_of`. A replica that lacks the winner may also lack the row
         that the winner replaced.
@@ -385,8 +385,10 @@ def _matches(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
 
 def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
     """Compare like :meth:`RowStates.wins_over`, except that equal versions tie if a digest is unknown."""
-    tie = left.present & right.present & (left.versions == right.versions) & ~(_has_digest(left) & _has_digest(right))
-    return np.where(tie, False, left.wins_over(right))
+    is_tie = (
+        left.present & right.present & (left.versions == right.versions) & ~(_has_digest(left) & _has_digest(right))
+    )
+    return np.where(is_tie, False, left.wins_over(right))
 
 
 def _merge_states(left: RowStates, right: RowStates) -> RowStates:

@@ -137,7 +137,7 @@ def nodes_for_tokens(tokens: NDArray[np.uint64], bits: int) -> NDArray[np.int64]
 
 
 def last_token(bits: int, node: int) -> int:
-    """Return the last token of the node with the given prefix."""
+    """Return the last token of `node`, which is identified by a token prefix of `bits` bits."""
     return ((node + 1) << (TOKEN_BITS - bits)) - 1
 
 

@@ -225,8 +225,8 @@ def find_rows_below(
 ) -> NDArray[np.bool_]:
     """Return a mask of the rows that are older than the watermark of their bucket. Shape (n,).
 
-    With the write fence, these are the rows that a store accepts only from a repair. With purge watermarks, the
-    tombstones among them are those that a session treats as expired, or that a purge removes.
+    If `watermarks` is the write fence, a store accepts these rows only from a repair. If it holds the purge watermarks,
+    the tombstones among these rows are expired.
     """
     is_older: NDArray[np.bool_] = versions < watermarks[bucket_of(tokens)]
     return is_older
@@ -243,12 +243,12 @@ def is_below(token: int, version: int, watermarks: Sequence[int]) -> bool:
 
 
 def find_expired(rows: RowDigests, purge_watermarks: Versions) -> NDArray[np.bool_]:
-    """Return a mask of the tombstones below the purge watermark of their bucket. Sessions exclude these tombstones."""
+    """Return a mask of the tombstones that are older than their bucket's purge watermark. Sessions exclude them."""
     return rows.tombstones & find_rows_below(rows.tokens, rows.versions, purge_watermarks)
 
 
 def is_row_expired(row: Row, purge_watermarks: Sequence[int]) -> bool:
-    """Return True if `row` is a tombstone below the purge watermark of its bucket."""
+    """Return True if `row` is a tombstone that is older than its bucket's purge watermark."""
     return row.deleted and is_below(row.token, row.version, purge_watermarks)
 
 
@@ -265,12 +265,12 @@ class Watermarks:
 
     @classmethod
     def for_new_store(cls, version: int) -> Watermarks:
-        """Return the watermarks of a new, empty store. `version` corresponds to now minus the propagation delay."""
+        """Return the watermarks of a new, empty store, with the write fence and repaired watermark set to `version`."""
         return cls(fence=uniform_versions(version), repaired=uniform_versions(version))
 
     @classmethod
     def decode(cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None) -> Watermarks:
-        """Return the watermarks decoded from a store's metadata. Missing entries mean "never repaired".
+        """Return the watermarks decoded from a store's metadata. A missing entry is decoded as all zeros.
 
         Raises:
             ValueError: A stored watermark is corrupt.
@@ -279,7 +279,7 @@ class Watermarks:
         return cls(merge_versions(*columns), columns[1], columns[2])
 
     def with_fence(self, as_of: int, buckets: Buckets) -> Watermarks:
-        """Return a copy with the write fence raised to `as_of` in `buckets`. Store it before opening a snapshot."""
+        """Return a copy with the write fence raised to `as_of` in `buckets`. Persist it before opening a snapshot."""
         return replace(self, fence=merge_versions(self.fence, versions_in_buckets(as_of, buckets)))
 
     def with_confirmed_repair(self, versions: Versions, purge_watermarks: Versions) -> Watermarks:
@@ -298,7 +298,7 @@ class Watermarks:
     def with_purge(self, permitted: Versions, mode: PurgeMode) -> Watermarks:
         """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
 
-        With repair-based purging, a replica never exceeds its own repaired watermark, whatever a coordinator permits.
+        With repair-based purging, `permitted` is capped at this replica's own repaired watermark.
         """
         if mode is PurgeMode.NEVER:
             return self

@@ -232,7 +232,7 @@ async def in_thread(
 
 
 async def open_in_thread(executor: Executor, open_snapshot: Callable[[], ReplicaSnapshot]) -> ReplicaSnapshot:
-    """Return a snapshot opened in a worker thread. If the caller is cancelled, close the snapshot once it opens.
+    """Return a snapshot opened in a worker thread. If the caller is cancelled, it is closed as soon as it opens.
 
     Raises:
         asyncio.CancelledError: The caller was cancelled.
@@ -447,7 +447,7 @@ class Replica:
         return self._ensure_open().depth
 
     def root(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> Root:
-        """Compute the root hash of a token range.
+        """Compute the Merkle root of a token range.
 
         Args:
             token_range: The token range to summarize.

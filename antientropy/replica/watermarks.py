@@ -51,12 +51,12 @@ class WatermarkStore:
             ) from error
 
     def initialize(self, version: int, version_max: int) -> None:
-        """Set the initial watermarks of a store that has neither rows nor watermarks. Other stores are left unchanged.
+        """Set the initial watermarks of a new, empty store. A store that already has rows is left unchanged.
 
         Args:
             version: The initial write fence and repaired watermark. Writes still in flight must not be older than this.
-            version_max: The highest version that a correct clock could have produced by now. An empty store is
-                reinitialized if all of its repaired watermarks exceed this version.
+            version_max: The highest version that a correct clock could have produced by now. Existing watermarks are
+                replaced only if every repaired watermark exceeds this version.
         """
         with self._lock:
             if not version or self._store.row_count:
@@ -89,7 +89,7 @@ class WatermarkStore:
     def raise_fence(
         self, session: int, token_range: TokenRange, as_of: int, purge_watermarks: NDArray[np.uint64] | None = None
     ) -> None:
-        """Raise the write fence of a range and join a session. This must happen before the range's rows are read.
+        """Raise the write fence of a range and join a session. Call this before reading the rows of the range.
 
         Args:
             session: The session ID.
@@ -115,11 +115,11 @@ class WatermarkStore:
     def confirm(
         self, session: int, local_ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None = None
     ) -> None:
-        """Record a completed session as repaired, provided that this replica joined it since its last restart.
+        """Raise the repaired watermarks for a completed session, if this replica joined it since its last restart.
 
         Args:
             session: The session ID.
-            local_ranges: The token ranges that this node currently holds.
+            local_ranges: The token ranges that this node currently replicates.
             purge_watermarks: The highest purge watermarks of all participants, or None to keep the local ones.
         """
         with self._lock:

@@ -143,7 +143,7 @@ class RowStore(Protocol):
         ...
 
     def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
-        """Remove tombstones below the purge watermark of their bucket, oldest first and with background priority.
+        """Remove tombstones older than their bucket's purge watermark, oldest first and with background priority.
 
         Before removing anything, the store must durably write the metadata entry that
         :meth:`EnforcedWatermarks.encode_purge` returns. A purge therefore never lowers a watermark, and :meth:`apply`
@@ -260,13 +260,13 @@ class QuarantiningStore(Protocol):
 
 
 def as_scrubbing_reader(reader: RowReader) -> ScrubbingReader | None:
-    """Return the reader if it supports scrubbing, or None."""
+    """Return `reader` if it supports scrubbing, and None otherwise."""
     # Check the instance rather than its class, because wrappers forward methods dynamically.
     return cast("ScrubbingReader", reader) if callable(getattr(reader, "scrub", None)) else None
 
 
 def as_quarantining_store(store: RowStore) -> QuarantiningStore | None:
-    """Return the store if it supports quarantining, or None."""
+    """Return `store` if it supports quarantining, and None otherwise."""
     return cast("QuarantiningStore", store) if callable(getattr(store, "quarantine", None)) else None
 
 

@@ -24,10 +24,10 @@ from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, 
 from antientropy.stores.base import ChangeListener, EnforcedWatermarks, check_metadata, check_row
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
-    HEADER,
     REBUILD_ADVICE,
+    ROW_HEADER,
     TOKEN,
-    TOMBSTONE,
+    TOMBSTONE_FLAG,
     VERSION_KEY,
     Databases,
     LmdbReader,
@@ -62,12 +62,12 @@ class EncodedRow(NamedTuple):
         """
         check_row(row)
         token, digest = row.token, row.digest
-        header = HEADER.pack(row.version, TOMBSTONE if row.deleted else 0, digest)
+        header = ROW_HEADER.pack(row.version, TOMBSTONE_FLAG if row.deleted else 0, digest)
         return cls(token, TOKEN.pack(token) + row.key, row.version, digest, row.deleted, header + row.value)
 
 
 class WriteBatch:
-    """The changes of one write transaction. The transaction must be opened on ``rows`` with ``buffers=True``."""
+    """Applies and records the changes of one write transaction, which must use ``rows`` and ``buffers=True``."""
 
     def __init__(self, transaction: lmdb.Transaction[memoryview[int]], databases: Databases) -> None:
         self.transaction = transaction
@@ -93,7 +93,7 @@ class WriteBatch:
     def put(self, row: EncodedRow, watermarks: EnforcedWatermarks | None) -> None:
         """Write a row if it wins over the stored row, enforcing the write fence unless `watermarks` is None."""
         record = self.transaction.get(row.db_key)
-        header = None if record is None or len(record) < HEADER.size else HEADER.unpack_from(record)
+        header = None if record is None or len(record) < ROW_HEADER.size else ROW_HEADER.unpack_from(record)
         if header is not None and (row.version, row.digest) <= (header[0], header[2]):
             return
         if watermarks is not None and row.version < watermarks.get_write_fence(row.token):
@@ -123,16 +123,16 @@ class WriteBatch:
         self.transaction.delete(db_key)
         self.rows -= 1
         version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, TOKEN.size)[0]
-        self._record_removal(db_key, token, version, TOMBSTONE, index_key[2 * TOKEN.size :])
+        self._record_removal(db_key, token, version, TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
 
     def _find_tombstone_row(self, index_key: bytes) -> bytes | None:
         """Return the LMDB key of the row that a tombstone index entry refers to, or None if there is no such row."""
-        header = HEADER.pack(TOKEN.unpack_from(index_key)[0], TOMBSTONE, index_key[2 * TOKEN.size :])
+        header = ROW_HEADER.pack(TOKEN.unpack_from(index_key)[0], TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
         token = index_key[TOKEN.size : 2 * TOKEN.size]
         with self.transaction.cursor() as cursor:
             has_entry = cursor.set_range(token)
             while has_entry and bytes(cursor.key()[: TOKEN.size]) == token:
-                if bytes(cursor.value()[: HEADER.size]) == header:
+                if bytes(cursor.value()[: ROW_HEADER.size]) == header:
                     return bytes(cursor.key())
                 has_entry = cursor.next()
         return None
@@ -146,8 +146,8 @@ class WriteBatch:
         self.transaction.put(db_key, record, db=self._databases.quarantine)
         self.transaction.delete(db_key)
         self.rows -= 1
-        if len(record) >= HEADER.size:
-            version, _, digest = HEADER.unpack_from(record)
+        if len(record) >= ROW_HEADER.size:
+            version, _, digest = ROW_HEADER.unpack_from(record)
             self._record_change(TOKEN.unpack_from(db_key)[0], version, digest, -1)
         return True
 
@@ -162,7 +162,7 @@ class WriteBatch:
                 self.tombstones -= 1
 
     def _record_removal(self, db_key: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
-        if flags & TOMBSTONE:
+        if flags & TOMBSTONE_FLAG:
             self.transaction.delete(tombstone_index_key(version, db_key, digest), db=self._databases.tombstones)
             self.tombstones -= 1
         self._record_change(token, version, digest, -1)
@@ -260,7 +260,7 @@ class LmdbRowStore:
         self.close()
 
     def close(self) -> None:
-        """Close all readers and files. This is idempotent, and all acknowledged writes are already committed."""
+        """Close all readers and files. Closing the store again has no effect."""
         with self._lock:
             with self._reads_finished:
                 if self._closed:
@@ -278,7 +278,7 @@ class LmdbRowStore:
         """Store each row that wins over the stored row for its key, in one durable transaction.
 
         Args:
-            rows: The rows to apply. Those below the write fence are skipped and counted in :attr:`rows_rejected`.
+            rows: The rows to apply. Rows older than the write fence are skipped and counted in :attr:`rows_rejected`.
             from_repair: Whether the rows come from a repair. Such rows bypass the write fence, and are committed in
                 transactions of a few milliseconds each, so an error may leave some of them applied.
 
@@ -324,7 +324,7 @@ class LmdbRowStore:
                 self._listener(changes)
 
     def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
-        """Raise the purge watermarks, and remove the oldest tombstones below them in short transactions.
+        """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.
 
         Args:
             purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
@@ -334,7 +334,7 @@ class LmdbRowStore:
             The number of tombstones removed.
 
         Raises:
-            StoreError: A write failed. Tombstones that earlier transactions removed stay removed.
+            StoreError: A write failed. Some tombstones may already have been removed.
         """
         with self._fair_lock.hold():
             self._check_open()
@@ -540,7 +540,7 @@ class LmdbRowStore:
             for key in keys:
                 token = hashing.token_of(key)
                 record = transaction.get(TOKEN.pack(token) + key)
-                version = 0 if record is None or len(record) < HEADER.size else HEADER.unpack_from(record)[0]
+                version = 0 if record is None or len(record) < ROW_HEADER.size else ROW_HEADER.unpack_from(record)[0]
                 versions.append(max(version, watermarks.get_write_fence(token)))
         return versions
 

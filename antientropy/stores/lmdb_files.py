@@ -11,7 +11,7 @@ Format 2 has these databases, with all numbers in big-endian order:
 
 Format 1 had only ``rows`` and ``meta``. It is upgraded to format 2 in one transaction when the store is opened.
 
-When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` uses this as a check.
+When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` runs it in a subprocess.
 """
 
 from __future__ import annotations
@@ -49,15 +49,16 @@ from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
 from antientropy.stores.base import ScrubResult
 from peerkit.files import lock_file
 
-FORMAT: Final = b"antientropy rows 2"
-FORMAT_1: Final = b"antientropy rows 1"
+STORE_FORMAT: Final = b"antientropy rows 2"
+STORE_FORMAT_V1: Final = b"antientropy rows 1"
 FORMAT_KEY: Final = b"format"
 VERSION_KEY: Final = b"version_max"
-_DATABASES: Final = (b"meta", b"rows", b"tombstones", b"marks", b"quarantine")
-DATABASES_MAX: Final = len(_DATABASES)
-HEADER: Final = struct.Struct(">QB16s")
+_DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"marks", b"quarantine")
+DATABASES_MAX: Final = len(_DATABASE_NAMES)
+ROW_HEADER: Final = struct.Struct(">QB16s")
 TOKEN: Final = struct.Struct(">Q")
-TOMBSTONE: Final = 1
+#: The bit in a row header's flags byte that marks a tombstone.
+TOMBSTONE_FLAG: Final = 1
 #: The size of LMDB's lock file: a header and one slot per reader, as laid out by LMDB 0.9 on 64-bit systems. LMDB
 #: accepts a larger file, and then allows as many readers as fit.
 _LOCK_FILE_BYTES: Final = 256 + 64 * LMDB_READERS_MAX
@@ -71,7 +72,7 @@ REBUILD_ADVICE: Final = "move this directory aside and restart, so that the othe
 #: magic number, version, address, map size, page size, the rest of the two main trees (skipped), last page and
 #: transaction id.
 _META_PAGE: Final = struct.Struct("=16xIIQQI92xQQ")
-_MAGIC: Final = 0xBEEFC0DE
+_LMDB_MAGIC_NUMBER: Final = 0xBEEFC0DE
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +94,15 @@ def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
     """
     with environment.begin() as transaction:
         is_empty = transaction.stat()["entries"] == 0
-    stored_format = FORMAT_1 if is_empty else _read_format(environment, path)
-    if stored_format not in (FORMAT, FORMAT_1):
-        raise StoreCorruptError(f"{path}: unknown store format {stored_format!r}; this version supports {FORMAT!r}")
-    if stored_format == FORMAT:
-        return Databases(*(environment.open_db(name, create=False) for name in _DATABASES))
+    stored_format = STORE_FORMAT_V1 if is_empty else _read_format(environment, path)
+    if stored_format not in (STORE_FORMAT, STORE_FORMAT_V1):
+        raise StoreCorruptError(
+            f"{path}: unknown store format {stored_format!r}; this version supports {STORE_FORMAT!r}"
+        )
+    if stored_format == STORE_FORMAT:
+        return Databases(*(environment.open_db(name, create=False) for name in _DATABASE_NAMES))
     with environment.begin(write=True) as transaction:
-        databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASES))
+        databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASE_NAMES))
         _upgrade(transaction, databases, path)
     return databases
 
@@ -121,16 +124,16 @@ def _upgrade(transaction: lmdb.Transaction[bytes], databases: Databases, path: P
     tombstones = []
     with transaction.cursor(db=databases.rows) as cursor:
         for db_key, record in cursor:
-            if len(record) < HEADER.size:
+            if len(record) < ROW_HEADER.size:
                 raise StoreCorruptError(f"{path}: a row is shorter than its header; {REBUILD_ADVICE}")
-            version, flags, digest = HEADER.unpack_from(record)
+            version, flags, digest = ROW_HEADER.unpack_from(record)
             version_max = max(version_max, version)
-            if flags & TOMBSTONE:
+            if flags & TOMBSTONE_FLAG:
                 tombstones.append(tombstone_index_key(version, db_key, digest))
     for db_key in sorted(tombstones):
         transaction.put(db_key, b"", db=databases.tombstones, append=True)
     transaction.put(VERSION_KEY, TOKEN.pack(version_max), db=databases.meta)
-    transaction.put(FORMAT_KEY, FORMAT, db=databases.meta)
+    transaction.put(FORMAT_KEY, STORE_FORMAT, db=databases.meta)
 
 
 def tombstone_index_key(version: int, db_key: bytes, digest: bytes) -> bytes:
@@ -201,8 +204,10 @@ def _is_disk_full(path: Path) -> bool:
         return False
     file_size_limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
     file_bytes = max((file.stat().st_size for file in path.glob("data.mdb")), default=0)
-    over_limit = file_size_limit != resource.RLIM_INFINITY and file_bytes + _DISK_FREE_BYTES_MIN > file_size_limit
-    return over_limit or status.f_bavail * status.f_frsize < _DISK_FREE_BYTES_MIN
+    is_near_size_limit = (
+        file_size_limit != resource.RLIM_INFINITY and file_bytes + _DISK_FREE_BYTES_MIN > file_size_limit
+    )
+    return is_near_size_limit or status.f_bavail * status.f_frsize < _DISK_FREE_BYTES_MIN
 
 
 @contextmanager
@@ -388,7 +393,7 @@ class LmdbReader:
             yield ScrubResult(len(entries), row_bytes, corrupt_keys)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Yield the digests of the tombstones below `before_version`, oldest first."""
+        """Yield the digests of the tombstones older than `before_version`, oldest first."""
         start: bytes | None = b"\0"
         end = TOKEN.pack(before_version)
         while start is not None:
@@ -426,16 +431,16 @@ class LmdbReader:
 
 def decode_row(key: bytes, record: bytes | memoryview) -> Row:
     """Decode a stored record without verifying its digest."""
-    version, flags, _ = HEADER.unpack_from(record)
-    return Row(key, version, bytes(record[HEADER.size :]), bool(flags & TOMBSTONE))
+    version, flags, _ = ROW_HEADER.unpack_from(record)
+    return Row(key, version, bytes(record[ROW_HEADER.size :]), bool(flags & TOMBSTONE_FLAG))
 
 
 def is_intact(db_key: bytes, record: bytes) -> bool:
     """Return True if a record matches its digest and is stored under the token of its key."""
-    if len(record) < HEADER.size or len(db_key) <= TOKEN.size:
+    if len(record) < ROW_HEADER.size or len(db_key) <= TOKEN.size:
         return False
     row = decode_row(db_key[TOKEN.size :], record)
-    return bool(row.digest == HEADER.unpack_from(record)[2] and row.token == TOKEN.unpack_from(db_key)[0])
+    return bool(row.digest == ROW_HEADER.unpack_from(record)[2] and row.token == TOKEN.unpack_from(db_key)[0])
 
 
 def decode_verified_row(path: Path, db_key: bytes, record: bytes) -> Row:
@@ -486,7 +491,7 @@ def _read_expected_size(file: Path) -> int:
         magic, _, _, _, page_bytes, last_page, transaction_id = _META_PAGE.unpack(first_meta)
         data.seek(page_bytes)
         second_meta = data.read(_META_PAGE.size)
-    if magic != _MAGIC:
+    if magic != _LMDB_MAGIC_NUMBER:
         return 0  # LMDB reports this error when it opens the file.
     if len(second_meta) == _META_PAGE.size and _META_PAGE.unpack(second_meta)[-1] > transaction_id:
         last_page = _META_PAGE.unpack(second_meta)[-2]

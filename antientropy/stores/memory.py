@@ -47,22 +47,24 @@ class _View:
         """Return all rows, sorted by token and key."""
         with self._lock:
             if self._sorted_rows is None:
-                self._sorted_rows = sorted(self._rows.values(), key=lambda stored: stored.sort_key)
+                self._sorted_rows = sorted(self._rows.values(), key=lambda stored_row: stored_row.sort_key)
             return self._sorted_rows
 
     def rows_in_range(self, token_range: TokenRange) -> list[_StoredRow]:
         """Return the rows in a token range."""
         rows = self.sorted_rows()
-        first = bisect_left(rows, (token_range.first, b""), key=lambda stored: stored.sort_key)
-        last = bisect_left(rows, (token_range.last + 1, b""), key=lambda stored: stored.sort_key)
+        first = bisect_left(rows, (token_range.first, b""), key=lambda stored_row: stored_row.sort_key)
+        last = bisect_left(rows, (token_range.last + 1, b""), key=lambda stored_row: stored_row.sort_key)
         return rows[first:last]
 
     def tombstones(self, before_version: int) -> list[_StoredRow]:
-        """Return the tombstones below `before_version`, oldest first."""
+        """Return the tombstones older than `before_version`, oldest first."""
         tombstone_rows = [
-            stored for stored in self._rows.values() if stored.row.deleted and stored.row.version < before_version
+            stored_row
+            for stored_row in self._rows.values()
+            if stored_row.row.deleted and stored_row.row.version < before_version
         ]
-        return sorted(tombstone_rows, key=lambda stored: (stored.row.version, stored.sort_key))
+        return sorted(tombstone_rows, key=lambda stored_row: (stored_row.row.version, stored_row.sort_key))
 
 
 class MemoryRowStore:
@@ -98,7 +100,7 @@ class MemoryRowStore:
         """Atomically store each row that wins over the stored row for its key.
 
         Args:
-            rows: The rows to apply. Those below the write fence are skipped and counted in :attr:`rows_rejected`.
+            rows: The rows to apply. Rows older than the write fence are skipped and counted in :attr:`rows_rejected`.
             from_repair: Whether the rows come from a repair, in which case they bypass the write fence.
 
         Returns:
@@ -113,29 +115,34 @@ class MemoryRowStore:
             incoming_rows.append(_StoredRow(row, row.token, row.digest))
         with self._lock:
             changes: list[tuple[_StoredRow, int]] = []
-            applied_count = sum(self._put(stored, changes, enforce_fence=not from_repair) for stored in incoming_rows)
+            applied_count = sum(
+                self._put(stored_row, changes, enforce_fence=not from_repair) for stored_row in incoming_rows
+            )
             self._notify_listener(changes)
         return applied_count
 
-    def _put(self, stored: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
-        old = self._rows.get(stored.row.key)
-        if old is not None and (stored.row.version, stored.digest) <= (old.row.version, old.digest):
+    def _put(self, stored_row: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
+        previous_row = self._rows.get(stored_row.row.key)
+        if previous_row is not None and (stored_row.row.version, stored_row.digest) <= (
+            previous_row.row.version,
+            previous_row.digest,
+        ):
             return False
-        if enforce_fence and stored.row.version < self._watermarks.get_write_fence(stored.token):
+        if enforce_fence and stored_row.row.version < self._watermarks.get_write_fence(stored_row.token):
             self._rows_rejected += 1
             return False
-        if old is not None:
-            self._remove(old, changes)
-        self._writable_rows()[stored.row.key] = stored
-        self._update_counters(stored, 1)
-        self._version_max = max(self._version_max, stored.row.version)
-        changes.append((stored, 1))
+        if previous_row is not None:
+            self._remove(previous_row, changes)
+        self._writable_rows()[stored_row.row.key] = stored_row
+        self._update_counters(stored_row, 1)
+        self._version_max = max(self._version_max, stored_row.row.version)
+        changes.append((stored_row, 1))
         return True
 
-    def _remove(self, stored: _StoredRow, changes: list[tuple[_StoredRow, int]]) -> None:
-        del self._writable_rows()[stored.row.key]
-        self._update_counters(stored, -1)
-        changes.append((stored, -1))
+    def _remove(self, stored_row: _StoredRow, changes: list[tuple[_StoredRow, int]]) -> None:
+        del self._writable_rows()[stored_row.row.key]
+        self._update_counters(stored_row, -1)
+        changes.append((stored_row, -1))
 
     def _writable_rows(self) -> dict[bytes, _StoredRow]:
         """Return the dictionary for modification, copying it first if a snapshot shares it."""
@@ -143,18 +150,18 @@ class MemoryRowStore:
             self._rows, self._view = dict(self._rows), None
         return self._rows
 
-    def _update_counters(self, stored: _StoredRow, sign: int) -> None:
-        self._tombstone_count += sign * stored.row.deleted
-        self._stored_bytes += sign * (len(stored.row.key) + len(stored.row.value))
+    def _update_counters(self, stored_row: _StoredRow, sign: int) -> None:
+        self._tombstone_count += sign * stored_row.row.deleted
+        self._stored_bytes += sign * (len(stored_row.row.key) + len(stored_row.row.value))
 
     def _notify_listener(self, changes: list[tuple[_StoredRow, int]]) -> None:
         if changes and self._listener is not None:
-            rows = _to_digests([stored for stored, _ in changes])
+            rows = _to_digests([stored_row for stored_row, _ in changes])
             signs = np.array([sign for _, sign in changes], np.int8)
             self._listener(Changes(rows.tokens, rows.versions, rows.digests, signs))
 
     def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
-        """Raise the purge watermarks, and remove the oldest tombstones below them.
+        """Raise the purge watermarks, and remove expired tombstones, oldest first.
 
         Args:
             purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
@@ -167,11 +174,13 @@ class MemoryRowStore:
             self._set_metadata(*self._watermarks.encode_purge(purge_watermarks))
             candidates = _View(self._rows).tombstones(int(self._watermarks.purge_watermarks.max()))
             expired_rows = [
-                stored for stored in candidates if self._watermarks.is_expired(stored.token, stored.row.version)
+                stored_row
+                for stored_row in candidates
+                if self._watermarks.is_expired(stored_row.token, stored_row.row.version)
             ][: max(0, rows_max)]
             changes: list[tuple[_StoredRow, int]] = []
-            for stored in expired_rows:
-                self._remove(stored, changes)
+            for stored_row in expired_rows:
+                self._remove(stored_row, changes)
             self._notify_listener(changes)
         return len(expired_rows)
 
@@ -186,11 +195,13 @@ class MemoryRowStore:
         """
         with self._lock:
             corrupt_rows = [
-                stored for key in row_ids if (stored := self._rows.get(key)) is not None and not stored.is_intact
+                stored_row
+                for key in row_ids
+                if (stored_row := self._rows.get(key)) is not None and not stored_row.is_intact
             ]
             changes: list[tuple[_StoredRow, int]] = []
-            for stored in corrupt_rows:
-                self._remove(stored, changes)
+            for stored_row in corrupt_rows:
+                self._remove(stored_row, changes)
             self._notify_listener(changes)
         return len(corrupt_rows)
 
@@ -260,8 +271,8 @@ class MemoryRowStore:
             The row, which may be a tombstone, or None if the key is not stored.
         """
         with self._lock:
-            stored = self._rows.get(key)
-        return None if stored is None else stored.row
+            stored_row = self._rows.get(key)
+        return None if stored_row is None else stored_row.row
 
     def get_many(self, keys: Sequence[bytes]) -> list[Row | None]:
         """Look up several keys at the same point in time.
@@ -274,7 +285,7 @@ class MemoryRowStore:
         """
         with self._lock:
             stored_rows = [self._rows.get(key) for key in keys]
-        return [None if stored is None else stored.row for stored in stored_rows]
+        return [None if stored_row is None else stored_row.row for stored_row in stored_rows]
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
         """Look up the version that a new write to each key must exceed in order to be stored.
@@ -307,11 +318,11 @@ class MemoryRowStore:
         page: list[Row] = []
         with self._lock:
             view = self._view = self._view or _View(self._rows)
-        for stored in view.rows_in_range(TokenRange.full() if token_range is None else token_range):
+        for stored_row in view.rows_in_range(TokenRange.full() if token_range is None else token_range):
             if len(page) >= limit:
                 break
-            if after_sort_key is None or stored.sort_key > after_sort_key:
-                page.append(stored.row)
+            if after_sort_key is None or stored_row.sort_key > after_sort_key:
+                page.append(stored_row.row)
         return page
 
     @property
@@ -357,19 +368,19 @@ class MemoryReader:
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
         """Yield the rows at `tokens`, verifying each against its digest."""
         for token in tokens:
-            for stored in self._get_view().rows_in_range(TokenRange(token, token)):
-                if not stored.is_intact:
+            for stored_row in self._get_view().rows_in_range(TokenRange(token, token)):
+                if not stored_row.is_intact:
                     raise StoreCorruptError(f"the row at token {token} does not match its digest; scrub this replica")
-                yield stored.row
+                yield stored_row.row
 
     def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
         """Verify all rows in a range against their digests, and yield one result per row."""
-        for stored in self._get_view().rows_in_range(token_range):
-            row = stored.row
-            yield ScrubResult(1, len(row.key) + len(row.value), () if stored.is_intact else (row.key,))
+        for stored_row in self._get_view().rows_in_range(token_range):
+            row = stored_row.row
+            yield ScrubResult(1, len(row.key) + len(row.value), () if stored_row.is_intact else (row.key,))
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Yield the digests of the tombstones below `before_version`, oldest first."""
+        """Yield the digests of the tombstones older than `before_version`, oldest first."""
         yield from _split_into_chunks(self._get_view().tombstones(before_version))
 
     def close(self) -> None:
@@ -389,5 +400,7 @@ def _split_into_chunks(rows: list[_StoredRow]) -> Iterator[RowDigests]:
 
 def _to_digests(rows: list[_StoredRow]) -> RowDigests:
     return RowDigests.from_lists(
-        [stored.token for stored in rows], [stored.row.version for stored in rows], [stored.digest for stored in rows]
+        [stored_row.token for stored_row in rows],
+        [stored_row.row.version for stored_row in rows],
+        [stored_row.digest for stored_row in rows],
     )

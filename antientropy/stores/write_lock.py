@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 Row = TypeVar("Row")
 
-#: The time limit for adding repair rows to one transaction. It roughly equals the time that a disk takes to commit.
+#: The time limit for adding repair rows to one transaction. It is roughly the duration of one commit to disk.
 SLICE_SECONDS: Final = 0.01
 #: The maximum number of rows purged or quarantined in one transaction, which takes less than ``SLICE_SECONDS``.
 ROWS_PER_SLICE: Final = 256

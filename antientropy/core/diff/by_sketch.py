@@ -87,7 +87,8 @@ class SketchDecoder:
     def __init__(self, bits: int, nodes: Indices, epoch: int, imbalance: int | None = None) -> None:
         """Create a decoder with one empty sketch per node.
 
-        `imbalance` is the local row count minus the remote row count. It applies only if there is a single node.
+        `bits` is the length of the token prefixes in `nodes`, and `epoch` is the hash epoch. `imbalance` is the local
+        row count minus the remote row count, and applies only if there is a single node.
         """
         count = len(nodes)
         self.bits: Final = bits
@@ -247,15 +248,15 @@ class SketchDecoder:
         nonempty_indices = np.flatnonzero(self.lengths)
         if not len(nonempty_indices):
             return
-        empty = np.zeros(len(self.lengths), np.bool_)
-        empty[nonempty_indices] = np.bitwise_or.reduceat(residue, offsets[nonempty_indices]) == 0
-        newly_decoded = empty & ~self.is_decoded & ~self.has_failed
+        is_all_zero = np.zeros(len(self.lengths), np.bool_)
+        is_all_zero[nonempty_indices] = np.bitwise_or.reduceat(residue, offsets[nonempty_indices]) == 0
+        is_newly_decoded = is_all_zero & ~self.is_decoded & ~self.has_failed
         seeds, _ = hashes(self.items.tokens, self.items.versions, self.epoch)
         order = np.lexsort((seeds, self.items.sketches))
         sketches, seeds = self.items.sketches[order], seeds[order]
         is_duplicate = (seeds[1:] == seeds[:-1]) & (sketches[1:] == sketches[:-1])
         self.has_failed[sketches[1:][is_duplicate]] = True
-        self.is_decoded |= newly_decoded & ~self.has_failed
+        self.is_decoded |= is_newly_decoded & ~self.has_failed
 
 
 #: The number of symbols in the first request. Three always decode one missing row, and 72% of the time one updated row.
@@ -271,7 +272,7 @@ _PROBE_SYMBOLS_TOTAL: Final = 256
 _ESTIMATE_SYMBOLS: Final = 24
 #: Above this many items, a bad estimate costs more than requesting ``_ESTIMATE_SYMBOLS`` symbols first.
 _ESTIMATE_FIRST_ITEMS_MIN: Final = 400
-#: The minimum number of nodes at which their mean improves the per-node estimates.
+#: The minimum number of nodes needed for their mean to improve the per-node estimates.
 _POOLED_ESTIMATE_NODES_MIN: Final = 8
 #: The smallest fraction of an estimate that a batch targets. An estimate from a few symbols can be far too high.
 _ESTIMATE_FRACTION_MIN: Final = 0.4
@@ -285,9 +286,14 @@ _SPLIT_FRACTION_EARLY: Final = 0.6
 _SPLIT_FRACTION_LATE: Final = 0.95
 
 
-def symbols_needed(items: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the mean number of symbols needed to decode `items` items, fitted to runs with 1 to 1,000 items."""
-    symbol_counts: NDArray[np.float64] = np.where(items <= 1.0, 1.0, 1.35 * items + 1.15 * np.sqrt(items) - 1.0)
+def symbols_needed(item_counts: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the expected number of symbols needed to decode each of the given item counts.
+
+    The formula is an empirical fit to measurements with 1 to 1,000 items.
+    """
+    symbol_counts: NDArray[np.float64] = np.where(
+        item_counts <= 1.0, 1.0, 1.35 * item_counts + 1.15 * np.sqrt(item_counts) - 1.0
+    )
     return symbol_counts
 
 
@@ -338,7 +344,7 @@ class SketchSearch:
 
     @property
     def is_finished(self) -> bool:
-        """Whether there are no more symbols to request."""
+        """Whether the search has no more symbols to request."""
         return not bool(self._is_active.any())
 
     def next_request(self) -> SymbolsRequest | None:
@@ -384,8 +390,8 @@ class SketchSearch:
             self._retire_nodes(self.nodes_to_list, active_indices[self._select_cheaper_to_list(active_indices, items)])
         if decoder.bits == BUCKET_BITS:
             self._defer_excess_nodes(active_indices, items)
-        keep = self._is_active[active_indices]
-        active_indices, items = active_indices[keep], items[keep]
+        is_still_active = self._is_active[active_indices]
+        active_indices, items = active_indices[is_still_active], items[is_still_active]
         if not len(active_indices):
             self._collect_results()
             return
@@ -462,7 +468,7 @@ class SketchSearch:
         return int(tree.counts(level, np.arange(node << width, (node + 1) << width, dtype=np.uint32)).sum())
 
     def _defer_excess_nodes(self, active_indices: Indices, items: NDArray[np.float64]) -> None:
-        """Defer the nodes that exceed the item limit to the next pass. The first node is always searched."""
+        """Postpone nodes to the next pass once the item limit is exceeded. At least one node is always searched."""
         if self._snapshot.tree.root.count + self._remote_count <= self._items_max:
             return
         excess_indices = np.flatnonzero(np.cumsum(items) > self._items_max)[1:]

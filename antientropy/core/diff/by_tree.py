@@ -58,7 +58,8 @@ class _Listing:
 
     Attributes:
         is_known_to_differ: Whether the hashes of the nodes are known to differ.
-        explained_node: The node at which the listing resumes, if a difference was already found in it, or -1.
+        explained_node: The node at which the listing resumes, if a difference has already been found in that node.
+            Otherwise -1.
     """
 
     bits: int
@@ -85,7 +86,7 @@ class TreeSearch:
         results: The differences found so far, each of which covers some nodes.
         rows_by_strategy: The number of rows found by descents and by listings.
         complete_to: The last token that the search covers. It is below ``TOKEN_MAX`` if too many rows differ.
-        inconsistent_nodes: The number of nodes whose hashes differ although their rows are equal.
+        inconsistent_nodes: The number of nodes that have different hashes on the two replicas despite equal rows.
     """
 
     def __init__(self, snapshot: SearchSnapshot, *, salt: int, rows_max: int) -> None:
@@ -107,7 +108,7 @@ class TreeSearch:
         return not (self._listings or self._descents or self._pending_listing or self._pending_descent)
 
     def handle_empty_peer(self) -> None:
-        """Record all local rows as differences, because the peer has no rows."""
+        """Record every local row as a difference. Call this when the peer has no rows in the range."""
         self._compare(_Listing(0, np.zeros(1, np.int64), 0, False, False), RowsReply(RowDigests.empty(), TOKEN_MAX))
 
     def list_nodes(self, bits: int, nodes: Indices, *, with_digests: bool = False) -> None:
@@ -275,7 +276,7 @@ class TreeSearch:
     def _check_unexplained_nodes(self, listing: _Listing, differing_nodes: Indices, last: int) -> None:
         """Handle nodes that have different hashes but matching row listings.
 
-        Such nodes are listed again with digests. If digests were already compared, a tree is inconsistent.
+        Such nodes are listed again with digests. If digests were already compared, they count as inconsistent.
         """
         covered_nodes = listing.nodes[listing.nodes < first_uncovered_node(listing.bits, last)]
         unexplained_nodes = covered_nodes[
@@ -320,8 +321,8 @@ def _compare_page(page: Page, last_token: int, remote: RowDigests, *, with_diges
         return replace(Difference.concatenate([]), colliding=local.tokens[:1])
     if with_digests:
         return difference(local, remote)
-    without_digests = RowDigests(local.tokens, local.versions, np.zeros((len(local), 2), np.uint64))
+    local_without_digests = RowDigests(local.tokens, local.versions, np.zeros((len(local), 2), np.uint64))
     part = difference(
-        without_digests, RowDigests(remote.tokens, remote.versions, np.zeros((len(remote), 2), np.uint64))
+        local_without_digests, RowDigests(remote.tokens, remote.versions, np.zeros((len(remote), 2), np.uint64))
     )
     return Difference(part.tokens, RowStates.at(local, part.tokens), part.remote, part.colliding)

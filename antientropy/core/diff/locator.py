@@ -92,10 +92,10 @@ class Locator:
             snapshot: The local rows. They are read throughout the search.
             remote_count: The number of rows that the peer has in the range, according to its root.
             strategy: The search strategy.
-            with_digests: Descend the tree and compare digests, which also finds rows with equal versions and different
-                content. If False, such rows are found only when nothing else explains why the roots differ.
+            with_digests: Whether to descend the tree and compare digests, which also finds rows with equal versions and
+                different content. If False, such rows are found only when nothing else explains why the roots differ.
             salt: A random salt for the tree hashes. Use a different one for each session.
-            rows_max: The number of differing rows at which the search stops and leaves the rest to the next pass.
+            rows_max: The number of differing rows after which the search stops, leaving the rest for the next pass.
         """
         self._snapshot = snapshot
         self._tree = TreeSearch(snapshot, salt=salt, rows_max=rows_max)
@@ -171,15 +171,15 @@ class Locator:
         equal those of the local row, and in that case it is known.
         """
         parts = [*self._sketch_results, *self._tree.results]
-        combined = Difference.concatenate(parts)
-        order = np.argsort(combined.tokens)
-        merged = Difference(
-            combined.tokens[order],
-            combined.local.take(order),
-            combined.remote.take(order),
-            np.unique(combined.colliding),
+        unsorted_difference = Difference.concatenate(parts)
+        order = np.argsort(unsorted_difference.tokens)
+        sorted_difference = Difference(
+            unsorted_difference.tokens[order],
+            unsorted_difference.local.take(order),
+            unsorted_difference.remote.take(order),
+            np.unique(unsorted_difference.colliding),
         )
-        return merged.up_to(self.complete_to)
+        return sorted_difference.up_to(self.complete_to)
 
     @property
     def complete_to(self) -> int:
@@ -200,7 +200,7 @@ class Locator:
         return bool(self._tree.inconsistent_nodes)
 
     def _fall_back_to_digests(self) -> None:
-        """Compare digests if the search found nothing, because rows with equal versions may differ in content."""
+        """Start a digest comparison if the search found nothing, because equal versions can hide different content."""
         is_sketch_active = self._sketch is not None and not self._sketch.is_finished
         if self._has_tried_fallback or is_sketch_active or not self._tree.is_finished or self.complete_to != TOKEN_MAX:
             return

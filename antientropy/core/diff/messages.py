@@ -29,8 +29,8 @@ from antientropy.limits import (
 )
 
 FAN_OUT: Final = 16
-_BITS_MAX: Final = LEVEL_BITS * TREE_DEPTH_MAX
-_SYMBOLS, _HASHES, _ROWS = 1, 2, 4
+_PREFIX_BITS_MAX: Final = LEVEL_BITS * TREE_DEPTH_MAX
+_SYMBOLS_FLAG, _HASHES_FLAG, _ROWS_FLAG = 1, 2, 4
 
 
 # --- encoding ---
@@ -211,7 +211,7 @@ class HashesRequest:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowsRequest:
-    """A request for the tokens, versions and optionally digests of the rows in `nodes`, starting at ``token``."""
+    """A request to list the rows of ``nodes`` from ``token`` onward, as tokens, versions and optional digests."""
 
     bits: int
     nodes: Indices
@@ -233,9 +233,9 @@ class RowsRequest:
     def read(cls, reader: _Reader) -> Self:
         """Read and validate a request for rows."""
         bits, with_digests = reader.read_bytes(2)
-        if bits > _BITS_MAX or with_digests > 1:
+        if bits > _PREFIX_BITS_MAX or with_digests > 1:
             raise PeerMessageError(
-                f"invalid rows request: expected at most {_BITS_MAX} prefix bits and a digest flag of 0 or 1, "
+                f"invalid rows request: expected at most {_PREFIX_BITS_MAX} prefix bits and a digest flag of 0 or 1, "
                 f"got {bits} prefix bits, digest flag {with_digests}"
             )
         token = reader.read_varint(TOKEN_MAX)
@@ -254,9 +254,9 @@ class LocateRequest:
     def encode(self) -> bytes:
         """Return the binary encoding of all parts."""
         flags = (
-            _SYMBOLS * (self.symbols is not None)
-            | _HASHES * (self.hashes is not None)
-            | _ROWS * (self.rows is not None)
+            _SYMBOLS_FLAG * (self.symbols is not None)
+            | _HASHES_FLAG * (self.hashes is not None)
+            | _ROWS_FLAG * (self.rows is not None)
         )
         parts = [part.encode() for part in (self.symbols, self.hashes, self.rows) if part is not None]
         return bytes((flags,)) + b"".join(parts)
@@ -274,13 +274,13 @@ class LocateRequest:
             PeerMessageError: The data is malformed or exceeds a limit.
         """
         reader = _Reader(data)
-        flags = reader.read_varint(_SYMBOLS | _HASHES | _ROWS)
+        flags = reader.read_varint(_SYMBOLS_FLAG | _HASHES_FLAG | _ROWS_FLAG)
         if not flags:
             raise PeerMessageError("invalid Locate request: it has no parts")
         request = cls(
-            SymbolsRequest.read(reader) if flags & _SYMBOLS else None,
-            HashesRequest.read(reader) if flags & _HASHES else None,
-            RowsRequest.read(reader) if flags & _ROWS else None,
+            SymbolsRequest.read(reader) if flags & _SYMBOLS_FLAG else None,
+            HashesRequest.read(reader) if flags & _HASHES_FLAG else None,
+            RowsRequest.read(reader) if flags & _ROWS_FLAG else None,
         )
         reader.expect_end()
         return request
@@ -291,7 +291,7 @@ class LocateRequest:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class HashesReply:
-    """The reply to a :class:`HashesRequest`, with the differing children and the hashes of their own children."""
+    """The reply to a :class:`HashesRequest`. It identifies the differing children and carries their child hashes."""
 
     leaf_level: int
     """The depth of the participant's tree."""
