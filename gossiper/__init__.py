@@ -91,7 +91,7 @@ __all__ = [
     "format_explanation",
 ]
 
-_MODULES = (
+_PUBLIC_NAME_MODULES = (
     *("errors", "config", "member.gossiper", "member.subscriptions", "explain.text"),
     *("core.application_states", "core.events", "core.messages", "core.owners"),
 )
@@ -100,7 +100,7 @@ _MODULES = (
 def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
     if name in __all__:
-        for module in map(import_module, (f"gossiper.{path}" for path in _MODULES)):
+        for module in map(import_module, (f"gossiper.{path}" for path in _PUBLIC_NAME_MODULES)):
             if hasattr(module, name):
                 return globals().setdefault(name, getattr(module, name))
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -116,7 +116,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, server)
 
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
-        """Await ``work`` and return its result. If it raises, abort the RPC with the matching status code."""
+        """Await ``work`` and return its result. Abort the RPC with the matching status code on an expected error."""
         try:
             return await work
         except LifecycleError as error:
@@ -131,7 +131,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await context.abort(grpc.StatusCode.INTERNAL, str(error))
 
     async def run_operation(self, context: Any, work: Coroutine[Any, Any, Any], name: str) -> Any:
-        """Run an operation to completion, or abort the RPC if another operation is in progress."""
+        """Run ``work``, the operation called ``name``, or abort the RPC if another operation is in progress."""
         if self._operation_task is not None:
             work.close()
             message = (
@@ -171,7 +171,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     @_rpc
     async def GetFailureDetector(self, _: admin_pb2.GetFailureDetectorRequest) -> admin_pb2.GetFailureDetectorResponse:  # noqa: N802
-        """Return the phi value of every other endpoint."""
+        """Return the phi value of every peer that has not left or been removed."""
         return fill_message(admin_pb2.GetFailureDetectorResponse(), self._node.failure_detector(), _LIVENESS_TO_PROTO)
 
     @_rpc
@@ -295,8 +295,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Wait until the cluster view stops changing."""
         _check_timeout(request.timeout_seconds)
         self._require_gossip()
-        settled = await self._node.wait_settled(timeout_seconds=request.timeout_seconds)
-        return admin_pb2.WaitSettledResponse(settled=settled)
+        is_settled = await self._node.wait_settled(timeout_seconds=request.timeout_seconds)
+        return admin_pb2.WaitSettledResponse(settled=is_settled)
 
     @_rpc
     async def Broadcast(self, request: admin_pb2.BroadcastRequest) -> admin_pb2.BroadcastResponse:  # noqa: N802

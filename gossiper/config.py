@@ -28,14 +28,14 @@ DIGEST_FORMS: Final = ("compact", "plain")
 _WILDCARD_HOSTS: Final = frozenset({"0.0.0.0", "::"})
 _DAY_SECONDS: Final = 86_400
 #: The allowed values of each enumerated setting.
-_CHOICES: Final = {
+_SETTING_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT", "hibernate"),
     "digest_form": DIGEST_FORMS,
     "failure_detection": ("monitors", "heartbeats"),
     "conviction": ("monitors", "majority"),
 }
 #: The inclusive minimum and maximum of each numeric setting.
-_RANGES: Final = {
+_SETTING_RANGES: Final = {
     "interval_seconds": (INTERVAL_MS_MIN / 1000, INTERVAL_MS_MAX / 1000),
     "seed_reload_seconds": (int(RELOAD_INTERVAL_SECONDS_MIN), _DAY_SECONDS),
     "shadow_timeout_seconds": (0.001, _DAY_SECONDS),
@@ -73,7 +73,7 @@ class GossipConfig:
             finds no member at the other seeds. Default: none.
         seed_reload_seconds: The interval at which seed files and DNS names are reloaded. Default: 60.
         shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
-            cluster. Startup waits only for peers that do not reply, not for those that refuse the connection.
+            cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
             Default: 30 gossip intervals, but at least 10 seconds.
         initial_status: The status after startup: "NORMAL", "BOOT" (until the application calls
             ``set_status("NORMAL")``) or "hibernate". Default: "NORMAL".
@@ -101,8 +101,8 @@ class GossipConfig:
         phi_threshold: The suspicion level above which a node is suspected. A value of 8 corresponds to a silence that
             a healthy node exceeds with a probability of 10^-8. Default: 8.
         acceptable_pause_seconds: How long a process may pause without being suspected. Default: 3.
-        local_pause_seconds: If the local process pauses for longer than this, the node suspects no peer for this long
-            afterward. Default: 5, but at most 10 gossip intervals with "heartbeats".
+        local_pause_seconds: The threshold for detecting a pause of the local process, and also the grace period after
+            it, during which no peer is suspected. Default: 5, but at most 10 gossip intervals with "heartbeats".
         forget_seconds: How long a node must be DOWN before it is dropped from the cluster view. 0 means never.
             Default: 86400 (one day).
         rpc_timeout_seconds: The deadline for one request. Default: one gossip interval, but at least 2 seconds.
@@ -223,10 +223,10 @@ class GossipConfig:
         for key, text in (("datacenter", self.datacenter), ("rack", self.rack)):
             if not text or not text.isprintable():
                 errors.append(f"{key}: must be a non-empty printable string, got {text!r}")
-        for key, choices in _CHOICES.items():
+        for key, choices in _SETTING_CHOICES.items():
             if getattr(self, key) not in choices:
                 errors.append(f"{key}: must be {', '.join(choices[:-1])} or {choices[-1]}, got {getattr(self, key)!r}")
-        for key, (minimum, maximum) in _RANGES.items():
+        for key, (minimum, maximum) in _SETTING_RANGES.items():
             value = getattr(self, key)
             if value is not None and not minimum <= value <= maximum:
                 errors.append(f"{key}: must be between {minimum} and {maximum}, got {value}")

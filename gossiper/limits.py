@@ -9,9 +9,9 @@ from typing import Final
 #: The maximum message size, which is gRPC's default. The full state of 10,000 endpoints with ten short values each
 #: takes about 3 MB.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: The maximum size of the states in one message, which leaves half for digests. The rest follows in the next exchange.
+#: The maximum size of the states in one message, leaving half of it for digests. Other states go in the next exchange.
 STATES_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 2
-#: The maximum number of states in one message, which take about 0.1 s to apply. The rest follows in the next exchange.
+#: The maximum number of states in one message. Applying this many takes about 0.1 s. Others go in the next exchange.
 STATES_PER_MESSAGE_MAX: Final = 4_096
 #: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
 INTEGER_MAX: Final = 2**62
@@ -54,7 +54,7 @@ MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 4 * 1024
 USER_EVENT_NAME_BYTES_MAX: Final = 256
 #: The maximum payload size. User events are meant as signals, and every node receives each one several times.
 USER_EVENT_PAYLOAD_BYTES_MAX: Final = 1024
-#: The maximum number of user events in one message, which take 0.4 MB with the longest names and payloads.
+#: The maximum number of user events in one message. With the longest names and payloads, this many take 0.4 MB.
 USER_EVENTS_PER_MESSAGE_MAX: Final = 256
 #: The maximum query timeout. Every node keeps a query in memory until it times out.
 QUERY_TIMEOUT_MS_MAX: Final = 60_000

@@ -36,14 +36,14 @@ logger = get_logger(__name__)
 SEEDS_MAX: Final = 4_096
 #: The maximum number of seed files and DNS names. All of them are read on every reload.
 SEED_SOURCES_MAX: Final = 64
-#: The maximum size of a seed file. It fits ``SEEDS_MAX`` endpoints of maximum length, so a larger file is a mistake.
+#: The maximum size of a seed file. It is enough for ``SEEDS_MAX`` endpoints of the maximum length.
 SEED_FILE_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The minimum reload interval, which prevents busy polling.
 RELOAD_INTERVAL_SECONDS_MIN: Final = 1.0
 #: The jitter as a fraction of the reload interval, so that nodes started together do not keep reloading in lockstep.
 RELOAD_JITTER_FRACTION: Final = 0.1
 #: The maximum number of invalid lines reported for one file.
-_BAD_LINES_MAX: Final = 10
+_REPORTED_BAD_LINES_MAX: Final = 10
 
 _SOURCE_PREFIXES: Final = ("file:", "dns:", "srv:")
 _SRV_NAME_PATTERN: Final = re.compile(r"(_[a-z0-9-]{1,62}\._(?:tcp|udp))\.(.+)")
@@ -113,21 +113,23 @@ class Seeds:
     async def reload(self) -> ReloadResult:
         """Reload all sources now and return the result."""
         async with self._reload_lock:
-            previous = self.seeds
+            previous_seeds = self.seeds
             errors = [message for message in await asyncio.gather(*map(self._reload_source, self._sources)) if message]
-            current = self.seeds
+            current_seeds = self.seeds
             result = ReloadResult(
-                current,
-                added=tuple(seed for seed in current if seed not in previous),
-                removed=tuple(seed for seed in previous if seed not in current),
+                current_seeds,
+                added=tuple(seed for seed in current_seeds if seed not in previous_seeds),
+                removed=tuple(seed for seed in previous_seeds if seed not in current_seeds),
                 errors=tuple(errors),
             )
             for message in errors:
                 self._log_limiter.log(
                     logger, logging.WARNING, message, "reload failed, keeping the previous seeds: %s", message
                 )
-            if current != previous:
-                logger.info("seeds_changed seeds=%d added=%s removed=%s", len(current), result.added, result.removed)
+            if current_seeds != previous_seeds:
+                logger.info(
+                    "seeds_changed seeds=%d added=%s removed=%s", len(current_seeds), result.added, result.removed
+                )
                 self._on_change(result)
             return result
 
@@ -153,22 +155,22 @@ def parse_entries(entries: Iterable[str]) -> dict[str, tuple[str, ...] | _Source
     Raises:
         ConfigError: One or more entries are invalid. The error lists all of them.
     """
-    parsed: dict[str, tuple[str, ...] | _SourceReader] = {}
+    parsed_entries: dict[str, tuple[str, ...] | _SourceReader] = {}
     errors: list[str] = []
     for entry in (text.strip() for text in entries):
         try:
-            parsed[entry] = _parse_entry(entry)
+            parsed_entries[entry] = _parse_entry(entry)
         except ValueError as error:
             errors.append(f"seeds: {error}")
-    source_count = sum(entry.startswith(_SOURCE_PREFIXES) for entry in parsed)
+    source_count = sum(entry.startswith(_SOURCE_PREFIXES) for entry in parsed_entries)
     if source_count > SEED_SOURCES_MAX:
         errors.append(f"seeds: got {source_count} files and DNS names, but at most {SEED_SOURCES_MAX} are allowed")
-    seed_count = sum(len(entry) for entry in parsed.values() if isinstance(entry, tuple))
+    seed_count = sum(len(entry) for entry in parsed_entries.values() if isinstance(entry, tuple))
     if seed_count > SEEDS_MAX:
         errors.append(f"seeds: got {seed_count} endpoints, but at most {SEEDS_MAX} are allowed")
     if errors:
         raise ConfigError(errors)
-    return parsed
+    return parsed_entries
 
 
 def _parse_entry(entry: str) -> tuple[str, ...] | _SourceReader:
@@ -233,9 +235,10 @@ def _parse_seed_file(path: Path) -> list[str]:
         except ValueError as error:
             bad_lines.append(f"line {number}: {error}")
     if bad_lines:
-        omitted_count = len(bad_lines) - _BAD_LINES_MAX
+        omitted_count = len(bad_lines) - _REPORTED_BAD_LINES_MAX
         raise SeedError(
-            "; ".join(bad_lines[:_BAD_LINES_MAX]) + (f"; and {omitted_count} more" if omitted_count > 0 else "")
+            "; ".join(bad_lines[:_REPORTED_BAD_LINES_MAX])
+            + (f"; and {omitted_count} more" if omitted_count > 0 else "")
         )
     if not seeds:
         raise SeedError("the file contains no seeds; to start a new cluster, list the node's own endpoint")

@@ -43,12 +43,12 @@ from peerkit.http import SECURITY_HEADERS, respond
 _BATCH_DELAY_SECONDS: Final = 0.2
 #: The interval between keepalive messages. A disconnected client is detected only when a write to it fails.
 _KEEPALIVE_SECONDS: Final = 1.0
-#: The seconds added to the refresh interval of peer views per member. At 1 ms per answer, this uses 0.5% of a core.
+#: The refresh interval of peer views, in seconds per member. At 1 ms per answer, refreshing uses 0.5% of a core.
 _VIEWS_REFRESH_SECONDS_PER_MEMBER: Final = 0.2
 _VIEWS_REFRESH_SECONDS_MIN: Final = 1.0
 #: The timeout for peer views. A peer that does not answer in time is shown as "no data".
 _VIEWS_TIMEOUT_SECONDS: Final = 2.0
-#: The factor by which the refresh interval is shortened after an event.
+#: The factor applied to the refresh interval after an event, so that changes appear sooner.
 _STALE_REFRESH_FACTOR: Final = 0.25
 #: The interval at which the application's repair status is refreshed.
 _REPAIRS_REFRESH_SECONDS: Final = 3.0
@@ -212,7 +212,7 @@ class _BackgroundCache:
     def get_json(self, max_age_seconds: float, *, changed: bool = False) -> str:
         """Return the cached value as JSON, and start a refresh if it is older than ``max_age_seconds``.
 
-        If ``changed`` is True, the value is refreshed sooner.
+        Pass ``changed=True`` if the underlying data may have changed, which reduces the maximum age to a quarter.
         """
         with self._lock:
             self._is_stale |= changed

@@ -227,7 +227,7 @@ def show_command(*, data_dir: Path, output: str) -> None:
 @_data_option
 @output_option
 def reset_command(*, data_dir: Path, output: str) -> None:
-    """Move a corrupt identity file aside.
+    """Move a node's identity file aside, for example if it is corrupt.
 
     The node can then start again, with a new host id.
     """

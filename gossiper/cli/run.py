@@ -33,7 +33,13 @@ logger = get_logger(__name__)
 
 
 def run_member(config: GossipConfig, *, admin: str | None, web: str | None, as_json: bool) -> None:
-    """Run a member until the process receives SIGINT or SIGTERM.
+    """Run a member until it stops by itself or the process receives SIGINT or SIGTERM.
+
+    Args:
+        config: The settings of the member.
+        admin: The ``[host:]port`` of the admin server, or None to disable it.
+        web: The ``[host:]port`` of the status page, or None to disable it.
+        as_json: If True, events are printed as JSON instead of text.
 
     Raises:
         GossipError: The member failed to start or was removed from the cluster.

@@ -42,7 +42,7 @@ _REASON_BY_LIVENESS: Final = {
     Liveness.UNKNOWN: Reason.UNCONFIRMED,
     Liveness.DOWN: Reason.CONVICTED,
 }
-#: The history entry kinds that mark the start of each verdict. The default is "dead".
+#: The kinds of history entry that mark when each verdict began. All other verdicts begin with a "dead" entry.
 _CHANGE_KINDS_BY_REASON: Final = {
     Reason.RESPONSIVE: {"alive"},
     Reason.SUSPECTED: {"suspected"},
@@ -83,7 +83,7 @@ def _find_by_host_id(state: ClusterState, host_id: str) -> str | None:
 
 
 def explain(engine: GossipEngine, recorder: Recorder, endpoint: str, now: Now) -> Explanation:
-    """Explain the liveness of ``endpoint`` as seen by ``engine``. The endpoint must be canonical but may be unknown."""
+    """Explain the liveness of ``endpoint`` as seen by ``engine``. It must be in canonical form, but may be unknown."""
     return _Collector(engine, recorder, endpoint, now).build()
 
 
@@ -128,7 +128,7 @@ class _Collector:
             Reason.THIS_NODE,
         }
         monitors = tuple(self.monitors.find_monitors(self.slot)) if is_monitored else ()
-        required_count = self.monitors.required_votes(len(monitors)) if is_monitored else 0
+        required_votes = self.monitors.required_votes(len(monitors)) if is_monitored else 0
         has_heartbeat = (
             view is not None and self.slot != self.state.local_slot and np.isfinite(table.received_at[self.slot])
         )
@@ -157,7 +157,7 @@ class _Collector:
             level=level,
             health=self._get_health(),
             monitors=monitors,
-            required_votes=required_count,
+            required_votes=required_votes,
             suspected_by=tuple(suspicion.observer for suspicion in self.monitors.get_suspicions(self.endpoint))
             if is_monitored
             else (),
@@ -243,16 +243,16 @@ class _Collector:
         silences = self.recorder.get_silence_curve(self.slot)
         if is_convicted and self.endpoint in self.recorder.conviction_curves:
             silences = self.recorder.conviction_curves[self.endpoint]
-            silence = float(silences[-1])
+            silence_seconds = float(silences[-1])
         elif self.slot in monitors.targets:
-            silence = float(monitors.silence_seconds(slots, self.now.monotonic)[0])
+            silence_seconds = float(monitors.silence_seconds(slots, self.now.monotonic)[0])
         else:
-            silence = self.now.monotonic - float(self.table.silent_since()[self.slot])
+            silence_seconds = self.now.monotonic - float(self.table.silent_since()[self.slot])
         return SuspicionLevel(
             detector="monitors" if uses_probes else "heartbeats",
-            phi=float(detector.phi(slots, np.array([silence]))[0]),
+            phi=float(detector.phi(slots, np.array([silence_seconds]))[0]),
             threshold=detector.threshold,
-            silence_seconds=silence,
+            silence_seconds=silence_seconds,
             timeout_seconds=base_timeout_seconds * monitors.health.multiplier if uses_probes else base_timeout_seconds,
             base_timeout_seconds=base_timeout_seconds,
             silence_curve=tuple(silences.tolist()),

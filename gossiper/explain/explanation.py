@@ -125,8 +125,8 @@ class Explanation:
         heartbeat: The endpoint's latest known heartbeat, or 0 if it is unknown.
         status: The first field of the endpoint's STATUS, or an empty string if it is unknown.
         host_id: The endpoint's host id, or None if it is unknown.
-        removed_by: The endpoint of the node on which an operator ran the removal, or its host id if the endpoint is
-            unknown.
+        removed_by: The node on which an operator ran the removal. It is given by its address if that is known, and by
+            its host id otherwise.
         reply_age_seconds: The time since the endpoint last replied to a probe from the observer.
         heartbeat_received_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
         heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat.

@@ -60,7 +60,7 @@ class HistoryRecord(NamedTuple):
 
 
 class History:
-    """A bounded history of records per endpoint. The latest record of each kind is never evicted to make room."""
+    """A bounded history of records per endpoint. Trimming a history keeps the latest record of each kind."""
 
     def __init__(self) -> None:
         self._records: OrderedDict[str, tuple[HistoryRecord, ...]] = OrderedDict()
@@ -69,8 +69,12 @@ class History:
         """Append a record to the history of ``endpoint``, evicting an older one if the history is full."""
         records = self._records.pop(endpoint, ())
         if len(records) >= RECORDS_MAX:
-            latest_by_kind = {existing.kind: existing for existing in records}
-            evict_index = next(i for i, existing in enumerate(records) if latest_by_kind[existing.kind] is not existing)
+            latest_by_kind = {existing_record.kind: existing_record for existing_record in records}
+            evict_index = next(
+                i
+                for i, existing_record in enumerate(records)
+                if latest_by_kind[existing_record.kind] is not existing_record
+            )
             records = records[:evict_index] + records[evict_index + 1 :]
         self._records[endpoint] = (*records, record)
         if len(self._records) > ENDPOINTS_MAX:

@@ -20,11 +20,11 @@ WIDTH_MAX: Final = 100
 WIDTH_MIN: Final = 60
 _LABEL_WIDTH: Final = 15
 #: The column at which values start: after two spaces, the label, a space, a colon and a space.
-_INDENT: Final = 2 + _LABEL_WIDTH + 3
+_VALUE_INDENT: Final = 2 + _LABEL_WIDTH + 3
 #: The maximum number of endpoints shown in one list. The rest are only counted.
 LIST_ITEMS_MAX: Final = 8
 #: The length to which strings from peers are truncated, because a peer can send an arbitrary host id.
-_TEXT_LENGTH_MAX: Final = 64
+_PEER_TEXT_LENGTH_MAX: Final = 64
 #: The highest phi that is displayed. Higher values add no information.
 _DISPLAYED_PHI_MAX: Final = 100.0
 #: The fraction of the suspicion timeout after which a silence is reported.
@@ -42,8 +42,8 @@ _LIVENESS_LABELS: Final = {
 _REJOIN_ADVICE: Final = "To bring it back, start it with --rejoin or with an empty data directory."
 _SETTINGS_ADVICE: Final = "If it is already running, check its address, seeds and cluster name."
 _ENABLE_GOSSIP_ADVICE: Final = "Run nodetool enablegossip on this node, or restart it."
-#: The fixed verdict and advice for each simple reason. `_get_verdict` builds the text for the others.
-_VERDICTS: Final = {
+#: The verdict and advice for each reason whose text is fixed. `_get_verdict` builds the text for the others.
+_VERDICT_BY_REASON: Final = {
     Reason.UNCONFIRMED: ("is not confirmed: other nodes know it, but it has not replied to this node yet", ""),
     Reason.NEVER_ANSWERED: (
         "is DOWN: other nodes know it, but it has never replied to this node",
@@ -62,22 +62,22 @@ _VERDICTS: Final = {
     ),
     Reason.UNKNOWN_ENDPOINT: ("is UNKNOWN: no node has ever reported it", f"Start it. {_SETTINGS_ADVICE}"),
 }
-_NO_RESPONSE_CAUSE: Final = (
+_NO_RESPONSE_DIAGNOSIS: Final = (
     "it is not responding",
     "It may be hung, overloaded or unreachable. Check its process and log, then the network.",
 )
 #: The likely cause and advice, keyed by a substring of the network error. The first match is used.
-_CAUSES: Final = {
+_DIAGNOSIS_BY_ERROR: Final = {
     CONNECTION_REFUSED: ("it is not running: connection refused", "Start it again."),
     "SETTINGS frame": (
         "it is hung: it accepts connections but does not respond",
         "Check its log, stop it with `kill -9`, and start it again.",
     ),
-    "deadline": _NO_RESPONSE_CAUSE,
+    "deadline": _NO_RESPONSE_DIAGNOSIS,
     "timed out": ("its host is not responding", "Check that the host is powered on and reachable."),
     "certificate": ("cannot connect: {}", ""),
     ": ": ("cannot connect: {}", "Check its host and the network."),
-    "": _NO_RESPONSE_CAUSE,
+    "": _NO_RESPONSE_DIAGNOSIS,
 }
 _REMOVABLE_REASONS: Final = {Reason.CONVICTED, Reason.NEVER_ANSWERED, Reason.SHUT_DOWN, Reason.SAVED_PEER_ONLY}
 _CHANGE_LABELS: Final = {"alive": "up", "dead": "down", "trusted": "no longer suspected"}
@@ -116,7 +116,9 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
 
 def _format_row(label: str, value: str, width: int) -> list[str]:
     prefix = f"  {label:<{_LABEL_WIDTH}} : "
-    return textwrap.wrap(value, width, initial_indent=prefix, subsequent_indent=" " * _INDENT, break_on_hyphens=False)
+    return textwrap.wrap(
+        value, width, initial_indent=prefix, subsequent_indent=" " * _VALUE_INDENT, break_on_hyphens=False
+    )
 
 
 # -- verdict -----------------------------------------------------------------------------------------------------------
@@ -160,7 +162,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
             return f"was REMOVED from the cluster by an operator on {node}", _REJOIN_ADVICE
         case Reason.FORGOTTEN:
             return f"is no longer a member: {_describe_departure(explanation)}", ""
-    return _VERDICTS[explanation.reason]
+    return _VERDICT_BY_REASON[explanation.reason]
 
 
 def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
@@ -201,12 +203,12 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
 
 def _has_relayed_heartbeat(explanation: Explanation, max_age_seconds: float | None) -> bool:
     """Return True if another node relayed a heartbeat that was generated less than ``max_age_seconds`` ago."""
-    heartbeat_age = explanation.heartbeat_generated_age_seconds
+    heartbeat_age_seconds = explanation.heartbeat_generated_age_seconds
     return (
         explanation.heartbeat_source != explanation.endpoint
-        and heartbeat_age is not None
+        and heartbeat_age_seconds is not None
         and max_age_seconds is not None
-        and heartbeat_age < max_age_seconds
+        and heartbeat_age_seconds < max_age_seconds
     )
 
 
@@ -232,7 +234,9 @@ def _diagnose(explanation: Explanation) -> tuple[str, str]:
     """Return the likely cause and the recommended action for the latest probe error."""
     last_error = next((probe.reason for probe in reversed(explanation.probe_history) if probe.kind == "unanswered"), "")
     network_error = last_error if explanation.live_probe is None else explanation.live_probe.reason
-    cause, advice = next(diagnosis for substring, diagnosis in _CAUSES.items() if substring in network_error)
+    cause, advice = next(
+        diagnosis for substring, diagnosis in _DIAGNOSIS_BY_ERROR.items() if substring in network_error
+    )
     return cause.format(network_error.partition(": ")[2]), advice
 
 
@@ -329,7 +333,7 @@ def _get_probes_since_reply(probe_history: tuple[HistoryEntry, ...]) -> tuple[Hi
 
 
 def _describe_indirect_probes(explanation: Explanation) -> str:
-    """Return a clause that describes whether the endpoint replied to indirect probes, or "" if none were sent."""
+    """Return a clause that says which relays could or could not reach the endpoint, or "" if none were asked."""
     probe_history = _get_probes_since_reply(explanation.probe_history)
     successful_relays = dict.fromkeys(
         peer for probe in probe_history if probe.kind == "relayed" for peer in probe.peers
@@ -357,7 +361,7 @@ def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int)
     if level.silence_curve:
         legend = f"  silence (full block: {format_duration(level.timeout_seconds)})"
         # Show as many of the most recent rounds as fit on the line.
-        silences = level.silence_curve[-(width - _INDENT - len(legend)) :]
+        silences = level.silence_curve[-(width - _VALUE_INDENT - len(legend)) :]
         duration_text = format_duration(len(silences) * level.round_seconds)
         label = f"  {duration_text} before" if is_convicted else f"  last {duration_text}"
         yield label, f"{format_sparkline(silences, level.timeout_seconds)}{legend}"
@@ -440,4 +444,4 @@ def _format_list(names: Sequence[str]) -> str:
 
 def _sanitize(text: str) -> str:
     """Truncate a string from a peer and replace its unprintable characters, so that it is safe for a terminal."""
-    return "".join(char if char.isprintable() else "?" for char in text[:_TEXT_LENGTH_MAX])
+    return "".join(char if char.isprintable() else "?" for char in text[:_PEER_TEXT_LENGTH_MAX])

@@ -98,8 +98,8 @@ class GossiperBase:
         """The highest generation of this node's earlier runs, or 0 for a new node.
 
         The value comes from the data directory or from peers. For a node that replaces another, it equals the current
-        generation, because the new node has none of the old node's data. If the value is greater than the last
-        generation recorded in the application's data, that data is stale.
+        generation, because the new node has none of the old node's data. If it is greater than the last generation
+        recorded in the application's data, that data is stale.
         """
         return self._runner.startup_result.previous_generation
 
@@ -175,7 +175,7 @@ class GossiperBase:
             endpoint: The ``host:port`` to check.
 
         Returns:
-            True if the endpoint is UP, and False if it is not or if it is unknown.
+            True if the endpoint is UP, or False if it is unknown or not UP.
 
         Raises:
             ValueError: ``endpoint`` is not a valid ``host:port``.
@@ -412,7 +412,7 @@ class GossiperBase:
         """Report the current state of the failure detector.
 
         Returns:
-            The phi threshold, and the suspicion level of every other endpoint.
+            The phi threshold, and the suspicion level of every peer that has not left or been removed.
 
         Raises:
             NotRunningError: The gossiper has not been started.

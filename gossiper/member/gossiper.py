@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
-from gossiper.core.dissemination.peer_views import VIEW_QUERY, decode_view
+from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, decode_view
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, QueryResponseRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     import grpc.aio
 
 #: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
-SETTLE_POLLS: Final = 3
+SETTLED_POLLS_MIN: Final = 3
 #: The maximum TTL of a published value. A value that lives longer than a year should not have a TTL.
 TTL_SECONDS_MAX: Final = 366 * 86_400
 
@@ -84,8 +84,8 @@ class AsyncGossiper(GossiperBase):
         config: The settings of the node.
         services: Functions that add the application's gRPC services to this node's server. Each is called with the
             server before it starts. The services run on the event loop on which the gossiper was started.
-        own_thread: If False, the protocol shares the caller's event loop. Calls to ``services`` then use less CPU, but
-            other nodes consider this node down while that loop is blocked.
+        own_thread: If True, the protocol runs in a dedicated thread. If False, it shares the caller's event loop, so
+            calls to ``services`` use less CPU, but other nodes consider this node down while that loop is blocked.
         transport: A replacement for the gRPC transport, for tests. It runs on the caller's event loop.
         clock: A function that returns the monotonic time and the wall-clock time, for tests.
         metrics: The object that collects this node's metrics. A custom ``transport`` should use the same one.
@@ -199,14 +199,14 @@ class AsyncGossiper(GossiperBase):
         previous_view: list[tuple[str, Liveness]] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds):
-                while stable_polls < SETTLE_POLLS:
+                while stable_polls < SETTLED_POLLS_MIN:
                     await asyncio.sleep(self.config.interval_seconds)
                     current_view = [(view.endpoint, view.liveness) for view in self.members()]
                     # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
                     all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
                     stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
                     previous_view = current_view
-        return stable_polls >= SETTLE_POLLS
+        return stable_polls >= SETTLED_POLLS_MIN
 
     @_in_protocol_loop
     async def publish(self, values: Mapping[str, str | None], *, ttl_seconds: float | None = None) -> int:
@@ -394,7 +394,7 @@ class AsyncGossiper(GossiperBase):
         runner = self._runner
         endpoints = [view.endpoint for view in self.members()]
         views = [PeerView(self.endpoint, runner.engine.monitors.find_non_live_members())]
-        answers = runner.send_query(Query(self.endpoint, VIEW_QUERY, timeout_ms=to_milliseconds(timeout_seconds)))
+        answers = runner.send_query(Query(self.endpoint, VIEW_QUERY_NAME, timeout_ms=to_milliseconds(timeout_seconds)))
         views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
         return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))
 
@@ -483,8 +483,8 @@ def _make_blocking(
 class Gossiper(GossiperBase):
     """A cluster member for synchronous applications and scripts.
 
-    It has the same methods as :class:`AsyncGossiper`, but each call blocks until it completes. All methods are
-    thread-safe. Use it as a context manager, or call :meth:`start` and :meth:`stop`.
+    It provides blocking versions of the coroutine methods of :class:`AsyncGossiper`. All methods are thread-safe. Use
+    it as a context manager, or call :meth:`start` and :meth:`stop`.
 
     Args:
         config: The settings of the node.

@@ -60,13 +60,13 @@ logger = get_logger(__name__)
 IDENTITY_FILE_NAME: Final = "gossip.identity"
 PEERS_FILE_NAME: Final = "gossip.peers"
 LOCK_NAME: Final = "gossip.lock"
-_HEADER: Final = "gossiper-identity 1"
+_IDENTITY_HEADER: Final = "gossiper-identity 1"
 #: The application states needed to reject a member that has permanently left the cluster.
-_DEPARTED_KEYS: Final = frozenset(
+_DEPARTED_MEMBER_KEYS: Final = frozenset(
     {ApplicationState.STATUS, ApplicationState.HOST_ID, ApplicationState.REMOVED_BY, ApplicationState.REPLACES}
 )
 #: The application states of other members that are saved to disk.
-_PERSISTED_KEYS: Final = _DEPARTED_KEYS | {ApplicationState.DC, ApplicationState.RACK}
+_PERSISTED_KEYS: Final = _DEPARTED_MEMBER_KEYS | {ApplicationState.DC, ApplicationState.RACK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,22 +127,23 @@ class MemberFiles:
                 the stored one, or the file cannot be written.
         """
         with self._mutex:
-            previous = self.load()
-            identity = Identity(generation, previous.host_id if host_id is None else str(uuid.UUID(host_id)))
-            if previous.generation is not None and identity.host_id != previous.host_id:
+            last_identity = self.load()
+            identity = Identity(generation, last_identity.host_id if host_id is None else str(uuid.UUID(host_id)))
+            if last_identity.generation is not None and identity.host_id != last_identity.host_id:
                 raise LocalStateError(
-                    f"{self.directory or 'this node'} belongs to host id {previous.host_id}, but host_id is set to "
-                    f"{identity.host_id}; remove that setting, or use a separate data directory for the new node"
+                    f"{self.directory or 'this node'} belongs to host id {last_identity.host_id}, "
+                    f"but host_id is set to {identity.host_id}; "
+                    "remove that setting, or use a separate data directory for the new node"
                 )
-            if generation <= (previous.generation or 0):
+            if generation <= (last_identity.generation or 0):
                 raise LocalStateError(
-                    f"generation {generation} is not greater than the stored generation {previous.generation}"
+                    f"generation {generation} is not greater than the stored generation {last_identity.generation}"
                 )
             if generation >= INTEGER_MAX:
                 raise LocalStateError(f"generation {generation} is out of range; check the system clock")
             if self.directory is not None:
                 self._ensure_locked(self.directory)
-                text = f"{_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
+                text = f"{_IDENTITY_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
                 _write_with_checksum(self.directory / IDENTITY_FILE_NAME, text.encode())
             self._identity = identity
 
@@ -263,8 +264,8 @@ def _read_identity(path: Path) -> Identity | None:
 
 def _parse_identity(text: str) -> Identity:
     header, generation, host_id = text.splitlines()
-    if header != _HEADER:
-        raise ValueError(f"expected the header {_HEADER!r}, got {header!r}")
+    if header != _IDENTITY_HEADER:
+        raise ValueError(f"expected the header {_IDENTITY_HEADER!r}, got {header!r}")
     return Identity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
 
 
@@ -351,12 +352,12 @@ def affects_saved_peers(event: Event) -> bool:
 
 
 def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]:
-    """Decode ``states`` into saved peers, skipping members that have departed."""
+    """Decode ``states`` into saved peers, skipping members that have left or been removed."""
     return tuple(_decode_peer(state) for state in states if not _has_departed(state))
 
 
 def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
-    """Restore the departed members in ``states``, so that ``engine`` keeps rejecting them until they expire."""
+    """Load the departed members from ``states`` into ``engine``, so that it rejects them until their entries expire."""
     local_endpoint = engine.config.endpoint
     engine.state.apply(
         [state for state in states if _has_departed(state) and state.endpoint != local_endpoint], local_endpoint
@@ -372,7 +373,7 @@ def _has_departed(state: EndpointState) -> bool:
 def _trim_departed_state(state: EndpointState) -> EndpointState:
     if state.get(ApplicationState.SIGNATURE) is not None:
         return state  # the signature can only be verified against the full state
-    return replace(state, values=tuple((key, value) for key, value in state.values if key in _DEPARTED_KEYS))
+    return replace(state, values=tuple((key, value) for key, value in state.values if key in _DEPARTED_MEMBER_KEYS))
 
 
 def _encode_peer(peer: SavedPeer, interval_ms: int) -> EndpointState:

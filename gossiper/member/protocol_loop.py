@@ -25,7 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 #: The number of worker threads for file I/O and name resolution.
-_WORKER_THREADS: Final = 4
+_WORKER_THREAD_COUNT: Final = 4
 _startup_lock: Final = threading.Lock()
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The protocol loop, keyed by the id of the process that created it. A forked child inherits its parent's entry."""
@@ -91,9 +91,9 @@ class ProtocolLoop:
 
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an event loop error, unless gRPC caused it by delivering an event to a closed application loop.
+    """Log an event loop error, unless it comes from gRPC's poller.
 
-    gRPC delivers its events to all event loops, so these errors are harmless.
+    The poller delivers events to all event loops, including closed ones, and the resulting errors are harmless.
     """
     if "PollerCompletionQueue" not in repr(context.get("handle")):
         loop.default_exception_handler(context)
@@ -147,7 +147,7 @@ def _get_protocol_loop() -> asyncio.AbstractEventLoop:
                 )
             loop = asyncio.SelectorEventLoop()
             loop.set_exception_handler(_handle_loop_exception)
-            loop.set_default_executor(_WorkerPool(_WORKER_THREADS, thread_name_prefix="gossiper"))
+            loop.set_default_executor(_WorkerPool(_WORKER_THREAD_COUNT, thread_name_prefix="gossiper"))
             threading.Thread(target=loop.run_forever, name="gossiper", daemon=True).start()
             _loops[os.getpid()] = loop
         return _loops[os.getpid()]

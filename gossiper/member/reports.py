@@ -129,7 +129,7 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
 def _build_phi_reports(
     state: ClusterState, slots: Slots, silence_seconds: Seconds, detector_name: str, detector: PhiAccrualFailureDetector
 ) -> dict[str, PhiReport]:
-    """Return a mapping from endpoint to ``PhiReport`` for the members in ``slots``."""
+    """Return a ``PhiReport`` for each endpoint in ``slots`` that has not left or been removed, keyed by endpoint."""
     columns = zip(
         slots.tolist(),
         np.nan_to_num(detector.phi(slots, silence_seconds)).tolist(),
@@ -151,7 +151,7 @@ def _build_phi_reports(
 
 
 def log_event(event: Event) -> None:
-    """Log one line for an event. Value changes and user events are frequent, so they are logged at debug level."""
+    """Log one line for an event. Frequent events, such as value changes and queries, are logged at debug level."""
     if isinstance(event, StateChanged | UserEvent | Query | EventsMissed):
         logger.debug("%s", event)
         return

@@ -88,7 +88,7 @@ Services = Sequence[Callable[["grpc.aio.Server"], None]]
 Clock = Callable[[], Now]
 
 #: How often the peers file is checked for changes and saved, in gossip intervals.
-PEERS_STORE_INTERVALS: Final = 2
+PEERS_SAVE_PERIOD_INTERVALS: Final = 2
 
 
 def system_clock() -> Now:
@@ -162,7 +162,7 @@ class ProtocolRunner:
         self._queries: dict[int, Answers] = {}
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
-        """The Unix time, rounded to the hour, at which the peers were last saved, or 0 if they have since changed."""
+        """The Unix time of the last save of the peers, rounded to the hour, or 0 if they need to be saved again."""
 
     @property
     def startup_result(self) -> StartupResult:
@@ -309,13 +309,13 @@ class ProtocolRunner:
             await asyncio.wait(announcements, timeout=self.config.shutdown_grace_seconds)
 
     async def _run_rounds(self) -> None:
-        interval = self.config.interval_seconds
+        interval_seconds = self.config.interval_seconds
         due_at = self.clock().monotonic
         while True:
             await asyncio.sleep(max(0.0, due_at - self.clock().monotonic))
             # After a pause, run a single round instead of catching up on all missed rounds.
             now = self.clock().monotonic
-            due_at = due_at + interval if due_at + interval > now else now + interval
+            due_at = due_at + interval_seconds if due_at + interval_seconds > now else now + interval_seconds
             self.dispatch(RoundDue())
 
     async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
@@ -332,7 +332,7 @@ class ProtocolRunner:
 
     async def _store_peers_periodically(self) -> None:
         while True:
-            await asyncio.sleep(PEERS_STORE_INTERVALS * self.config.interval_seconds)
+            await asyncio.sleep(PEERS_SAVE_PERIOD_INTERVALS * self.config.interval_seconds)
             await self._store_peers()
 
     async def _store_peers(self) -> None:
@@ -376,7 +376,13 @@ class ProtocolRunner:
         self._health, self._stall_reason = health, ""
 
     async def publish(self, values: dict[str, str | None], expires_at_ms: int) -> int:
-        """Publish ``values`` as local application states and return their version."""
+        """Publish ``values`` as local application states.
+
+        ``expires_at_ms`` is the Unix time in milliseconds at which the values expire, or 0 if they never do.
+
+        Returns:
+            The version assigned to the values.
+        """
         self._last_ticket += 1
         ticket = self._last_ticket
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()

@@ -40,7 +40,8 @@ logger = get_logger(__name__)
 #: The maximum number of attempts to contact a seed that routes back to this node. Each retry is immediate and uses a
 #: new connection, because the seed may be a service name or a load balancer with other nodes behind it.
 SELF_CONTACT_ATTEMPTS_MAX: Final = 8
-#: Log a warning if the generation is more than this many seconds ahead of the wall clock, which then went backward.
+#: How far the generation may be ahead of the wall clock before a warning is logged. A larger gap means that the clock
+#: was set back.
 CLOCK_BEHIND_WARNING_SECONDS: Final = 5
 
 
@@ -271,7 +272,7 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
 
 
 def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Identity:
-    """Return ``identity`` with the host id from the node's certificate.
+    """Return a copy of ``identity`` with its host id taken from the node's certificate.
 
     Raises:
         LocalStateError: The certificate was issued for another cluster, role or host id.
@@ -292,7 +293,7 @@ def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Id
 
 
 def _load_signatures(tls: Tls) -> Signatures:
-    """Return a signer and verifier for endpoint states that uses the node's certificate.
+    """Return an object that signs and verifies endpoint states with the node's TLS credentials.
 
     Raises:
         LocalStateError: Peers would reject this node's signatures, or a required package is not installed.
@@ -337,7 +338,7 @@ def _choose_generation(identity: Identity, verdict: ShadowResult, now: Now, file
 
 
 def _find_previous_generation(identity: Identity, verdict: ShadowResult, generation: int) -> int:
-    """Return the highest earlier generation of this node, or of the node that it replaces."""
+    """Return the highest generation of this node's earlier runs, or ``generation`` for an explicit replacement."""
     if verdict.is_replacement:
         return generation  # any data that this node has is not the replaced node's data
     if identity.generation is not None:

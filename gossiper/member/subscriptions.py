@@ -229,13 +229,13 @@ class Watch:
     def _queue_changes(self, endpoint: str, view: EndpointView | None) -> None:
         """Queue the values of ``endpoint`` that have changed since the previous comparison."""
         states = {} if view is None or view.status in GONE_STATUSES else view.states
-        current = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}
-        previous = self._last_values.pop(endpoint, {})
-        if current:
-            self._last_values[endpoint] = current
-        for key in sorted(previous.keys() | current.keys()):
-            if current.get(key) != previous.get(key):
-                self._pending_updates.append(WatchedValue(endpoint, key, current.get(key)))
+        current_values = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}
+        previous_values = self._last_values.pop(endpoint, {})
+        if current_values:
+            self._last_values[endpoint] = current_values
+        for key in sorted(previous_values.keys() | current_values.keys()):
+            if current_values.get(key) != previous_values.get(key):
+                self._pending_updates.append(WatchedValue(endpoint, key, current_values.get(key)))
 
 
 class Answers(_Queue[QueryAnswer]):

@@ -39,7 +39,7 @@ class ApplicationWatchdog:
     def poll(self) -> str:
         """Return a description of the current stall, or an empty string if the application is responsive.
 
-        The reported duration is updated only after the stall has doubled in length, which limits how often the health
+        The reported duration changes only each time the stall doubles in length, which limits how often the health
         status is republished.
         """
         if self._heartbeat_count != self._last_seen_count:

@@ -32,7 +32,7 @@ DEFAULT_TIMEOUT_INTERVALS: Final = 60.0
 #: How often a condition is polled per gossip interval. Polling costs more CPU time than the gossip itself.
 _POLLS_PER_INTERVAL: Final = 5
 #: The maximum number of differences listed in an error message, to keep it readable.
-_DIFFERENCES_MAX: Final = 20
+_LISTED_DIFFERENCES_MAX: Final = 20
 
 Clock = Callable[[], Now]
 
@@ -275,10 +275,10 @@ class MemoryCluster:
     async def converged(self, *gossipers: AsyncGossiper, timeout_seconds: float | None = None) -> None:
         """Wait until the nodes have converged.
 
-        Nodes have converged when each considers exactly the given nodes alive and has their latest values.
+        The nodes have converged when each one considers all of them alive, and no others, and has their latest values.
 
         Args:
-            *gossipers: The nodes to check. The default is all running nodes.
+            *gossipers: The nodes to check. The default is all running nodes that have gossip enabled.
             timeout_seconds: The maximum time to wait, in seconds. The default is 60 gossip intervals.
 
         Raises:
@@ -290,7 +290,7 @@ class MemoryCluster:
         """Compare the nodes' views of the cluster.
 
         Args:
-            *gossipers: The nodes to compare. The default is all running nodes.
+            *gossipers: The nodes to compare. The default is all running nodes that have gossip enabled.
 
         Returns:
             A human-readable line for each difference. The list is empty if the nodes have converged.
@@ -299,9 +299,12 @@ class MemoryCluster:
         endpoints = {node.endpoint for node in group}
         lines: list[str] = []
         for observer in group:
-            alive = {view.endpoint for view in observer.members() if view.alive}
-            lines += [f"{observer.endpoint} does not consider {missing} alive" for missing in sorted(endpoints - alive)]
-            lines += [f"{observer.endpoint} considers {extra} alive" for extra in sorted(alive - endpoints)]
+            alive_endpoints = {view.endpoint for view in observer.members() if view.alive}
+            lines += [
+                f"{observer.endpoint} does not consider {missing} alive"
+                for missing in sorted(endpoints - alive_endpoints)
+            ]
+            lines += [f"{observer.endpoint} considers {extra} alive" for extra in sorted(alive_endpoints - endpoints)]
             for owner in group:
                 expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
                 if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):
@@ -317,12 +320,14 @@ class MemoryCluster:
         deadline = loop.time() + seconds
         while lines := list_problems():
             if loop.time() >= deadline:
-                overflow = [f"and {len(lines) - _DIFFERENCES_MAX} more"] if len(lines) > _DIFFERENCES_MAX else []
+                overflow = (
+                    [f"and {len(lines) - _LISTED_DIFFERENCES_MAX} more"] if len(lines) > _LISTED_DIFFERENCES_MAX else []
+                )
                 raise TimeoutError(
                     "\n  ".join(
                         [
                             f"timed out after {seconds:g} s:",
-                            *lines[:_DIFFERENCES_MAX],
+                            *lines[:_LISTED_DIFFERENCES_MAX],
                             *overflow,
                             *self._describe_views(),
                         ]
@@ -333,7 +338,7 @@ class MemoryCluster:
     def _describe_views(self) -> list[str]:
         """Return one line per running node that describes its view of the cluster."""
         lines: list[str] = []
-        for observer in self.nodes[:_DIFFERENCES_MAX]:
+        for observer in self.nodes[:_LISTED_DIFFERENCES_MAX]:
             summary = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
             lines.append(f"{observer.endpoint} sees {summary}")
         return lines

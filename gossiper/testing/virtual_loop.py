@@ -103,7 +103,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
     Args:
         start_wall: The initial wall-clock time, in seconds since the Unix epoch.
         limit_seconds: The virtual time, in seconds, after which the loop raises :class:`VirtualLimitError`.
-        thread_seconds: The virtual time that each executor job takes, in seconds. The job runs at the end of it.
+        thread_seconds: The virtual time, in seconds, by which each executor job is delayed before it runs.
 
     Example:
         >>> import asyncio
@@ -383,8 +383,8 @@ class VirtualClock:
         Returns:
             The monotonic time and the wall-clock time, both in seconds.
         """
-        elapsed = self._loop.elapsed_seconds
-        wall = self._loop.start_wall + elapsed * (1.0 + self.drift) + self.offset_seconds
+        elapsed_seconds = self._loop.elapsed_seconds
+        wall = self._loop.start_wall + elapsed_seconds * (1.0 + self.drift) + self.offset_seconds
         return Now(self._loop.time(), wall)
 
     @property

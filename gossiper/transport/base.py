@@ -27,8 +27,8 @@ if TYPE_CHECKING:  # The in-memory transport must not import gRPC.
 
 logger = get_logger(__name__)
 
-#: The log level of each rejection reason that is transient and harmless: the node is starting or stopping, a host name
-#: resolved to the sender itself, or the message was meant for the previous node at this address.
+#: The log level for each transient rejection reason. These occur when the node is starting or stopping, a host name
+#: resolves to the sender itself, or the message was meant for the previous node at this address.
 TRANSIENT_REASONS: Final = MappingProxyType(
     {"not_running": logging.INFO, "came_back": logging.DEBUG, "wrong_receiver": logging.INFO}
 )

@@ -169,7 +169,7 @@ class GrpcTransport:
         return bound_endpoint
 
     async def _bind(self, server: grpc.aio.Server) -> str:
-        """Bind the first free endpoint in the ``listen`` setting.
+        """Bind ``server`` to the first free port in the range given by the ``listen`` setting.
 
         Returns:
             The endpoint that was bound.
@@ -206,7 +206,7 @@ class GrpcTransport:
     # -- sending -----------------------------------------------------------------------------------------------------
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
-        """Send ``request`` to ``peer`` and return the reply. Close the channel if a different node replied."""
+        """Send ``request`` to ``peer`` and return the reply. Close the channel if the reply names another sender."""
         reply = await self._coder.send(peer, request, lambda kind, data: self._call(peer, kind, data, timeout_seconds))
         if not isinstance(reply, GossipDigestAck2Reply) and reply.sender.endpoint != peer:
             await self.disconnect(peer)
