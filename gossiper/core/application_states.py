@@ -76,13 +76,13 @@ MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
     }
 )
 
-_USER_KEY: Final = re.compile(r"[a-z][a-zA-Z0-9._/-]*")
-_LIBRARY_KEY: Final = re.compile(r"[A-Z][A-Z0-9_]*")
+_USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._/-]*")
+_LIBRARY_KEY_PATTERN: Final = re.compile(r"[A-Z][A-Z0-9_]*")
 
 
 def is_valid_key(key: str) -> bool:
     """Return True if ``key`` has the syntax of an application state key."""
-    return (_USER_KEY.fullmatch(key) or _LIBRARY_KEY.fullmatch(key)) is not None
+    return (_USER_KEY_PATTERN.fullmatch(key) or _LIBRARY_KEY_PATTERN.fullmatch(key)) is not None
 
 
 # -- STATUS ------------------------------------------------------------------------------------------------------------
@@ -168,8 +168,8 @@ def format_removed_status(host_id: str, wall_seconds: float) -> str:
 def parse_expiry_ms(value: str, wall_seconds: float) -> int:
     """Return when an endpoint with this STATUS value is forgotten, in milliseconds since the Unix epoch.
 
-    If the value contains no valid time, the result is three days from now. The caller must store the result, because an
-    expiry that is recomputed each time never arrives (CASSANDRA-5216).
+    If the value contains no valid time, the result is three days after ``wall_seconds``. The caller must store the
+    result, because an expiry that is recomputed each time never arrives (CASSANDRA-5216).
     """
     last_part = value.rpartition(",")[2]
     if last_part.isascii() and last_part.isdigit() and len(last_part) < 19:

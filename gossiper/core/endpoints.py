@@ -13,7 +13,7 @@ from typing import Final
 #: The longest host name that DNS allows (RFC 1035), plus brackets, a colon and a port.
 ENDPOINT_LENGTH_MAX: Final = 253 + 8
 #: The syntax of a host name. Underscores are allowed because Docker gives services names such as ``stack_app``.
-_HOST_NAME: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)(\.(?!-)[a-z0-9_-]{1,63}(?<!-))*")
+_HOST_NAME_PATTERN: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)(\.(?!-)[a-z0-9_-]{1,63}(?<!-))*")
 
 
 def parse_endpoint(text: str) -> tuple[str, int]:
@@ -54,13 +54,13 @@ def _canonical_host(host: str, text: str) -> str:
         except ValueError:
             raise ValueError(f"invalid endpoint {text!r}: {host!r} is not an IPv4 address") from None
     name = host.lower()
-    if len(name) > 253 or not _HOST_NAME.fullmatch(name):
+    if len(name) > 253 or not _HOST_NAME_PATTERN.fullmatch(name):
         raise ValueError(f"invalid endpoint {text!r}: {host!r} is not a host name")
     return name
 
 
 def is_port(text: str) -> bool:
-    """Return True if ``text`` is a bare port number, which refers to a node's local admin socket."""
+    """Return True if ``text`` is a bare port number. Such a target refers to a node's local admin socket."""
     return text.isascii() and text.isdigit() and int(text[:6]) <= 65535
 
 
@@ -82,7 +82,7 @@ class Networks:
             try:
                 self._networks.append(ipaddress.ip_network(name))
             except ValueError as error:
-                if "/" in name or not _HOST_NAME.fullmatch(name.lower()):
+                if "/" in name or not _HOST_NAME_PATTERN.fullmatch(name.lower()):
                     raise ValueError(
                         f"invalid network {name!r}: expected a network such as 10.0.0.0/8 or a host name ({error})"
                     ) from None
@@ -117,11 +117,13 @@ def expand_port_range(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: If ``text`` is not a valid endpoint or port range.
     """
-    first, dash, last = text.rpartition(":")[2].partition("-")
-    host, port = parse_endpoint(text.removesuffix(dash + last))
-    last_port = parse_endpoint(f"h:{last}")[1] if dash else port
+    first_port_text, dash, last_port_text = text.rpartition(":")[2].partition("-")
+    host, port = parse_endpoint(text.removesuffix(dash + last_port_text))
+    last_port = parse_endpoint(f"h:{last_port_text}")[1] if dash else port
     if dash and not 0 < port <= last_port:
-        raise ValueError(f"invalid port range {text!r}: expected 0 < first <= last, got {first} and {last}")
+        raise ValueError(
+            f"invalid port range {text!r}: expected 0 < first <= last, got {first_port_text} and {last_port_text}"
+        )
     return tuple(format_endpoint(host, number) for number in range(port, last_port + 1))
 
 

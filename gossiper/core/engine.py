@@ -104,7 +104,7 @@ PHI_WINDOW_SIZE: Final = 1000
 #: The CAPABILITIES values of a node with and without support for compact digests.
 CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
-#: With monitors enabled, missing heartbeats alone only convict after this multiple of ``fresh_seconds``.
+#: With monitors enabled, missing heartbeats alone convict an endpoint only after this multiple of ``fresh_seconds``.
 HEARTBEAT_FALLBACK_FACTOR: Final = 4.0
 #: The probability that a round considers a seed that is not a known endpoint, such as the name of a load balancer.
 #: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
@@ -340,7 +340,7 @@ class GossipEngine:
 
     @property
     def grace_seconds(self) -> float:
-        """The seconds left in the grace period after a local pause, during which silence convicts no endpoint."""
+        """The seconds left in the grace period after a local pause, during which missing heartbeats are ignored."""
         return max(0.0, self._no_conviction_until - self.state.now.monotonic)
 
     def _run_timers(self) -> list[Effect]:
@@ -375,7 +375,7 @@ class GossipEngine:
         return effects
 
     def _send_probes(self) -> list[Effect]:
-        """Return probes for endpoints that sent a heartbeat but are not marked alive, at most one each per round."""
+        """Return probes for endpoints that sent a heartbeat but are not marked alive, at most once per round."""
         table = self.state.table
         if self.stopped or not np.count_nonzero(table.needs_probe):
             return []
@@ -424,7 +424,7 @@ class GossipEngine:
                 return [SendReply(IndirectEchoReply(state.sender)), *self.monitors.handle_indirect_probe(request)]
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
-        """Return ``effect`` addressed to the peer's host id, so that a different node at that address rejects it.
+        """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
 
         Compact digests between live members omit the host id. A foreign node has a different roster, so it learns
         nothing from them.

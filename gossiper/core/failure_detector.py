@@ -210,10 +210,10 @@ def _phi_to_deviations(phi: float) -> float:
     """Return the number of standard deviations for a positive ``phi``. This inverts :func:`_deviations_to_phi`."""
     if phi <= _PHI_EXACT_MAX:
         return -NormalDist().inv_cdf(min(10.0**-phi, 1.0 - 1e-16))
-    square = 2.0 * phi * _LN_10
+    squared_deviations = 2.0 * phi * _LN_10
     for _ in range(5):
-        square = 2.0 * phi * _LN_10 - math.log(2.0 * math.pi * square)
-    return math.sqrt(square)
+        squared_deviations = 2.0 * phi * _LN_10 - math.log(2.0 * math.pi * squared_deviations)
+    return math.sqrt(squared_deviations)
 
 
 class PhiAccrualFailureDetector:
@@ -250,7 +250,7 @@ class OwnerClocks(Protocol):
 def is_plausible_heartbeat(
     generation: Int64Column, interval_ms: Int64Column, heartbeat: Int64Column, *, wall: float
 ) -> Mask:
-    """Return a mask of the heartbeats that are plausible at time ``wall``, allowing a day for clock skew.
+    """Return a mask of the heartbeats that can have been reached by Unix time ``wall``, allowing a day of clock skew.
 
     A generation may itself be a day ahead and must still be able to send heartbeats, so the total margin is two days.
     """
@@ -282,9 +282,10 @@ def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int6
 
 
 def correct_clock(clocks: OwnerClocks, slot: int, heartbeat: int, age_seconds: float, arrival: float) -> None:
-    """Correct the clock origin of ``slot`` from a probe reply, given the age of the heartbeat in that reply.
+    """Correct the clock origin of ``slot`` using a probe reply that was received at monotonic time ``arrival``.
 
-    A direct reply determines the origin of the owner's clock to within the transit time of the reply.
+    ``age_seconds`` is the age of ``heartbeat`` when the reply was sent. A direct reply determines the origin of the
+    owner's clock to within the transit time of the reply.
     """
     interval_seconds = int(clocks.interval_ms[slot]) / 1000
     latest_origin = arrival - age_seconds - heartbeat * interval_seconds

@@ -412,7 +412,7 @@ class GossipDigestAck2:
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck2Reply:
-    """The reply to an ACK2, with the number of endpoint states that were new to the receiver."""
+    """The reply to an ACK2, with the number of endpoint states that changed the receiver's view."""
 
     updated_count: int
 

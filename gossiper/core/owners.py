@@ -28,7 +28,7 @@ from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
-#: The number of buckets that are ranked at a time. Ranking a small block with numpy costs no more than one bucket.
+#: The number of buckets that are ranked at a time. With numpy, a small block is as cheap to rank as one bucket.
 BUCKETS_PER_BLOCK: Final = 64
 #: The number of rounds without a change after which the cluster has settled. This is Cassandra's default.
 STABLE_ROUNDS_MIN: Final = 3
@@ -118,7 +118,11 @@ class Owners:
         member: Callable[[str], EndpointView | None],
         wall_seconds: float,
     ) -> tuple[Owner, ...]:
-        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until the cluster has settled."""
+        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until the cluster has settled.
+
+        Only members that match ``where`` are eligible. If ``serving`` is True, they must also be serving. ``members``
+        lists all members, ``member`` looks one up by endpoint, and ``wall_seconds`` is the current Unix time.
+        """
         if not self._is_settled:
             return ()
         # Read the cache before ``members``, so that an outdated result is stored in the dict that was discarded.
@@ -169,9 +173,9 @@ def _is_candidate(view: EndpointView, where: Where | None, *, serving: bool) -> 
 
 def _compute_scores(buckets: NDArray[np.uint64], hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return the score of each member for each bucket. The highest score ranks first."""
-    mixed = buckets + hashes * _GOLDEN_GAMMA
+    scores = buckets + hashes * _GOLDEN_GAMMA
     for shift, factor in _MIX_STEPS:
-        mixed ^= mixed >> shift
-        mixed *= factor
-    mixed ^= mixed >> _LAST_SHIFT
-    return mixed
+        scores ^= scores >> shift
+        scores *= factor
+    scores ^= scores >> _LAST_SHIFT
+    return scores

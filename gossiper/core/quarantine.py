@@ -111,7 +111,7 @@ class SavedPeers:
         return len(self._peers)
 
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
-        """Add the peers that have a host id and a generation. If two share a host id, keep the newer one."""
+        """Add the unexpired peers that have a host id and a generation, keeping the newest one for each host id."""
         for peer in peers:
             existing_peer = self.find_by_host_id(peer.host_id)
             if (

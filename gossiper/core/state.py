@@ -84,10 +84,11 @@ from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, Livene
 from gossiper.core.versions import Now, next_tick
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 
-#: The number of silent intervals after which an endpoint is forgotten if it has no STATUS, or if it is joining or
-#: unconfirmed, and the number of intervals that it then spends in quarantine. Cassandra uses 30 s, 300 s and 60 s.
+#: The number of silent intervals after which an endpoint without a STATUS is forgotten. Cassandra uses 30 s.
 GUEST_SILENCE_INTERVALS: Final = 30
+#: The number of silent intervals after which a joining or unconfirmed endpoint is forgotten. Cassandra uses 300 s.
 JOINING_SILENCE_INTERVALS: Final = 300
+#: The number of intervals for which a silent endpoint is quarantined after it is forgotten. Cassandra uses 60 s.
 QUARANTINE_INTERVALS: Final = 60
 #: The number of bad signatures after which the rest of a message is no longer verified. Each check costs 0.1 ms, and
 #: only a malicious peer sends them.
@@ -187,7 +188,7 @@ class ClusterState:
         )
 
     def publish(self, values: Mapping[str, str | None], version: int, expiries_ms: Mapping[str, int]) -> None:
-        """Set local values under one version. None deletes a key, and ``expiries_ms`` holds optional expiry times."""
+        """Set local values under ``version``. None deletes a key. ``expiries_ms`` maps keys to Unix expiry times."""
         table, slot = self.table, self.local_slot
         if version <= int(table.states_version[slot]):
             raise ValueError(f"version must be higher than {int(table.states_version[slot])}, got {version}")
@@ -249,7 +250,7 @@ class ClusterState:
         data before the nodes that take over from them (CASSANDRA-17676, CASSANDRA-18292).
 
         Returns:
-            The number of endpoints for which more than the heartbeat changed.
+            The number of endpoints that were added, restarted or had a value changed.
         """
         table = self.table
         is_unconfirmed = table.in_use & ~table.is_confirmed
@@ -332,7 +333,7 @@ class ClusterState:
         return None
 
     def _is_authentic(self, state: EndpointState, signatures: Signatures) -> bool:
-        """Return True if ``state`` carries only a heartbeat, or the merged state has a valid signature."""
+        """Return True if ``state`` contains no new values, or if the merged state has a valid signature."""
         slot = self.table.find_slot(state.endpoint)
         generation = 0 if slot is None else int(self.table.generation[slot])
         values: dict[str, VersionedValue] = {}
@@ -527,7 +528,7 @@ class ClusterState:
         self._replace(loser, winner)
 
     def _apply_replacements(self) -> None:
-        """Drop dead nodes that a member lists in its REPLACES value."""
+        """Drop each dead node that is listed in a member's REPLACES value."""
         for slot in self.table.has_replaces.nonzero()[0].tolist():
             if not self.table.in_use[slot] or self.get_view(slot).status not in JOINED_STATUSES:
                 continue
@@ -789,7 +790,10 @@ def merge_delta(values: dict[str, VersionedValue], known_version: int, state: En
 
 
 def _compute_started_ms(state: EndpointState, now: Now) -> int:
-    """Return the creation time of the generation. For a removal, this is three days before the expiry in STATUS."""
+    """Return the Unix time, in milliseconds, at which the generation was created.
+
+    For a removal, the time is derived from the expiry in STATUS, which is set three days ahead.
+    """
     if state.get(ApplicationState.REMOVED_BY) is None:
         return state.generation * 1000
     expire_ms = parse_expiry_ms(state.get(ApplicationState.STATUS) or "", now.wall)

@@ -36,7 +36,7 @@ from gossiper.core.messages import (
 )
 from gossiper.limits import STATES_BYTES_MAX, STATES_PER_MESSAGE_MAX
 
-_SLOTS_INITIAL: Final = 16
+_INITIAL_SLOT_COUNT: Final = 16
 NEVER: Final = -np.inf
 NO_EXPIRY: Final = np.iinfo(np.int64).max
 #: The ``received_from`` value of a heartbeat that came from the endpoint itself, or that has not been received yet.
@@ -66,7 +66,7 @@ class LivenessTransitionError(RuntimeError):
 
 
 def _new_column(dtype: type[_Number], default: float) -> NDArray[_Number]:
-    return np.full(_SLOTS_INITIAL, default, dtype=dtype)
+    return np.full(_INITIAL_SLOT_COUNT, default, dtype=dtype)
 
 
 class EndpointTable:
@@ -395,7 +395,7 @@ class EndpointTable:
     def build_states(
         self, requests: list[tuple[int, int]], bytes_max: int = STATES_BYTES_MAX
     ) -> tuple[tuple[EndpointState, ...], int]:
-        """Build as many of the requested (slot, from_version) states as fit in one message, but at least one.
+        """Build as many of the requested (slot, from_version) states as fit in ``bytes_max``, but at least one.
 
         Deferred states are not lost. The digests still differ, so the next exchange requests them again.
 

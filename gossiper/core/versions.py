@@ -46,7 +46,7 @@ def next_tick(last_tick: int, elapsed_seconds: float, interval_seconds: float) -
 
 
 def next_generation(persisted_generation: int | None, wall_seconds: float, seen_generation: int | None = None) -> int:
-    """Return a generation above both the persisted one and any that the cluster remembers (CASSANDRA-3654)."""
+    """Return the current time as a generation, raised above any persisted or seen generation (CASSANDRA-3654)."""
     return max(
         int(wall_seconds), (persisted_generation or 0) + GENERATION_STEP, (seen_generation or 0) + GENERATION_STEP
     )

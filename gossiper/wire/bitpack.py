@@ -17,10 +17,10 @@ import numpy as np
 from gossiper.core.messages import Symbols
 
 #: The maximum Rice parameter. With more low bits, one plain byte per entry would be about as compact.
-RICE_MAX: Final = 4
+RICE_PARAMETER_MAX: Final = 4
 _SYMBOL_COUNT: Final = 256
 #: The code length in bits, indexed by Rice parameter and rank.
-_CODE_BITS: Final = np.stack([(np.arange(_SYMBOL_COUNT) >> rice) + 1 + rice for rice in range(RICE_MAX + 1)])
+_CODE_BITS: Final = np.stack([(np.arange(_SYMBOL_COUNT) >> rice) + 1 + rice for rice in range(RICE_PARAMETER_MAX + 1)])
 _RANKS: Final = np.arange(_SYMBOL_COUNT, dtype=np.int64)
 
 
@@ -74,8 +74,10 @@ def unpack(alphabet: bytes, rice: int, bits: bytes, count: int) -> Symbols:
         if rice or bits:
             raise ValueError("a column with an alphabet of one symbol must have no bits and rice=0")
         return np.repeat(symbols, count)
-    if rice > RICE_MAX or len(bits) > count:
-        raise ValueError(f"expected at most {count} bytes and rice<={RICE_MAX}, got {len(bits)} bytes and rice={rice}")
+    if rice > RICE_PARAMETER_MAX or len(bits) > count:
+        raise ValueError(
+            f"expected at most {count} bytes and rice<={RICE_PARAMETER_MAX}, got {len(bits)} bytes and rice={rice}"
+        )
     stream = np.unpackbits(np.frombuffer(bits, dtype=np.uint8))
     # nonzero() is twice as fast on booleans.
     terminators = stream[rice * count :].view(np.bool_).nonzero()[0]

@@ -29,7 +29,7 @@ def quote(text: str) -> str:
 
 
 def check_number(name: str, value: int, reason: str = "invalid_field") -> int:
-    """Return ``value`` if it is in [0, ``limits.INTEGER_MAX``), and reject the message otherwise."""
+    """Return ``value`` if it is in [0, ``limits.INTEGER_MAX``). Otherwise, reject the message with ``reason``."""
     if not 0 <= value < limits.INTEGER_MAX:
         reject(reason, f"{name} is {value}, must be below 2**62")
     return value

@@ -10,7 +10,7 @@ Every decoded message satisfies these invariants:
 
 If a message violates any of them, the decoder rejects all of it by raising :class:`~gossiper.errors.PeerProtocolError`.
 Unknown fields are ignored, so that later versions can add fields. The engine performs the remaining checks, which
-involve the cluster name, clocks and its existing state of an endpoint.
+involve the cluster name, the clocks and what it already knows about an endpoint.
 """
 
 from __future__ import annotations
@@ -347,9 +347,9 @@ def _decode_endpoints(
 def _decode_column(field_name: str, values: Sequence[int], endpoints: tuple[str, ...], reason: str) -> Int64Column:
     """Check that all uint64 ``values`` are below ``limits.INTEGER_MAX``, and return them as an int64 column."""
     column = np.array(values, dtype=np.uint64)
-    out_of_range = column >= limits.INTEGER_MAX
-    if out_of_range.any():
-        index = int(out_of_range.argmax())
+    is_out_of_range = column >= limits.INTEGER_MAX
+    if is_out_of_range.any():
+        index = int(is_out_of_range.argmax())
         reject(reason, f"{field_name} of {endpoints[index]} must be below 2**62, got {column[index]}")
     return column.astype(np.int64)
 

@@ -21,11 +21,11 @@ _HASH_BYTES: Final = 16
 _NO_SYMBOLS: Final = np.zeros(0, dtype=np.uint8)
 _EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
 #: The bound on the magnitude of ``base``. It is combined with numbers below 2**62, and the result must fit in an int64.
-_BASE_MAX: Final = 1 << 61
+_BASE_MAGNITUDE_MAX: Final = 1 << 61
 
 
 def encode_compact_digests(compact: CompactDigests, as_of_ms: int) -> gossip_pb2.CompactDigests:
-    """Convert the compact digests of a SYN to protobuf."""
+    """Convert the compact digests of a SYN to protobuf, encoding the cut relative to the SYN's ``as_of_ms``."""
     wire = gossip_pb2.CompactDigests(
         cut_before_ms=as_of_ms - compact.cut_ms,
         count=compact.count,
@@ -71,7 +71,7 @@ def decode_compact_digests(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> Co
         _reject(f"a roster must have 1 to {limits.ENDPOINTS_MAX} entries, got {count}")
     if len(wire.roster_hash) != _HASH_BYTES:
         _reject(f"the roster hash must have {_HASH_BYTES} bytes, got {len(wire.roster_hash)}")
-    if not -_BASE_MAX < wire.base < _BASE_MAX:
+    if not -_BASE_MAGNITUDE_MAX < wire.base < _BASE_MAGNITUDE_MAX:
         _reject(f"base must be between -2**61 and 2**61, got {wire.base}")
     if wire.cut_before_ms > as_of_ms:
         _reject(f"cut_before_ms is {wire.cut_before_ms}, which puts the cut before the Unix epoch")

@@ -45,7 +45,7 @@ class StateSignatures:
         return replace(full_state, values=tuple(values.items()))
 
     def find_error(self, full_state: EndpointState) -> str:
-        """Verify the signature of ``full_state``. Return an error message, or "" if the signature is valid."""
+        """Verify ``full_state`` and its signer's authority. Return an error message, or "" if it is accepted."""
         if self._tls.optional:
             return ""
         values = {key: value.value for key, value in full_state.values}

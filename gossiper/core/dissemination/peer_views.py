@@ -14,7 +14,7 @@ from gossiper.core.messages import Liveness, PeerView
 from gossiper.limits import USER_EVENT_PAYLOAD_BYTES_MAX
 
 #: The name of the internal query for a peer view. It is never delivered to applications.
-VIEW_QUERY: Final = "gossiper.view"
+VIEW_QUERY_NAME: Final = "gossiper.view"
 
 _LIVENESS_CODES: Final = {Liveness.DOWN: b"D", Liveness.UNKNOWN: b"U", Liveness.SUSPECT: b"S"}
 _LIVENESS_BY_CODE: Final = {code[0]: liveness for liveness, code in _LIVENESS_CODES.items()}

@@ -45,12 +45,12 @@ NEIGHBOR_COUNT: Final = 4
 NEIGHBOR_DELAY_SECONDS: Final = 0.05
 #: The time after a push during which further updates are batched into the next message.
 BATCH_SECONDS: Final = 0.02
-#: The number of updated or not yet probed endpoints above which this node is catching up and forwards nothing.
+#: If more endpoints than this were just updated or await a probe, this node is catching up and forwards no changes.
 RUMOURS_PER_MESSAGE_MAX: Final = 8
 #: The rate limit for pushes, which cost about 1 ms of CPU each. Urgent rumours may exceed it by one burst.
 PUSHES_PER_SECOND_MAX: Final = 100.0
-#: The burst size and rate for forwarding changes that are not urgent. Each costs every node six messages, whereas
-#: digests deliver it within seconds for a tenth of that.
+#: The burst size and rate for forwarding changes that are not urgent. Each such rumour costs every node six messages,
+#: whereas digests deliver the change within seconds at a tenth of the cost.
 NON_URGENT_BURST_MAX: Final = 20.0
 NON_URGENT_PER_SECOND: Final = 1.0
 #: The maximum number of rumours in one message and in the queue. Any excess is left to the digest exchange.
@@ -116,7 +116,10 @@ class Rumours:
     # -- queueing ----------------------------------------------------------------------------------------------------
 
     def queue_changes(self, events: Iterable[Event], *, source: str, hops: int) -> None:
-        """Queue rumours for the changes in ``events``. ``hops`` is 0 unless the changes arrived as a rumour."""
+        """Queue rumours for the changes in ``events``, which came from the peer ``source``.
+
+        ``hops`` is 0 unless the changes arrived as a rumour.
+        """
         rumours: dict[str, _Rumour] = {}
         for event in events:
             from_version, is_urgent = 0, True
@@ -290,7 +293,7 @@ class Rumours:
 
 
 class _TokenBucket:
-    """A token bucket that refills at ``per_second`` up to ``capacity``."""
+    """A token bucket that gains ``per_second`` tokens each second, up to ``capacity``."""
 
     def __init__(self, capacity: float, per_second: float) -> None:
         self._capacity = self._tokens = capacity

@@ -2,7 +2,7 @@
 
 Both spread as rumours and never appear in digests, so a partitioned node misses them. Responses go directly to the node
 that sent the query, and are retried until it accepts them or the query times out. The gossiper itself responds to
-queries for an opinion and for a peer view (``VIEW_QUERY``).
+queries for an opinion and for a peer view (``VIEW_QUERY_NAME``).
 
 These invariants hold:
 
@@ -23,7 +23,7 @@ from random import Random
 from typing import Final
 
 from gossiper.core.application_states import is_valid_key
-from gossiper.core.dissemination.peer_views import VIEW_QUERY, encode_view
+from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, encode_view
 from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.effects import (
     Broadcast,
@@ -49,7 +49,7 @@ from gossiper.limits import (
     USER_EVENT_PAYLOAD_BYTES_MAX,
 )
 
-#: The size of the replay window. It exceeds the number of events that are in flight concurrently.
+#: The size of the replay window, in Lamport times. It exceeds the number of events that are in flight concurrently.
 REPLAY_WINDOW: Final = 1024
 #: The maximum number of origins that have a replay window, which takes about 5 MB in total.
 ORIGINS_MAX: Final = 16_384
@@ -190,12 +190,12 @@ class UserEvents:
 
     def _handle_response(self, answer: QueryAnswer) -> list[Effect]:
         outgoing_query = self._outgoing_queries.get(answer.lamport_time)
-        is_known = self._state.table.find_slot(answer.peer) is not None
+        is_known_peer = self._state.table.find_slot(answer.peer) is not None
         if (
             outgoing_query is None
             or outgoing_query.generation != answer.generation
             or answer.peer in outgoing_query.responders
-            or not is_known
+            or not is_known_peer
         ):
             return []
         outgoing_query.responders.add(answer.peer)
@@ -306,7 +306,7 @@ class UserEvents:
 
 def _is_internal(query: Query) -> bool:
     """Return True if the gossiper handles the query itself instead of delivering it to the application."""
-    return bool(query.opinion_of) or query.name == VIEW_QUERY
+    return bool(query.opinion_of) or query.name == VIEW_QUERY_NAME
 
 
 def _query_key(query: Query) -> tuple[str, int, int]:

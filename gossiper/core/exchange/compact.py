@@ -41,8 +41,9 @@ BEHIND_TICKS: Final = 120
 RECENT_TICKS: Final = 12
 #: The upper bound for heartbeats. Versions are heartbeats times 16 and must stay below ``INTEGER_MAX``.
 _HEARTBEAT_MAX: Final = INTEGER_MAX >> COUNTER_BITS
-#: The ACK symbol for a heartbeat that is not newer at the responder, and the size of the symbol alphabet.
+#: The ACK symbol for a heartbeat that is not newer at the responder.
 _NOT_NEWER_SYMBOL: Final = 1
+#: The size of the symbol alphabet.
 _SYMBOL_COUNT: Final = 256
 
 EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
@@ -50,7 +51,7 @@ NO_SLOTS: Final = np.zeros(0, dtype=np.intp)
 _NO_SYMBOLS: Final = np.zeros(0, dtype=np.uint8)
 
 StateRequests = list[tuple[int, int]]
-"""A list of (slot, from_version) pairs, each selecting the application states above that version."""
+"""A list of (slot, from_version) pairs, each selecting the application states newer than that version."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -194,7 +195,7 @@ def _compare_listed_versions(
 
 
 def _encode_lead(ticks: Int64Column) -> tuple[Symbols, Int64Column]:
-    """Encode the lead of each local heartbeat as symbols and escapes. Return empty columns if there is no lead."""
+    """Encode how many ticks each local heartbeat is ahead as (symbols, escapes). Both are empty if none is ahead."""
     lead_ticks = np.maximum(ticks, 0)
     if not lead_ticks.any():
         return _NO_SYMBOLS, EMPTY_COLUMN
@@ -210,17 +211,17 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
     if not (len(reply.symbols) or len(reply.lagging_heartbeats) or len(reply.request_index)):
         return Differences(NO_SLOTS, EMPTY_COLUMN, [])
     roster, slots = sent.roster, sent.roster.slots
-    same_endpoint, same_generation = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
+    is_same_endpoint, is_same_generation = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
     if table.membership_version != roster.membership_version:
         # Since the SYN was sent, endpoints may have restarted or their slots may have been reused.
-        same_endpoint = (table.hash_high[slots] == roster.content[:, 0]) & (
+        is_same_endpoint = (table.hash_high[slots] == roster.content[:, 0]) & (
             table.hash_low[slots] == roster.content[:, 1]
         )
-        same_generation = same_endpoint & (table.generation[slots] == roster.generations)
+        is_same_generation = is_same_endpoint & (table.generation[slots] == roster.generations)
     newer_slots, heartbeats = NO_SLOTS, EMPTY_COLUMN
     if len(reply.symbols):
         has_newer_heartbeat = (
-            same_generation
+            is_same_generation
             & (reply.symbols != _NOT_NEWER_SYMBOL)
             & (sent.symbols != BEHIND)
             & (sent.symbols != SUPERSEDED)
@@ -232,9 +233,9 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
     if len(reply.lagging_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
         behind_indexes = (sent.symbols == BEHIND).nonzero()[0]
         peer_heartbeats, local_heartbeats = reply.lagging_heartbeats, sent.heartbeats[behind_indexes]
-        is_newer = same_generation[behind_indexes] & (peer_heartbeats > local_heartbeats)
+        is_newer = is_same_generation[behind_indexes] & (peer_heartbeats > local_heartbeats)
         stale_slots = slots[behind_indexes][
-            same_generation[behind_indexes] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
+            is_same_generation[behind_indexes] & (peer_heartbeats > 0) & (peer_heartbeats < local_heartbeats)
         ]
         newer_slots, heartbeats = (
             np.concatenate((newer_slots, slots[behind_indexes][is_newer])),
@@ -244,9 +245,11 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
         states_to_send += zip(stale_slots.tolist(), table.states_version[stale_slots].tolist(), strict=True)
     index = reply.request_index
     if len(index):
-        versions = np.where(same_generation[index], reply.request_versions, 0)  # After a restart, send the full state.
+        versions = np.where(
+            is_same_generation[index], reply.request_versions, 0
+        )  # After a restart, send the full state.
         states_to_send += zip(
-            slots[index][same_endpoint[index]].tolist(), versions[same_endpoint[index]].tolist(), strict=True
+            slots[index][is_same_endpoint[index]].tolist(), versions[is_same_endpoint[index]].tolist(), strict=True
         )
     return Differences(newer_slots, heartbeats, states_to_send)
 

@@ -6,8 +6,8 @@ The receiver handles each digest as follows:
 digest                                         action
 =============================================  =========================================================
 unknown endpoint, or higher generation         request the full state
-same generation, higher states_version         request the values above the local states_version
-same generation, lower states_version          send the values above the digest's states_version
+same generation, higher states_version         request the values newer than the local states_version
+same generation, lower states_version          send the values newer than the digest's states_version
 lower generation                               send the full state
 quarantined generation                         ignore the digest
 same generation, higher heartbeat              apply the heartbeat from the digest
@@ -19,7 +19,7 @@ Peers use compact digests (see ``compact``) if both support them. The label of `
 form of each exchange:
 
 * ``compact`` takes one round trip, plus an ACK2 if states were requested.
-* ``plain`` is used if the peer lacks compact digests, there is no roster yet, or the columns missed a difference.
+* ``plain`` is used if the peer lacks compact support, there is no roster yet, or compact digests missed a difference.
 
 An exchange that falls back from compact to plain digests is counted under both labels, and also in
 ``gossiper_exchanges_ended_plain_total``.
@@ -99,13 +99,13 @@ def compare_digests(
     heartbeat = np.where(is_known, table.heartbeat[slots], 0)
     states_version = np.where(is_known, table.states_version[slots], 0)
 
-    higher_generation = (digests.generations > generation) & is_plausible
-    same_generation = is_known & (digests.generations == generation)
-    should_request = same_generation & (digests.states_versions > states_version) & ~is_local
-    should_send = same_generation & (digests.states_versions < states_version)
-    has_newer_heartbeat = same_generation & (digests.heartbeats > heartbeat) & ~is_local
+    has_higher_generation = (digests.generations > generation) & is_plausible
+    is_same_generation = is_known & (digests.generations == generation)
+    should_request = is_same_generation & (digests.states_versions > states_version) & ~is_local
+    should_send = is_same_generation & (digests.states_versions < states_version)
+    has_newer_heartbeat = is_same_generation & (digests.heartbeats > heartbeat) & ~is_local
 
-    requested_indexes = np.flatnonzero(higher_generation | should_request)
+    requested_indexes = np.flatnonzero(has_higher_generation | should_request)
     if len(state.quarantine):
         is_rejected = state.quarantine.is_rejected
         pairs = [(digests.endpoints[i], int(digests.generations[i])) for i in requested_indexes.tolist()]
@@ -115,8 +115,8 @@ def compare_digests(
     requests = DigestColumns(
         tuple(digests.endpoints[i] for i in requested_indexes.tolist()),
         digests.generations[requested_indexes],
-        np.where(same_generation, heartbeat, 0)[requested_indexes],
-        np.where(same_generation, states_version, 0)[requested_indexes],
+        np.where(is_same_generation, heartbeat, 0)[requested_indexes],
+        np.where(is_same_generation, states_version, 0)[requested_indexes],
     )
     if uncovered_slots is None:
         is_unlisted = table.in_use & (table.generation > 0)
@@ -132,14 +132,14 @@ def compare_digests(
         states_to_send=states_to_send + [(slot, 0) for slot in full_state_slots.tolist()],
         local_version=int(digests.states_versions[is_local].max(initial=0)),
         requests=requests,
-        heartbeats_to_send=slots[same_generation & (digests.heartbeats < heartbeat) & ~should_send],
+        heartbeats_to_send=slots[is_same_generation & (digests.heartbeats < heartbeat) & ~should_send],
         local_generation=int(digests.generations[is_local].max(initial=0)),
         rejected_generations=int((~is_plausible & ~is_local).sum()),
     )
 
 
 def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple[int, int]]:
-    """Convert a peer's requests to (slot, from_version) pairs. The version is 0 if the endpoint has restarted."""
+    """Convert a peer's requests to (slot, from_version) pairs, with version 0 for endpoints that have restarted."""
     table = state.table
     slots = table.find_slots(requests.endpoints)
     can_serve = (slots >= 0) & (requests.generations <= table.generation[slots])
@@ -187,10 +187,17 @@ class DigestExchange:
                 self._table, self._rosters, syn.compact, syn.as_of_ms
             )
             if roster is None:
-                empty = DigestColumns.empty()
+                empty_digests = DigestColumns.empty()
                 return [
                     SendReply(
-                        GossipDigestAck(state.sender, self._state.now.wall_ms, empty, empty, (), compact=compact_reply)
+                        GossipDigestAck(
+                            state.sender,
+                            self._state.now.wall_ms,
+                            empty_digests,
+                            empty_digests,
+                            (),
+                            compact=compact_reply,
+                        )
                     )
                 ]
             uncovered_slots = roster.uncovered_slots
@@ -224,10 +231,10 @@ class DigestExchange:
             is_genuine = self._table.is_confirmed | self._table.has_dead_status
             states_to_send = [pair for pair in states_to_send if pair[0] == sender_slot or is_genuine[pair[0]]]
             states_to_send.sort(key=lambda pair: pair[0] != sender_slot)
-        states, deferred = self._table.build_states(states_to_send)
+        states, deferred_count = self._table.build_states(states_to_send)
         if syn.sender.generation == SHADOW_GENERATION:
             saved_states, deferred_saved_count = self._build_saved_states(
-                syn, 0 if deferred else STATES_PER_MESSAGE_MAX - 1 - len(states)
+                syn, 0 if deferred_count else STATES_PER_MESSAGE_MAX - 1 - len(states)
             )
             states += saved_states
         states += self._build_rejection(syn, states)
@@ -238,13 +245,13 @@ class DigestExchange:
             requests,
             heartbeats,
             states,
-            deferred + deferred_saved_count,
+            deferred_count + deferred_saved_count,
             compact_reply,
         )
-        return [SendReply(ack), *_count_deferred_states(deferred)]
+        return [SendReply(ack), *_count_deferred_states(deferred_count)]
 
     def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
-        """Return the states of up to ``count_max`` saved peers missing from ``syn``, and the number not included."""
+        """Return the states of up to ``count_max`` saved peers that ``syn`` does not list, and the number deferred."""
         listed_endpoints = set(syn.digests.endpoints)
         peers = [peer for peer in self._state.saved_peers.all() if peer.endpoint not in listed_endpoints]
         batch = peers[:count_max]
@@ -273,7 +280,7 @@ class DigestExchange:
     # -- ACK2 --------------------------------------------------------------------------------------------------------
 
     def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
-        """Apply an ACK. Return an ACK2 with any requested states, and a plain SYN if the hashes differed."""
+        """Apply an ACK. Return effects that send any requested states, and a plain SYN if differences remain."""
         state, context = self._state, syn.context
         state.apply(ack.states, ack.sender.endpoint)
         if len(ack.heartbeats):
@@ -288,11 +295,11 @@ class DigestExchange:
             state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, ack.sender.endpoint)
             states_to_send = differences.states_to_send + states_to_send
             kind, differs = "compact", ack.compact.differs
-        states, deferred = self._table.build_states(states_to_send)
+        states, deferred_count = self._table.build_states(states_to_send)
         effects: list[Effect] = []
         if states:
             effects.append(Send(peer, GossipDigestAck2(state.sender, states)))
-        effects += _count_deferred_states(deferred)
+        effects += _count_deferred_states(deferred_count)
         effects.append(Count("gossiper_exchanges_total", kind, label_name="kind"))
         if differs:
             effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.build_plain_syn())]
@@ -319,8 +326,8 @@ class DigestExchange:
                 self._state.record_peer_knowledge(peer, int(context.roster.generations[index]), context.local_version)
 
 
-def _count_deferred_states(deferred: int) -> list[Effect]:
-    return [Count("gossiper_states_deferred_total", "", deferred)] if deferred else []
+def _count_deferred_states(deferred_count: int) -> list[Effect]:
+    return [Count("gossiper_states_deferred_total", "", deferred_count)] if deferred_count else []
 
 
 def _report_rejected_generations(rejected_count: int, entry_count: int) -> list[Effect]:

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-#: The default number of partners. At one exchange per second, each is contacted about twice a minute, which is before
-#: servers close idle connections.
+#: The default number of partners. At one exchange per second, each is contacted about twice a minute, which is often
+#: enough that servers do not close the connection as idle.
 PARTNERS_DEFAULT: Final = 32
 #: The minimum number of partners. With fewer, updates spread noticeably more slowly.
 PARTNERS_MIN: Final = 8
@@ -26,7 +26,7 @@ class PeerSelector:
     """Randomly selects the peers for each gossip round. Peers are identified by their slot in the endpoint table."""
 
     def __init__(self, partners: int, rng: Random) -> None:
-        """Create a selector that keeps a set of ``partners`` live peers to draw from. 0 means all live peers."""
+        """Create a selector that draws from a set of ``partners`` live peers, or from all of them if it is 0."""
         self._partner_count = partners
         self._rng = rng
         self._partners: list[int] = []

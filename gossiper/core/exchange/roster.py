@@ -19,8 +19,8 @@ from xxhash import xxh3_128_digest
 from gossiper.core.messages import Int64Column, Mask, Slots
 from gossiper.core.table import EndpointTable
 
-#: The minimum age of a cut, which is between 16 and 32 intervals old. Without rumours, an update reaches all of 1,000
-#: nodes within 8 intervals, or within 12 intervals at 10% message loss.
+#: The minimum age of a cut, in intervals. The maximum age is twice this. Without rumours, an update reaches all of
+#: 1,000 nodes within 8 intervals, or within 12 intervals at 10% message loss.
 ROSTER_SETTLE_INTERVALS: Final = 16
 #: The time before its expiry at which an endpoint is dropped from rosters.
 ROSTER_EXPIRY_MS: Final = 300_000
@@ -114,6 +114,6 @@ class Rosters:
 
 
 def compute_cut(as_of_ms: int, interval_ms: int) -> int:
-    """Return the latest multiple of 16 intervals that is at least 16 intervals before ``as_of_ms``."""
+    """Return the cut in Unix milliseconds: the latest multiple of 16 intervals that is at least 16 intervals old."""
     settle_ms = ROSTER_SETTLE_INTERVALS * interval_ms
     return max(0, as_of_ms // settle_ms - 1) * settle_ms

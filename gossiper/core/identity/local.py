@@ -192,7 +192,7 @@ class LocalEndpoint:
         if state.host_id_winner is not None:
             return self._stop(
                 f"{state.host_id_winner} has the same host id as this node and a higher generation, so this node must "
-                "stop. If a data directory was copied, give each node its own"
+                "stop. If a data directory was copied, give each node its own data directory"
             )
         effects: list[Effect] = []
         for claim in claims:
@@ -214,7 +214,9 @@ class LocalEndpoint:
         if host_id not in {None, local_host_id} and self._probed_generation != self.generation:
             # Two nodes advertise the same address, and peers do not reach this one there.
             if claim.generation == self.generation and local_host_id > str(host_id):
-                return self._stop(f"the node with host id {host_id} uses the same endpoint; give each node its own")
+                return self._stop(
+                    f"the node with host id {host_id} uses the same endpoint; give each node its own address"
+                )
             return [Warn("double", f"the node with host id {host_id} advertises the same endpoint as this node")]
         if removed_by is not None:
             reason = (
@@ -225,7 +227,7 @@ class LocalEndpoint:
         return self.supersede_generation(claim.generation)
 
     def supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
-        """Request a generation above ``seen_generation``, which peers have recorded for this node."""
+        """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
         if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
             return []
         if seen_generation > self._state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
@@ -344,6 +346,8 @@ class LocalEndpoint:
 
 def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | None], *, managed: bool) -> None:
     """Check that ``values`` can be published in addition to ``existing``.
+
+    Keys in ``MANAGED_KEYS`` are only allowed if ``managed`` is True.
 
     Raises:
         PublishError: If a key or value is invalid, or a limit would be exceeded.

@@ -227,7 +227,7 @@ class ShadowRound:
         self._failures[peer] = error
 
     def handle_request(self, sender: Sender) -> None:
-        """Record an incoming request. A request from a member proves that this node's address is not taken."""
+        """Record an incoming request. A request from a member proves that no other node holds the local address."""
         if sender.cluster_name != self.config.cluster_name or sender.endpoint == self.config.endpoint:
             return
         self._is_reachable |= sender.generation != SHADOW_GENERATION
@@ -250,8 +250,8 @@ class ShadowRound:
         return error is not None and (error.reason == CONNECTION_REFUSED or not error.retriable)
 
     def _merge_state(self, state: EndpointState, now: Now) -> None:
-        is_saved = state.heartbeat == PLACEHOLDER_HEARTBEAT
-        peers = self._saved_peers if is_saved else self._peers
+        is_saved_peer = state.heartbeat == PLACEHOLDER_HEARTBEAT
+        peers = self._saved_peers if is_saved_peer else self._peers
         known_node = peers.get(state.endpoint)
         if len(peers) >= ENDPOINTS_MAX if known_node is None else state.generation < known_node.state.generation:
             return
@@ -261,9 +261,9 @@ class ShadowRound:
             state = replace(
                 full_state, heartbeat=max(state.heartbeat, known_node.state.heartbeat)
             )  # ACKs may arrive late.
-        if self.config.signatures is not None and not is_saved and self.config.signatures.find_error(state):
+        if self.config.signatures is not None and not is_saved_peer and self.config.signatures.find_error(state):
             return
-        if known_node is None or (state.generation > known_node.state.generation and not is_saved):
+        if known_node is None or (state.generation > known_node.state.generation and not is_saved_peer):
             peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
         else:
             known_node.state = state
@@ -296,20 +296,20 @@ class ShadowRound:
         """Decide whether to start a new cluster, keep waiting or fail when no member has replied."""
         config = self.config
         failures = [self._failures.get(peer) for peer in self.targets]
-        is_rejected = (
+        is_rejected_by_all = (
             bool(failures) and not config.seed_errors and all(error and not error.retriable for error in failures)
         )
         # While a seed provider cannot be read, there may be a cluster that this node does not know about.
         is_seed, was_member = config.is_seed and not config.seed_errors, bool(config.known_peers)
         waited_seconds = now.monotonic - self._started_at
-        if not is_rejected:
+        if not is_rejected_by_all:
             if is_seed and self._should_start_first():
                 return self._build_result(is_alone=True)
-            is_late = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
-            is_late &= bool(self._starting_peers) or not self.unresponsive_targets
+            has_waited_enough = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
+            has_waited_enough &= bool(self._starting_peers) or not self.unresponsive_targets
             # A seed that is also starting takes precedence.
             may_start = is_seed or (was_member and self._starting_peers.keys().isdisjoint(config.seeds))
-            if is_late and (may_start or self._has_seed_alias):
+            if has_waited_enough and (may_start or self._has_seed_alias):
                 return self._build_result(is_alone=True)
             if waited_seconds < config.timeout_seconds:
                 return None
@@ -412,7 +412,11 @@ class ShadowRound:
         return self._join_unless_taken(now, replaces=old_node)
 
     def _has_live_majority(self, target: str, peers: Iterable[_ReportedNode], now: Now) -> bool:
-        """Return True if most members are alive, or False if it is too early to tell. Raise ``JoinError`` otherwise."""
+        """Return True if most members are alive, or False if it is too early to tell.
+
+        Raises:
+            JoinError: If no majority has appeared in time, in which case ``target`` must not be replaced.
+        """
         members = [peer for peer in peers if not peer.is_gone and peer.host_id != self.config.host_id]
         live_members = [
             peer for peer in members if peer.advanced_at > peer.first_seen and self._may_be_alive(peer, now)
@@ -568,5 +572,5 @@ def build_shadow_ack(config: ShadowConfig, syn: GossipDigestSyn, now: Now) -> Go
     """Return an empty ACK if the SYN is from another starting node of this cluster, or None to send no reply."""
     if syn.sender.generation != SHADOW_GENERATION or syn.sender.cluster_name != config.cluster_name:
         return None
-    empty = DigestColumns.empty()
-    return GossipDigestAck(_build_sender(config), round(now.wall * 1000), empty, empty, ())
+    empty_digests = DigestColumns.empty()
+    return GossipDigestAck(_build_sender(config), round(now.wall * 1000), empty_digests, empty_digests, ())

@@ -20,10 +20,10 @@ from numpy.typing import NDArray
 SCORE_MAX: Final = 8
 #: The fraction by which each point of the score extends the suspicion timeout.
 TIMEOUT_FRACTION_PER_POINT: Final = 0.25
-#: The timer delay that raises the score, in intervals and with a minimum in seconds.
+#: A timer that is late by this many intervals, and by at least this many seconds, raises the score.
 LATE_INTERVALS: Final = 0.25
 LATE_SECONDS_MIN: Final = 0.1
-#: The timer delay that counts as a pause of the process, in intervals and with a minimum in seconds.
+#: A timer that is late by this many intervals, and by at least this many seconds, indicates a pause of the process.
 PAUSE_INTERVALS: Final = 0.5
 PAUSE_SECONDS_MIN: Final = 0.25
 #: The number of recent pauses that are remembered.

@@ -67,7 +67,7 @@ OBSERVERS_MAX: Final = 64
 #: The maximum number of endpoints that this node probes for peers concurrently, and how long it relays the replies.
 RELAY_TARGETS_MAX: Final = 64
 RELAY_SECONDS_MAX: Final = 10.0
-#: The number of heartbeats by which a suspicion may exceed the expected one. A suspect generates extra heartbeats.
+#: How far the heartbeat in a suspicion may exceed the expected one. A suspected node generates extra heartbeats.
 SUSPICION_HEARTBEAT_LEAD_MAX: Final = 4
 #: The amount by which a timer may fire early, because clocks are not exact.
 TIMER_RESOLUTION_SECONDS: Final = 0.001
@@ -106,7 +106,7 @@ class MonitorTarget:
     has_replied: bool = True
     """Whether the endpoint has replied in this interval, or needs no probe in it."""
     refused_at: float = math.inf
-    """The time of the first refused connection, or infinity if there was none or a relay reached the target."""
+    """The time of the first refused connection, or infinity if the target has been reached since or never refused."""
     is_suspected: bool = False
     relays: tuple[str, ...] = ()
     """The peers that were asked for an indirect probe in this interval."""
@@ -208,7 +208,7 @@ class Monitors:
     # -- silence -----------------------------------------------------------------------------------------------------
 
     def silent_since(self) -> NDArray[np.float64]:
-        """Return the time at which each slot fell silent, adjusted for local pauses if monitors are enabled."""
+        """Return the monotonic time at which each slot fell silent. With monitors enabled, local pauses are added."""
         table = self._state.table
         if not self.policy.count:
             return table.silent_since()
@@ -372,7 +372,7 @@ class Monitors:
                 target.refused_at = math.inf
 
     def handle_indirect_probe(self, request: IndirectEchoRequest) -> list[Effect]:
-        """Handle a peer's request to probe an endpoint on its behalf."""
+        """Return the effects that probe an endpoint on a peer's behalf, or an empty list if the request is ignored."""
         state, now = self._state, self._state.now.monotonic
         slot = state.table.find_slot(request.endpoint)
         if slot is None or int(state.table.generation[slot]) != request.generation:
@@ -413,7 +413,7 @@ class Monitors:
         return sum(slot is not None and bool(members[slot]) for slot in slots)
 
     def apply_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
-        """Apply the suspicions in ``message``. Return those that are new, and messages that refute false ones."""
+        """Apply the suspicions in ``message``. Return the new suspicions and any messages that refute false ones."""
         state, table = self._state, self._state.table
         new_suspicions: list[Suspicion] = []
         refuted_slots: dict[int, None] = {}
@@ -518,7 +518,7 @@ class Monitors:
         )
 
     def find_non_live_members(self) -> dict[str, Liveness]:
-        """Return a mapping from endpoint to liveness for each member that this node does not consider alive."""
+        """Return the liveness, by endpoint, of each peer that is down, unknown or not replying to this node."""
         table, now = self._state.table, self._state.now.monotonic
         target_slots = np.array([*self.targets], dtype=np.intp)
         last_contact = np.maximum(
@@ -531,8 +531,11 @@ class Monitors:
         slots = table.used_slots()
         slots = slots[np.isin(table.liveness[slots], (LivenessCode.DOWN, LivenessCode.UNKNOWN))]
         slots = slots[slots != self._state.local_slot]
-        not_alive = {table.get_endpoint(slot): LIVENESS[table.liveness[slot]] for slot in slots.tolist()}
-        return dict.fromkeys(map(table.get_endpoint, target_slots[is_silent].tolist()), Liveness.SUSPECT) | not_alive
+        liveness_by_endpoint = {table.get_endpoint(slot): LIVENESS[table.liveness[slot]] for slot in slots.tolist()}
+        return (
+            dict.fromkeys(map(table.get_endpoint, target_slots[is_silent].tolist()), Liveness.SUSPECT)
+            | liveness_by_endpoint
+        )
 
     def _seconds_since(self, time: float) -> float | None:
         return max(0.0, self._state.now.monotonic - time) if math.isfinite(time) else None

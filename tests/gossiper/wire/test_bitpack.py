@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from gossiper.wire.bitpack import RICE_MAX, pack, unpack
+from gossiper.wire.bitpack import RICE_PARAMETER_MAX, pack, unpack
 
 #: Columns of arbitrary bytes, of few symbols, with one dominant symbol, and with geometrically falling frequencies.
 COLUMNS = st.one_of(
@@ -92,7 +92,7 @@ def test_worked_example_decodes() -> None:
         (b"\x13\x14\x12", 0, bytes([0b10110011, 0]), 5, "does not end"),
         (b"\x13\x14\x12", 0, bytes([0b10110011, 0b10000000]), 5, "does not end"),
         (b"\x13\x14\x12", 0, bytes([0b11111001]), 5, "does not end"),
-        (b"\x13\x14\x12", RICE_MAX + 1, bytes(5), 5, "rice=5"),
+        (b"\x13\x14\x12", RICE_PARAMETER_MAX + 1, bytes(5), 5, "rice=5"),
         (b"\x13\x14\x12", 2**32 - 1, bytes(5), 5, "rice=4294967295"),
         (b"\x13\x14\x12", 0, bytes(6), 5, "got 6 bytes"),
         (b"\x13", 0, b"\x00", 5, "one symbol"),
