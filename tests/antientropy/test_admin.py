@@ -101,16 +101,16 @@ async def test_invalid_request_is_rejected_before_repair_starts(request_: pb.Rep
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (UnknownKeyspaceError("no"), Code.NOT_FOUND),
-        (RepairRunningError("no"), Code.ABORTED),
-        (RepairError("no"), Code.ABORTED),
-        (ServiceStoppedError("no"), Code.UNAVAILABLE),
-        (StoreFullError("no"), Code.FAILED_PRECONDITION),
+        (UnknownKeyspaceError("simulated failure"), Code.NOT_FOUND),
+        (RepairRunningError("simulated failure"), Code.ABORTED),
+        (RepairError("simulated failure"), Code.ABORTED),
+        (ServiceStoppedError("simulated failure"), Code.UNAVAILABLE),
+        (StoreFullError("simulated failure"), Code.FAILED_PRECONDITION),
     ],
 )
 async def test_repair_errors_map_to_status_codes(error: Exception, code: grpc.StatusCode) -> None:
     async with open_stub(FakeRepairService(error=error)) as stub:
-        assert await expect_rpc_error(run_repair(stub, pb.RepairRequest())) == (code, "no")
+        assert await expect_rpc_error(run_repair(stub, pb.RepairRequest())) == (code, "simulated failure")
 
 
 async def test_keyspace_is_required_when_there_are_several() -> None:

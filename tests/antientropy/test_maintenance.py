@@ -207,7 +207,7 @@ def test_purge_and_sweep_run_periodically(seconds: float, tombstone_count: int, 
     assert node.store.read_metadata("scrub") is None
 
 
-@pytest.mark.parametrize("error", [StoreError("disk"), RuntimeError("bug")])
+@pytest.mark.parametrize("error", [StoreError("simulated disk failure"), RuntimeError("simulated bug")])
 def test_failed_purge_is_logged_and_retried(
     error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -253,7 +253,7 @@ def test_scrub_counts_damage_drift_and_failures(monkeypatch: pytest.MonkeyPatch)
 
     def scrub_next_bucket(replica: Replica) -> antientropy.maintenance.BucketScrubReport:
         if not reports:
-            raise StoreError("disk")
+            raise StoreError("simulated disk failure")
         return reports.pop()
 
     monkeypatch.setattr(antientropy.maintenance, "scrub_next_bucket", scrub_next_bucket)

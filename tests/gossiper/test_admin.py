@@ -65,11 +65,11 @@ class FakeApplication:
 
     def check_leave(self) -> None:
         if self.is_needed:
-            raise LifecycleError("the last copy is here")
+            raise LifecycleError("this node holds the last replica")
 
     def check_remove(self) -> None:
         if self.is_needed:
-            raise LifecycleError("the others may live elsewhere")
+            raise LifecycleError("the member may still be running in another partition")
 
     async def stop_serving(self, reason: str) -> None:
         self.stop_reasons.append(reason)
@@ -227,7 +227,10 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
         cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication
     ) -> None:
         app.is_needed = True
-        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, "the last copy is here")
+        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (
+            FAILED,
+            "this node holds the last replica",
+        )
         assert app.stop_reasons == []
         cluster.network.cut(nodes[0].endpoint, nodes[2].endpoint)
         cluster.network.cut(nodes[1].endpoint, nodes[2].endpoint)
@@ -293,8 +296,8 @@ def test_only_dead_nodes_can_be_removed() -> None:
         code, details = await call_and_get_error(admin, "Remove", host_id=host_id)
         assert (code, "alive" in details) == (FAILED, True)
         app.is_needed = True
-        assert "may live elsewhere" in (await call_and_get_error(admin, "Remove", host_id=host_id))[1]
-        assert "may live elsewhere" in (await call_and_get_error(admin, "Assassinate", endpoint=nodes[1].endpoint))[1]
+        assert "another partition" in (await call_and_get_error(admin, "Remove", host_id=host_id))[1]
+        assert "another partition" in (await call_and_get_error(admin, "Assassinate", endpoint=nodes[1].endpoint))[1]
         app.is_needed = False
         code, details = await call_and_get_error(admin, "Remove", host_id="status")
         assert (code, "host id status" in details) == (FAILED, True)

@@ -2,7 +2,7 @@
 
 The nodes are real, and only the clock, disk and network are simulated. A node is either a standalone gossiper or a
 key-value store node with gossip, replication and repair. The seed determines everything: what is published and
-written, and which faults are injected. During a run, every engine step is checked against what the endpoint owners
-actually wrote (``observer``), and every row against what clients actually wrote (``rows``). Then fault injection stops,
-and the cluster must converge (``convergence``).
+written, and which faults are injected. During a run, each node's view is checked after every engine step against what
+the other nodes published (``observer``), and every row is checked against what clients wrote (``rows``). Then fault
+injection stops, and the cluster must converge (``convergence``).
 """

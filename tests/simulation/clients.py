@@ -25,10 +25,11 @@ from tests.simulation.world import World
 #: The final repair is retried, because it may collide with a scheduled repair or find a replica still starting.
 _REPAIR_ATTEMPTS_MAX: Final = 20
 _REPAIR_PAUSE_SECONDS: Final = 5.0
-#: The number of full-range repairs after which no tombstone may remain. One records what all replicas hold, and each
-#: other coordinator needs one to learn what it may purge. The pause below leaves time for the purge itself.
+#: The number of full-range repairs after which no tombstone may remain. The first records what all replicas hold, and
+#: the other nodes learn from later ones what they may purge.
 _PURGE_ATTEMPTS_MAX: Final = 8
-_PURGE_SECONDS: Final = 5.0
+#: The time allowed after each of those repairs for the nodes to purge their tombstones.
+_PURGE_WAIT_SECONDS: Final = 5.0
 
 
 Action = Callable[[StoreMachine, Random], Coroutine[None, None, None]]
@@ -58,7 +59,7 @@ class Clients:
         return [machine for machine in machines if isinstance(machine, StoreMachine)]
 
     async def run(self, seconds: float) -> None:
-        """Issue reads, writes and repairs for ``seconds``."""
+        """Issue reads, writes and repairs at random times for the given number of ``seconds``."""
         swarm = self._world.swarm
         async with asyncio.TaskGroup() as group:
             group.create_task(
@@ -79,7 +80,7 @@ class Clients:
     # -- reads and writes --------------------------------------------------------------------------------------------
 
     async def _run_operations(self, machine: StoreMachine, rng: Random) -> None:
-        """Send a few requests for one key, one after another, each to a random node."""
+        """Send a few sequential requests for one key: the first to ``machine``, and the rest to random nodes."""
         key = b"key%d" % rng.randrange(self._world.swarm.keys)
         await self._request(machine, key, rng)
         while rng.random() < 0.7:
@@ -181,13 +182,13 @@ class Clients:
             differing_count = (await self._repair_all_ranges(rng.choice(self._machines))).statistics.rows_differing
             if differing_count:
                 raise Violation("replicas_differ", f"{differing_count} rows differ right after a repair of all ranges")
-            await asyncio.sleep(_PURGE_SECONDS)
+            await asyncio.sleep(_PURGE_WAIT_SECONDS)
             tombstone_counts = [_get_running_node(machine)[0].store.tombstone_count for machine in self._machines]
             if not any(tombstone_counts):
                 break
         else:
             raise Violation(
-                "never_purged",
+                "tombstones_not_purged",
                 f"tombstones remain after {_PURGE_ATTEMPTS_MAX} repairs of all ranges (per node: {tombstone_counts})",
             )
         contents = [{row.key: row for row in _get_running_node(machine)[0].store.scan()} for machine in self._machines]
@@ -198,7 +199,7 @@ class Clients:
                 )
             for key in self._rows.keys:
                 self._rows.check_read(
-                    key, content.get(key), self._rows.get_expected_ranks(key), f"end at {machine.endpoint}"
+                    key, content.get(key), self._rows.get_expected_ranks(key), f"final state of {machine.endpoint}"
                 )
         self._world.log(f"end: {sorted((key, row.version) for key, row in contents[0].items())}")
 
@@ -215,5 +216,5 @@ class Clients:
                 outcome = "no updates" if last_update is None else f"{last_update.state.value}: {last_update.message}"
             await asyncio.sleep(_REPAIR_PAUSE_SECONDS)
         raise Violation(
-            "never_repaired", f"repair on {machine.endpoint} keeps failing after the fault phase ({outcome})"
+            "repair_never_completed", f"repair on {machine.endpoint} keeps failing after the fault phase ({outcome})"
         )

@@ -43,8 +43,8 @@ def choose_core(world: World, rng: Random) -> list[Machine]:
 async def wait_for_convergence(world: World, core: list[Machine]) -> None:
     """Check the healed machines in ``core`` once per round until they have converged and stay converged.
 
-    Within ``AGREEMENT_ROUNDS_MAX`` rounds, every node must know what the owners had published when the faults stopped.
-    All views must then be equal for several rounds, which expiring values may delay.
+    Within ``AGREEMENT_ROUNDS_MAX`` rounds, every node must know what the others had published when the faults stopped.
+    All views must then stay equal for ``STABLE_ROUNDS`` rounds. This can take longer if values are still expiring.
 
     Raises:
         Violation: If the machines do not converge in time.
@@ -66,7 +66,7 @@ async def wait_for_convergence(world: World, core: list[Machine]) -> None:
         if stable_rounds == STABLE_ROUNDS:
             world.log(f"converged after {round_number} rounds")
             return
-    raise Violation(*(difference or ("never_at_rest", "the state of the core keeps changing")))
+    raise Violation(*(difference or ("core_not_stable", "the views of the core nodes did not stabilize")))
 
 
 Difference = tuple[str, str]
@@ -76,7 +76,7 @@ Difference = tuple[str, str]
 def _get_engine(world: World, machine: Machine) -> GossipEngine:
     observer = world.observers.get(machine.endpoint)
     if machine.node is None or observer is None or observer.engine.stopped:
-        raise Violation("core_not_running", machine.endpoint)
+        raise Violation("core_not_running", f"{machine.endpoint} is not gossiping after it was healed")
     return observer.engine
 
 
@@ -91,7 +91,7 @@ def _find_lagging_peers(
             known_version = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
             if slot is None or known_version < target_version:
                 yield (
-                    "core_unknown",
+                    "core_state_outdated",
                     f"{observer} has {endpoint} at (generation, version) {known_version}, expected {target_version}",
                 )
             elif endpoint != observer and table.liveness[slot] != LivenessCode.ALIVE:
@@ -105,7 +105,7 @@ def _find_unequal_views(engines: list[GossipEngine]) -> Iterator[Difference]:
         for endpoint in sorted(first.keys() | view.keys()):
             if first.get(endpoint) != view.get(endpoint):
                 names = f"{engines[0].config.endpoint} and {engine.config.endpoint}"
-                yield "unequal", f"{names} disagree about {endpoint}"
+                yield "views_differ", f"{names} disagree about {endpoint}"
 
 
 def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, VersionedValue]]]:
@@ -128,10 +128,12 @@ def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versi
 
 
 def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterator[Difference]:
-    """Yield a difference for each endpoint that a healed node considers alive although no node is running there."""
-    running = {machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused}
+    """Yield a difference for each endpoint that a healed node considers alive although it is stopped or paused."""
+    running_endpoints = {
+        machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused
+    }
     for engine in engines:
         for slot in engine.state.live_slots().tolist():
             endpoint = engine.state.table.get_endpoint(slot)
-            if endpoint not in running:
-                yield "silent_but_alive", f"{engine.config.endpoint} considers {endpoint} alive"
+            if endpoint not in running_endpoints:
+                yield "silent_but_alive", f"{engine.config.endpoint} considers the silent node {endpoint} alive"

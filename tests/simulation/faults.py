@@ -1,8 +1,8 @@
 """Fault injection, and the application and operator actions that run alongside it. The seed drives every choice.
 
-Each kind of fault is a function, named after its rate in ``options``, that injects the fault, waits, and then undoes
-it. When the fault phase ends, ``heal`` undoes the active faults on a subset of the machines, called the core. Faults on
-the other machines stay in place.
+Each kind of fault is a function whose name is its key in the rate tables of ``options``. Most inject the fault, wait,
+and then undo it. When the fault phase ends, ``heal`` undoes the active faults on a subset of the machines, called the
+core. Faults on the other machines stay in place.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from tests.simulation.world import FaultPhaseEndedError, World
 Fault = Callable[[World, Machine, Random, float], Awaitable[None]]
 
 #: The time allowed for actions, such as a node start, that are in progress when the fault phase ends.
-_END_SECONDS: Final = 30.0
+_FAULT_DRAIN_SECONDS: Final = 30.0
 #: The time allowed for all core nodes to start. A start may take 10 s and may be rejected a few times.
-_JOIN_SECONDS: Final = 90.0
+_HEAL_TIMEOUT_SECONDS: Final = 90.0
 #: The keys that the application publishes. There are few, so that they are often overwritten and deleted.
 KEYS: Final = tuple(f"key{number}" for number in range(8))
 #: The number of publish calls in a burst, which exceeds the number of versions in one tick.
@@ -36,7 +36,7 @@ BURST_SIZE: Final = 20
 
 
 async def inject_faults(world: World, seconds: float) -> None:
-    """Inject each kind of fault at its configured rate for ``seconds``."""
+    """Inject each kind of fault at its configured rate for the given number of ``seconds``."""
     rng = world.create_rng("faults")
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
@@ -56,7 +56,7 @@ async def inject_faults(world: World, seconds: float) -> None:
     world.end_faults()
     if faults:
         # Some faults may be waiting for a process that is never resumed.
-        finished_faults, _ = await asyncio.wait(faults, timeout=_END_SECONDS)
+        finished_faults, _ = await asyncio.wait(faults, timeout=_FAULT_DRAIN_SECONDS)
         for fault in finished_faults:
             fault.result()
 
@@ -72,7 +72,7 @@ async def heal(world: World, core: list[Machine]) -> None:
     """Undo all faults among the ``core`` machines, and leave the other machines as they are."""
     world.core = core
     endpoints = [machine.endpoint for machine in core]
-    world.log(f"faults end among {', '.join(endpoints)}")
+    world.log(f"healing {', '.join(endpoints)}")
     network = world.network
     network.reliable_endpoints = frozenset(endpoints)
     network.cut_off(endpoints, endpoints, "both", heal=True)
@@ -81,7 +81,7 @@ async def heal(world: World, core: list[Machine]) -> None:
         machine.slow_disk_seconds = 0.0
         machine.resume()
     try:
-        async with asyncio.timeout(_JOIN_SECONDS):
+        async with asyncio.timeout(_HEAL_TIMEOUT_SECONDS):
             await asyncio.gather(*(_revive(world, machine) for machine in core), _remove_retired(world, core))
     except TimeoutError:
         raise Violation(
@@ -136,7 +136,7 @@ async def partition(world: World, machine: Machine, rng: Random, seconds: float)
 
 
 async def links(world: World, _machine: Machine, rng: Random, seconds: float) -> None:
-    """Make all links drop, delay and duplicate messages."""
+    """Make all links drop, delay and duplicate messages, with randomly chosen probabilities."""
     world.network.links = Links(
         loss=rng.choice([0.0, 0.02, 0.3]),
         lag=rng.choice([0.0, 0.05, 0.3]),
@@ -211,7 +211,7 @@ async def pause(world: World, machine: Machine, _rng: Random, seconds: float) ->
 
 
 async def clock(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
-    """Make the machine's wall clock jump or drift."""
+    """Make the machine's wall clock jump, and in a gossip-only run possibly also drift."""
     seconds_max = world.swarm.clock_error_seconds_max
     machine.clock.offset_seconds = rng.uniform(-seconds_max, seconds_max)
     if not world.options.store:
@@ -257,13 +257,13 @@ def _publish(world: World, machine: Machine, rng: Random) -> None:
             await gossiper.publish(values, ttl_seconds=ttl_seconds)
         except GossipError as error:
             if machine.member is gossiper and gossiper.info().gossip_active and machine not in world.retired:
-                world.report(Violation("publish_refused", f"{machine.endpoint}: {error}"))
+                world.report(Violation("publish_rejected", f"{machine.endpoint}: {error}"))
 
     process.spawn(set_values(), "publish")
 
 
 async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -> None:
-    """Make the node purge all of its own tombstones now, instead of after the usual day."""
+    """Make the node purge all of its own tombstones now, instead of after the usual one-day retention period."""
     observer = world.observers.get(machine.endpoint)
     if machine.node is None or machine.paused or observer is None or observer.engine.stopped:
         return
@@ -286,7 +286,7 @@ async def disable(world: World, machine: Machine, _rng: Random, seconds: float) 
 
 
 async def join(world: World, _machine: Machine, _rng: Random, _seconds: float) -> None:
-    """Add a machine, up to 1.5 times the initial cluster size."""
+    """Add a machine and start its node, unless the cluster has already grown to 1.5 times its initial size."""
     if len(world.machines) < world.swarm.nodes * 3 // 2:
         await world.revive(world.add_machine())
 
@@ -328,7 +328,7 @@ async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -
 
 
 async def replace(world: World, machine: Machine, rng: Random, seconds: float) -> None:
-    """Kill the node permanently, and replace it at the same address with an empty disk or on another machine."""
+    """Kill the node permanently, and start a replacement on the same machine with an empty disk, or on a new one."""
     if world.is_seed(machine) or machine in world.retired or not _do_others_have_all_rows(world, machine):
         return
     await machine.crash()
@@ -356,7 +356,7 @@ async def replace_alive(world: World, machine: Machine, rng: Random, _seconds: f
     world.network.cut_off(*sides, "both")
     try:
         error = await replacement.start()
-        world.log(f"{replacement.endpoint} replaces {replacement.replaces}: {error or 'done'}")
+        world.log(f"{replacement.endpoint} tried to replace {replacement.replaces}: {error or 'succeeded'}")
         if error is None:
             world.retired.remove(replacement)
         await world.hold_fault(10.0)
@@ -375,7 +375,7 @@ async def half_writes(world: World, machine: Machine, _rng: Random, seconds: flo
 
 
 async def lose_rows(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
-    """Wipe the machine's rows. Only one machine is wiped at a time, because two may hold the only copies of a row."""
+    """Crash the node and wipe its rows, unless another machine is missing rows and might need this one's copies."""
     await machine.crash()
     if isinstance(machine, StoreMachine) and machine.is_idle and _do_others_have_all_rows(world, machine):
         machine.lose_rows()

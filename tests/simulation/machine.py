@@ -19,7 +19,7 @@ from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
 #: The minimum and maximum duration of a job in a worker thread, which is usually an fsync.
-_THREAD_SECONDS: Final = (0.0002, 0.004)
+_THREAD_JOB_SECONDS: Final = (0.0002, 0.004)
 
 
 class Node(Protocol):
@@ -40,8 +40,8 @@ class Machine:
         network: The network that all machines share.
         directory: The directory that holds the machine's files.
         rng: The machine's private random number generator.
-        settings: The configuration of the node.
-        authority: The directory of the CA that issues node and operator certificates, or None to disable TLS.
+        settings: Additional keyword arguments for the node's configuration.
+        ca_directory: The directory of the CA that issues node and operator certificates, or None to disable TLS.
     """
 
     def __init__(
@@ -175,12 +175,12 @@ class Machine:
             disk_snapshot.rename(self.directory)
 
     def reset_as_new_node(self) -> None:
-        """Assign a new host id and clear the data directory, so that the next start creates a new node."""
+        """Assign a new host id and delete the gossip directory, so that the next start creates a new node."""
         self.host_id = str(uuid.UUID(int=self.rng.getrandbits(128), version=4))
         shutil.rmtree(self.gossip_directory, ignore_errors=True)
 
     def move(self) -> None:
-        """Assign a new address to the machine, which leaves the old address unreachable."""
+        """Assign a new address to the machine. The old address becomes unreachable."""
         self._move_count += 1
         self.endpoint = f"10.0.{self._move_count}.{self.number}:7000"
 
@@ -206,4 +206,4 @@ class Machine:
             process.resume()
 
     def _draw_thread_seconds(self) -> float:
-        return self.rng.uniform(*_THREAD_SECONDS) + self.slow_disk_seconds
+        return self.rng.uniform(*_THREAD_JOB_SECONDS) + self.slow_disk_seconds

@@ -49,7 +49,10 @@ class SimulatedNetwork(MemoryNetwork):
         """The number of injected message faults, by kind."""
 
     def cut_off(self, inside: Iterable[str], outside: Iterable[str], direction: str, *, heal: bool = False) -> None:
-        """Cut or heal the links between two groups, in direction "both", "out" (from ``inside``) or "in"."""
+        """Cut the links between two groups of endpoints, or restore them if ``heal`` is set.
+
+        ``direction`` is "out" for messages from ``inside``, "in" for messages to it, or "both".
+        """
         outside = list(outside)
         change = self.heal if heal else self.cut
         for endpoint in inside:
@@ -85,7 +88,7 @@ class SimulatedNetwork(MemoryNetwork):
         except PeerProtocolError as error:
             if error.reason not in EXPECTED_REJECTION_REASONS:
                 detail = f"{target} rejected a {method} from {source}: {error}"
-                self._report(Violation("honest_message_refused", detail))
+                self._report(Violation("valid_message_rejected", detail))
             raise
 
     def stream(
@@ -99,4 +102,4 @@ class SimulatedNetwork(MemoryNetwork):
 def _check_alive() -> None:
     process = get_current_process()
     if process is not None and not process.alive:
-        raise ConnectionResetError("this process was killed")
+        raise ConnectionResetError("the simulated process was killed")

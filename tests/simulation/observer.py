@@ -1,4 +1,4 @@
-"""Invariant checks that compare an engine's view with what the endpoint owners actually wrote, after every step.
+"""Invariant checks that run after every engine step and compare its view with what each node actually published.
 
 An observer remembers its node's view from before the step, and checks every slot that has changed. It does not rely on
 the engine's own bookkeeping.
@@ -42,6 +42,7 @@ from tests.simulation.violation import Report, Violation
 
 #: The minimum silence before an endpoint may be convicted, unless its process has exited.
 SILENCE_SECONDS_MIN: Final = 2.0
+#: The keys that must survive a restart for a member that has left or was removed.
 GONE_KEYS: Final = (ApplicationState.STATUS, ApplicationState.HOST_ID, ApplicationState.REMOVED_BY)
 #: After a local pause longer than this, a node must not convict peers on its own for the same length of time.
 PAUSE_SECONDS: Final = 5.0
@@ -119,7 +120,7 @@ class Observer:
         self.record_local_slot()
 
     def check(self, event: EngineEvent, effects: list[Effect], now: Now) -> None:
-        """Compare the node's current view with its previous view, and with what the owners wrote."""
+        """Check the step that handled ``event`` against the node's previous view and what its peers published."""
         self._check_effects(event, effects)
         self._check_local_slot(event, now)
         if type(event) is RoundDue:
@@ -159,28 +160,28 @@ class Observer:
             self._publishes[event.ticket] = event
         if isinstance(event, SendFailed) and event.reason not in EXPECTED_SEND_FAILURES:
             raise Violation(
-                "honest_message_refused", f"{self._name}: exchange with {event.peer} failed ({event.reason})"
+                "valid_message_rejected", f"{self._name}: exchange with {event.peer} failed ({event.reason})"
             )
         if sum(type(effect) is SendReply for effect in effects) != isinstance(event, RequestReceived):
-            raise Violation("one_answer", f"{self._name}: wrong number of replies to {type(event).__name__}")
-        published: dict[int, dict[str, str | None]] = {}
+            raise Violation("wrong_reply_count", f"{self._name}: wrong number of replies to {type(event).__name__}")
+        values_by_version: dict[int, dict[str, str | None]] = {}
         for effect in effects:
             if isinstance(effect, Published):
-                published.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
+                values_by_version.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
             elif isinstance(effect, Count):
                 if effect.name == "gossiper_refused_entries_total" and effect.label not in EXPECTED_ENTRY_REJECTIONS:
                     raise Violation(
-                        "honest_entry_refused", f"{self._name} rejected a valid entry (reason: {effect.label})"
+                        "valid_entry_rejected", f"{self._name} rejected a valid entry (reason: {effect.label})"
                     )
             elif isinstance(effect, Send) and isinstance(effect.request, GossipDigestAck2):
                 for suspicion in effect.request.suspicions:
                     if suspicion.observer == self._name:
                         self._owners.suspicions.add((suspicion.endpoint, suspicion.generation, self._name))
-        for version, values in published.items():
+        for version, values in values_by_version.items():
             self._check_published(version, values)
 
     def _check_published(self, version: int, values: Mapping[str, str | None]) -> None:
-        """Check that the node holds the values that it has acknowledged."""
+        """Check that the local slot holds the ``values`` that were reported as published at ``version``."""
         for key, text in values.items():
             value = self._table.states[self.engine.state.local_slot].get(key)
             expected = (text or "", text is None)
@@ -194,17 +195,17 @@ class Observer:
     def _check_local_slot(self, event: EngineEvent, now: Now) -> None:
         slot = self.engine.state.local_slot
         generation, version, states = self._local_state
-        changed = self._table.states[slot] is not states or self._table.states_version[slot] != version
-        if changed or self._table.generation[slot] != generation:
+        has_changed = self._table.states[slot] is not states or self._table.states_version[slot] != version
+        if has_changed or self._table.generation[slot] != generation:
             if isinstance(event, RequestReceived | ReplyReceived | SendFailed):
-                raise Violation("only_the_owner_writes", f"{self._name}: {type(event).__name__} changed the local slot")
+                raise Violation("write_by_non_owner", f"{self._name}: {type(event).__name__} changed the local slot")
             self.record_local_slot()
         truth, heartbeat = (
             self._owners.get_generation(self._name, self._local_state[0]),
             int(self._table.heartbeat[slot]),
         )
         if truth is None or heartbeat < truth.heartbeat:
-            raise Violation("owner_went_back", f"{self._name}: the local heartbeat decreased to {heartbeat}")
+            raise Violation("owner_state_regressed", f"{self._name}: the local heartbeat decreased to {heartbeat}")
         truth.record_heartbeat(heartbeat, now)
 
     def record_local_slot(self) -> None:
@@ -212,7 +213,7 @@ class Observer:
         table, slot = self._table, self.engine.state.local_slot
         generation, version, states = int(table.generation[slot]), int(table.states_version[slot]), table.states[slot]
         if generation < self._local_state[0]:
-            raise Violation("generation_went_back", f"{self._name}: the local generation decreased to {generation}")
+            raise Violation("generation_regressed", f"{self._name}: the local generation decreased to {generation}")
         heartbeat, gc_version = int(table.heartbeat[slot]), int(table.gc_version[slot])
         self._owners.record_write(self._name, generation, heartbeat, version, gc_version, states)
         self._local_state = generation, version, states
@@ -222,9 +223,9 @@ class Observer:
     def _record_retired_generations(self, notifications: list[Event]) -> None:
         """Record the generations that were replaced or have expired, and therefore must not reappear."""
         for event in notifications:
-            replaced = isinstance(event, EndpointReplaced) and event.old.endpoint != event.endpoint
-            expired = isinstance(event, EndpointForgotten) and event.reason == "expired"
-            if isinstance(event, EndpointReplaced | EndpointForgotten) and (replaced or expired):
+            is_replaced = isinstance(event, EndpointReplaced) and event.old.endpoint != event.endpoint
+            is_expired = isinstance(event, EndpointForgotten) and event.reason == "expired"
+            if isinstance(event, EndpointReplaced | EndpointForgotten) and (is_replaced or is_expired):
                 self._retired_generations[event.old.endpoint] = event.old.generation
 
     def _check_slot(self, endpoint: str, slot: int, event: EngineEvent, notifications: list[Event], now: Now) -> None:
@@ -233,17 +234,19 @@ class Observer:
         if not generation:  # a peer saved by an earlier run, with no known state
             if liveness == LivenessCode.ALIVE:
                 raise Violation(
-                    "saved_endpoint_lives", f"{self._name}: saved peer {endpoint} is alive but has no state"
+                    "saved_peer_alive_without_state", f"{self._name}: saved peer {endpoint} is alive but has no state"
                 )
             return
         location = f"{self._name}: {endpoint} generation {generation}"
         view = self._views.get(endpoint)
         if view is None or generation != view.generation:
             if view is None and generation <= self._retired_generations.get(endpoint, 0):
-                raise Violation("removed_generation_lives", f"{location} reappeared after it was replaced or expired")
+                raise Violation(
+                    "removed_generation_reappeared", f"{location} reappeared after it was replaced or expired"
+                )
             if generation < self._highest_generations.get(endpoint, 0):
                 raise Violation(
-                    "generation_went_back",
+                    "generation_regressed",
                     f"{location} is older than known generation {self._highest_generations[endpoint]}",
                 )
             if isinstance(event, RemoveRequested | AssassinateRequested):
@@ -252,7 +255,7 @@ class Observer:
             view = self._views[endpoint] = EndpointView(generation)
         truth = self._owners.get_generation(endpoint, generation)
         if truth is None:
-            raise Violation("generation_invented", f"{location} was never started by its owner")
+            raise Violation("phantom_generation", f"{location} was never started by its owner")
         self._check_heartbeat(view, int(table.heartbeat[slot]), truth, location)
         self._check_states(slot, view, truth, location)
         if liveness != view.liveness:
@@ -263,14 +266,15 @@ class Observer:
         if heartbeat == view.heartbeat:
             return
         if heartbeat < view.heartbeat:
-            raise Violation("heartbeat_went_back", f"{location}: heartbeat fell from {view.heartbeat} to {heartbeat}")
+            raise Violation("heartbeat_regressed", f"{location}: heartbeat fell from {view.heartbeat} to {heartbeat}")
         if heartbeat > truth.heartbeat:
             raise Violation(
-                "heartbeat_invented", f"{location}: heartbeat {heartbeat} is ahead of the owner's ({truth.heartbeat})"
+                "heartbeat_ahead_of_owner",
+                f"{location}: heartbeat {heartbeat} is ahead of the owner's ({truth.heartbeat})",
             )
         if view.stopped:
             raise Violation(
-                "stopped_generation_lives",
+                "stopped_generation_revived",
                 f"{location}: heartbeat rose from {view.heartbeat} to {heartbeat} after shutdown",
             )
         view.heartbeat = heartbeat
@@ -284,11 +288,12 @@ class Observer:
             return
         if version < view.states_version:
             raise Violation(
-                "states_version_went_back", f"{location}: states_version fell from {view.states_version} to {version}"
+                "states_version_regressed", f"{location}: states_version fell from {view.states_version} to {version}"
             )
         if version > truth.states_version:
             raise Violation(
-                "version_invented", f"{location}: version {version} is ahead of the owner's ({truth.states_version})"
+                "version_ahead_of_owner",
+                f"{location}: version {version} is ahead of the owner's ({truth.states_version})",
             )
         if len(states) > STATES_PER_ENDPOINT_MAX or len(table) > ENDPOINTS_MAX:
             raise Violation(
@@ -299,12 +304,12 @@ class Observer:
         for key, value in states.items():
             if truth.get_value_at(key, value.version) != value:
                 raise Violation(
-                    "value_invented", f"{location}: {key} is {_format_value(value)}, which the owner never wrote"
+                    "phantom_value", f"{location}: {key} is {_format_value(value)}, which the owner never wrote"
                 )
             old = view.states.get(key)
             if old is not None and value.version < old.version:
                 raise Violation(
-                    "version_went_back",
+                    "value_version_regressed",
                     f"{location}: {key} reverted from {_format_value(old)} to {_format_value(value)}",
                 )
         status = states.get(ApplicationState.STATUS)
@@ -312,12 +317,12 @@ class Observer:
         # For a member that has left or was removed, a restart preserves only the keys needed to reject it.
         for key in GONE_KEYS if status_name in GONE_STATUSES else truth.values_by_key:
             latest, value_or_none = truth.get_value_at(key, version), states.get(key)
-            purged = latest is not None and latest.deleted and latest.version <= truth.gc_version
-            if latest is None or (value_or_none is None and purged):
+            is_purged = latest is not None and latest.deleted and latest.version <= truth.gc_version
+            if latest is None or (value_or_none is None and is_purged):
                 continue
             if value_or_none is None or value_or_none.version < latest.version:
                 raise Violation(
-                    "no_gap",
+                    "version_gap",
                     f"{location}: the state should be complete up to version {version}, "
                     f"but {key} is {_format_value(value_or_none)} instead of {_format_value(latest)}",
                 )
@@ -336,16 +341,17 @@ class Observer:
         now: Now,
         location: str,
     ) -> None:
-        alive = {LivenessCode.ALIVE, LivenessCode.SUSPECT}
-        changed = (liveness in alive) != (view.liveness in alive)
-        if changed and not any(getattr(notification, "endpoint", "") == endpoint for notification in notifications):
+        """Check that a liveness change is justified and was announced by an event."""
+        alive_codes = {LivenessCode.ALIVE, LivenessCode.SUSPECT}
+        has_changed = (liveness in alive_codes) != (view.liveness in alive_codes)
+        if has_changed and not any(getattr(notification, "endpoint", "") == endpoint for notification in notifications):
             raise Violation("event_missing", f"{location}: liveness changed to {LIVENESS[liveness]} without an event")
         if liveness == LivenessCode.ALIVE:
             if view.stopped:
-                raise Violation("stopped_generation_lives", f"{location} was marked alive after it shut down")
+                raise Violation("stopped_generation_revived", f"{location} was marked alive after it shut down")
             if view.liveness != LivenessCode.SUSPECT:
                 self._check_confirmed(endpoint, view, event, location)
-        if liveness == LivenessCode.DOWN and view.liveness in alive and not view.stopped:
+        if liveness == LivenessCode.DOWN and view.liveness in alive_codes and not view.stopped:
             dead_event = next(
                 notification
                 for notification in notifications
@@ -360,19 +366,20 @@ class Observer:
             if (sender.endpoint, sender.generation) == (endpoint, view.generation):
                 return
         raise Violation(
-            "alive_unconfirmed", f"{location} was marked alive without a probe reply (event: {type(event).__name__})"
+            "alive_without_probe_reply",
+            f"{location} was marked alive without a probe reply (event: {type(event).__name__})",
         )
 
     def _check_conviction(
         self, endpoint: str, view: EndpointView, observers: tuple[str, ...], now: Now, location: str
     ) -> None:
-        """Check that the endpoint was silent, and that the conviction is not due to a local pause or invented votes."""
-        silence = now.monotonic - view.last_alive_at
+        """Check that a conviction follows enough silence, is not due to a local pause, and cites only real votes."""
+        silence_seconds = now.monotonic - view.last_alive_at
         truth = self._owners.get_generation(endpoint, view.generation)
         is_running = truth is not None and truth.process is not None and truth.process.alive
-        if silence < SILENCE_SECONDS_MIN and is_running:
+        if silence_seconds < SILENCE_SECONDS_MIN and is_running:
             raise Violation(
-                "conviction_without_silence", f"{location} was convicted after only {silence:.3f} s of silence"
+                "conviction_without_silence", f"{location} was convicted after only {silence_seconds:.3f} s of silence"
             )
         if not observers and now.monotonic < self._distrust_until:
             raise Violation("conviction_after_pause", f"{location} was convicted right after a local pause")

@@ -41,7 +41,7 @@ class Options:
 
 
 class Rate(NamedTuple):
-    """The fraction of seeds that enable a fault, and the range of its frequency in faults per second."""
+    """The fraction of seeds that enable a fault, and the bounds of its rate in faults per second."""
 
     share: float
     rate_min: float
@@ -90,7 +90,7 @@ class Swarm:
     rates: Mapping[str, float]
     """The rate per second of each kind of fault, or 0 if it is disabled for this seed."""
     clock_error_seconds_max: float
-    """The maximum error of a wall clock."""
+    """The maximum offset of a wall clock after a clock fault."""
     fault_seconds_max: float
     """The maximum duration of a fault."""
     stay_down_fraction: float
@@ -108,7 +108,7 @@ class Swarm:
     repairs_per_second: float
     repair_period_seconds: float
     clock_skew_seconds: float
-    """The maximum initial clock offset. Clock-related bugs appear when the skew is about the latency of a call."""
+    """The maximum initial clock offset. Clock bugs tend to appear when the skew is close to the latency of a call."""
 
 
 def draw_swarm(options: Options, rng: Random) -> Swarm:

@@ -1,4 +1,4 @@
-"""The ground truth for gossip: everything that the owner of each endpoint actually wrote, by generation."""
+"""The ground truth for gossip: everything that each endpoint's owner (the node running there) wrote, by generation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Generation:
     values_by_key: dict[str, list[VersionedValue]] = field(default_factory=dict)
     """Every value written to each key, in version order."""
     removals: list[States] = field(default_factory=list)
-    """The states written by operators who removed the endpoint. The owner never ran such a generation."""
+    """The states written by the removals that created this generation. Empty if the owner itself started it."""
 
     heartbeat_times: dict[int, float] = field(default_factory=dict)
     """The monotonic time at which each heartbeat was produced."""
@@ -34,7 +34,7 @@ class Generation:
     """The process that runs this generation."""
 
     def record_heartbeat(self, heartbeat: int, now: Now) -> None:
-        """Record that the owner has reached ``heartbeat``."""
+        """Record the time at which the owner first reached ``heartbeat``."""
         if heartbeat > self.heartbeat:
             self.heartbeat = heartbeat
             self.heartbeat_times[heartbeat] = now.monotonic
@@ -77,7 +77,9 @@ class Owners:
         location = f"{endpoint} generation {generation}"
         history = self.get_generation(endpoint, generation) or self.start_generation(endpoint, generation)
         if heartbeat < history.heartbeat or states_version < history.states_version or gc_version < history.gc_version:
-            raise Violation("owner_went_back", f"{location}: the heartbeat, states_version or gc_version decreased")
+            raise Violation(
+                "owner_state_regressed", f"{location}: the heartbeat, states_version or gc_version decreased"
+            )
         if tick_of(states_version) > heartbeat:
             raise Violation(
                 "version_ahead_of_tick", f"{location}: version {states_version} is ahead of heartbeat {heartbeat}"
@@ -85,21 +87,22 @@ class Owners:
         for key, value in states.items():
             if value.version > states_version:
                 raise Violation(
-                    "version_ahead",
+                    "value_ahead_of_states_version",
                     f"{location}: {key} has version {value.version}, above states_version {states_version}",
                 )
             if value.version > history.states_version:
                 history.values_by_key.setdefault(key, []).append(value)
             elif history.get_value_at(key, states_version) != value:
                 raise Violation(
-                    "owner_rewrote", f"{location}: {key} changed without a new version (got version {value.version})"
+                    "value_changed_without_version",
+                    f"{location}: {key} changed without a new version (got version {value.version})",
                 )
         history.states_version, history.gc_version = states_version, gc_version
 
     def record_removal(self, endpoint: str, generation: int, heartbeat: int, states: States) -> None:
-        """Record a removal, which uses a generation of its own. Several operators may remove a node concurrently."""
+        """Record a removal, which creates its own generation. Concurrent removals of one node may share it."""
         if ApplicationState.REMOVED_BY not in states:
-            raise Violation("only_the_owner_writes", f"{endpoint} generation {generation} has no REMOVED_BY state")
+            raise Violation("write_by_non_owner", f"{endpoint} generation {generation} has no REMOVED_BY state")
         history = self.get_generation(endpoint, generation)
         if history is not None and not history.removals:
             raise Violation("generation_reused", f"the removal of {endpoint} reused generation {generation}")

@@ -38,7 +38,7 @@ class Process:
 
     Args:
         name: A human-readable name.
-        thread_seconds: A function that returns the duration of the next thread job.
+        thread_seconds: A function that returns the virtual duration of the next thread job, in seconds.
     """
 
     def __init__(self, name: str, thread_seconds: Callable[[], float]) -> None:
@@ -81,12 +81,12 @@ class Process:
         """
         loop = _get_loop()
         loop.resume(self)
-        pending = [job for job in self.jobs if not job.done()]
-        completed_count = 0 if lose_writes else rng.randint(0, len(pending))
-        for job in pending[:completed_count]:
+        pending_jobs = [job for job in self.jobs if not job.done()]
+        completed_count = 0 if lose_writes else rng.randint(0, len(pending_jobs))
+        for job in pending_jobs[:completed_count]:
             loop.finish_job(job)
         self.alive = False
-        for job in pending[completed_count:]:
+        for job in pending_jobs[completed_count:]:
             loop.drop_job(job)
 
     async def cancel_tasks(self) -> None:
@@ -98,7 +98,7 @@ class Process:
             _done, pending = await asyncio.wait(tasks, timeout=_CANCEL_TIMEOUT_SECONDS)
             if pending:
                 names = ", ".join(sorted(task.get_name() for task in pending))
-                raise AssertionError(f"{self.name}: {names} did not finish after being cancelled")
+                raise AssertionError(f"{self.name}: tasks still running after cancellation: {names}")
 
     def pause(self) -> None:
         """Suspend all tasks and timers of this process until :meth:`resume` is called, as SIGSTOP does."""

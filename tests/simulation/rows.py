@@ -6,7 +6,7 @@ Rows are ordered by (version, digest), and the last write wins. For each key, in
 * A write wins over every row that was acknowledged or read before the write started.
 * A quorum read is at least as new as every row that was acknowledged or read before it started. So is the final state.
 * A deleted row is resurrected if such a read, or the final state, has a value older than an acknowledged deletion.
-* The row that a replica holds never becomes older, even after its tombstone has been purged.
+* A replica never replaces its row with an older one, even after it has purged a tombstone.
 * A row that was never written, or whose value differs from the one written, is corrupt.
 """
 
@@ -53,7 +53,7 @@ class KeyHistory:
 
 
 class Rows:
-    """The record of all rows that clients wrote in one run, and the checks against it."""
+    """An oracle that records every client write in a run, and validates the rows that are sent, stored or read."""
 
     def __init__(self, seed: int, report: Report) -> None:
         self._seed = seed
@@ -72,7 +72,7 @@ class Rows:
         return Mutation(key, generate_value(self._seed, self._operations))
 
     def record_acknowledged(self, mutation: Mutation, version: int, expected: tuple[Rank, Rank]) -> None:
-        """Check and record an acknowledged write. ``expected`` holds the key's ranks from when the write started."""
+        """Check and record an acknowledged write. ``expected`` is what ``get_expected_ranks`` returned before it."""
         history = self.keys[mutation.key]
         rank = get_rank(Row(mutation.key, version, mutation.value, mutation.deleted))
         if rank <= expected[0]:
@@ -100,7 +100,7 @@ class Rows:
             elif not row.deleted and (
                 number not in history.operations or row.value != generate_value(self._seed, number)
             ):
-                self._report(Violation("damaged_row", f"{row.key!r} version {row.version}: no client wrote this value"))
+                self._report(Violation("corrupt_row", f"{row.key!r} version {row.version}: no client wrote this value"))
             elif by_repair:
                 self._report(
                     Violation("phantom_row", f"repair sent {row.key!r} version {row.version}, which no client wrote")
@@ -108,10 +108,10 @@ class Rows:
             history.issued_rows[get_rank(row)] = row
 
     def check_stored(self, row: Row, highest_rank: Rank) -> None:
-        """Check that a stored ``row`` does not rank below ``highest_rank``, the replica's previous best for the key."""
+        """Check that ``row`` ranks at least ``highest_rank``, the highest that the replica has stored for the key."""
         if get_rank(row) < highest_rank:
             detail = f"a replica has version {row.version} of {row.key!r}, but previously had {highest_rank[0]}"
-            self._report(Violation("older_row", detail))
+            self._report(Violation("stored_row_regressed", detail))
 
     def get_expected_ranks(self, key: bytes) -> tuple[Rank, Rank]:
         """Return the lower bounds for a read that starts now: the highest acknowledged write and deletion ranks."""
@@ -129,11 +129,11 @@ class Rows:
         else:
             rank = get_rank(row)
             if rank not in issued_rows:
-                self._report(Violation("damaged_row", f"{description}, which matches no row that was written"))
+                self._report(Violation("corrupt_row", f"{description}, which matches no row that was written"))
                 return
             if not row.deleted and rank < acknowledged_delete:
                 self._report(
-                    Violation("returned_row", f"{description}, but was deleted at version {acknowledged_delete[0]}")
+                    Violation("resurrected_row", f"{description}, but was deleted at version {acknowledged_delete[0]}")
                 )
                 return
         if rank < acknowledged:

@@ -24,7 +24,7 @@ from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
 #: The virtual time after the fault phase within which the run must finish.
-_END_SECONDS: Final = 3_600.0
+_FINISH_TIMEOUT_SECONDS: Final = 3_600.0
 #: How long all standalone gossipers are suspended after they start, and how long they then get to reconnect.
 _SUSPENDED_SECONDS: Final = 60.0
 _RECONNECT_SECONDS: Final = 5.0
@@ -50,7 +50,7 @@ def run_seed(options: Options) -> SeedResult:
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
         _disable_logging_and_fsync(),
-        ProcessRunner(limit_seconds=options.seconds + _END_SECONDS) as runner,
+        ProcessRunner(limit_seconds=options.seconds + _FINISH_TIMEOUT_SECONDS) as runner,
     ):
         world = World(options, Path(directory))
         with observe_engines(world.owners, world.report) as world.observers:

@@ -56,7 +56,7 @@ _REPAIR_SETTINGS: Final[dict[str, Any]] = {
     "vouch_step_seconds": 1.0,
 }
 #: The name of the replication service on the simulated network.
-_REPLICATION: Final = "replication"
+_REPLICATION_SERVICE: Final = "replication"
 
 
 class StoreMachine(Machine, Environment):
@@ -81,7 +81,7 @@ class StoreMachine(Machine, Environment):
         super().__init__(number, network, directory, rng, settings)
         self.random = rng
         self.has_all_rows = True
-        """Whether the machine still holds, or has recovered, every row that it acknowledged."""
+        """Whether the machine has never lost its rows, or has finished bootstrapping since it did."""
         self.sends_rows = True
         """Whether the writes that this node coordinates are delivered to other replicas."""
         self._rows = rows
@@ -171,7 +171,7 @@ class StoreMachine(Machine, Environment):
             response: Message = await getattr(replicas, method)(request, _Context())
             return response.SerializeToString()
 
-        self.network.serve(self.endpoint, _REPLICATION, handle_request)
+        self.network.serve(self.endpoint, _REPLICATION_SERVICE, handle_request)
         repair_transport.serve(self.network, self.endpoint, repair.peer_service)
         config = replace(config, random_seed=self.rng.getrandbits(63), host_id=self.host_id)
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
@@ -211,7 +211,7 @@ class ShortDelayConfig(KvStoreConfig):
 
 
 class SynchronousReplica(Replica):
-    """A replica that rebuilds its index without advancing virtual time. Growth alone never triggers a rebuild.
+    """A replica that opens and rebuilds its index synchronously, without advancing virtual time.
 
     Waiting for the background thread keeps runs deterministic, because a real thread finishes at an arbitrary time.
     """
@@ -246,9 +246,9 @@ class StoreHandle:
         for row in rows:
             self._rows.record_sent(row, by_repair=bool(options.get("from_repair")))
         applied_count = int(self._store.apply(rows, **options))
-        for check_stored in self._store.get_many([row.key for row in rows]):
-            if check_stored is not None:
-                self._machine.record_applied(check_stored)
+        for stored_row in self._store.get_many([row.key for row in rows]):
+            if stored_row is not None:
+                self._machine.record_applied(stored_row)
         return applied_count
 
     def write_metadata(self, name: str, value: bytes) -> None:
@@ -274,7 +274,7 @@ class StoreHandle:
 
     def _check_alive(self) -> None:
         if not self._process.alive or self._released:
-            raise StoreClosedError("the simulated process is dead or has closed its store")
+            raise StoreClosedError("the simulated process was killed or has closed its store")
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._store, name)
@@ -314,7 +314,9 @@ class SimulatedReplicaTransport(ReplicaTransport):
             async with asyncio.timeout(timeout_seconds):
                 if isinstance(request, pb.ApplyRowsRequest) and not machine.sends_rows:
                     await asyncio.Event().wait()
-                response_data = await machine.network.call(machine.endpoint, endpoint, _REPLICATION, method, data)
+                response_data = await machine.network.call(
+                    machine.endpoint, endpoint, _REPLICATION_SERVICE, method, data
+                )
         except TimeoutError:
             raise UnreachableError(f"the request to {endpoint} timed out") from None
         except ConnectionError as error:

@@ -48,7 +48,7 @@ class SourcePatch:
         self.replacements = replacements
 
     def apply(self, monkeypatch: pytest.MonkeyPatch, errors: list[Exception]) -> None:
-        """Install the patched function, and append to ``errors`` any exception that indicates an outdated patch."""
+        """Install the patched function. Exceptions that indicate an outdated patch are later added to ``errors``."""
         name = self.function_name
         original = getattr(self.owner, name)
         source = textwrap.dedent(inspect.getsource(original))
@@ -115,13 +115,13 @@ GOSSIP_BUGS = (
     PlantedBug(
         "no gaps: a delta from above states_version does not advance it",
         0,
-        "no_gap",
+        "version_gap",
         SourcePatch(state, "merge_delta", (" if state.from_version <= known_version else known_version", "")),
     ),
     PlantedBug(
         "no gaps: an initial partial state does not count as a full state",
         10,
-        "no_gap",
+        "version_gap",
         SourcePatch(
             ClusterState,
             "_install",
@@ -135,19 +135,19 @@ GOSSIP_BUGS = (
     PlantedBug(
         "generation fence: a probe reply from another generation is ignored",
         9,
-        "alive_unconfirmed",
+        "alive_without_probe_reply",
         SourcePatch(ClusterState, "handle_probe_reply", ("generation != int(table.generation[slot]) or ", "")),
     ),
     PlantedBug(
         "a value for an absent key is only accepted above states_version",
         6,
-        "no_gap",
+        "version_gap",
         SourcePatch(state, "merge_delta", ("if value.version > known_version", "if True")),
     ),
     PlantedBug(
         "shutdown fence: a generation that announced its shutdown is not alive",
         1,
-        "stopped_generation_lives",
+        "stopped_generation_revived",
         SourcePatch(
             EndpointTable,
             "set_states",
@@ -157,7 +157,7 @@ GOSSIP_BUGS = (
     PlantedBug(
         "version check: an older value does not replace a newer one",
         0,
-        "version_went_back",
+        "value_version_regressed",
         SourcePatch(
             state,
             "merge_delta",
@@ -168,7 +168,7 @@ GOSSIP_BUGS = (
     PlantedBug(
         "an older generation is ignored",
         31,
-        "generation_went_back",
+        "generation_regressed",
         SourcePatch(
             ClusterState,
             "_apply_one",
@@ -210,19 +210,19 @@ GOSSIP_BUGS = (
     PlantedBug(
         "quarantine: a replaced generation does not come back",
         3,
-        "removed_generation_lives",
+        "removed_generation_reappeared",
         SourcePatch(Quarantine, "is_rejected", ("rejected_generation is not None and", "False and")),
     ),
     PlantedBug(
         "gossip about the local node does not change its slot",
         11,
-        "only_the_owner_writes",
+        "write_by_non_owner",
         SourcePatch(ClusterState, "_apply_one", ("if state.endpoint == self.endpoint:", "if False:")),
     ),
     PlantedBug(
         "a heartbeat never decreases",
         0,
-        "heartbeat_went_back",
+        "heartbeat_regressed",
         SourcePatch(
             ClusterState,
             "apply_heartbeats",
@@ -232,25 +232,25 @@ GOSSIP_BUGS = (
     PlantedBug(
         "a peer is not alive until it has replied to a probe",
         0,
-        "alive_unconfirmed",
+        "alive_without_probe_reply",
         SourcePatch(ClusterState, "_install", ("else LivenessCode.UNKNOWN", "else LivenessCode.ALIVE")),
     ),
     PlantedBug(
         "compact digests: rosters must match by hash, not only by length",
         68,
-        "heartbeat_invented",
+        "heartbeat_ahead_of_owner",
         SourcePatch(compact, "compare_compact", (" or roster.digest != compact.roster_hash", "")),
     ),
     PlantedBug(
         "compact digests: the heartbeat of a superseded generation is ignored",
         24,
-        "heartbeat_invented",
+        "heartbeat_ahead_of_owner",
         SourcePatch(compact, "_zero_superseded", ("column[roster.superseded] = 0", "pass")),
     ),
     PlantedBug(
         "a peer that is behind the purged tombstones receives the full state",
         6,
-        "no_gap",
+        "version_gap",
         SourcePatch(
             EndpointTable, "build_state", ("reset = from_version < int(self.gc_version[slot])", "reset = False")
         ),
@@ -279,7 +279,7 @@ GOSSIP_BUGS = (
     PlantedBug(
         "nothing is published after the shutdown announcement",
         38,
-        "honest_entry_refused",
+        "valid_entry_rejected",
         SourcePatch(LocalEndpoint, "_check_not_final", ("if ", "if False and ")),
     ),
 )
@@ -321,7 +321,7 @@ STORE_BUGS = (
     PlantedBug(
         "the minority side of a partition cannot replace a node",
         928,
-        "returned_row",
+        "resurrected_row",
         SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
         # The five-minute timeout does not fit into a run. This patch alone causes no violation with this seed.
         SourcePatch(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),
@@ -330,18 +330,20 @@ STORE_BUGS = (
     PlantedBug(
         "rows are applied by compare-and-set",
         4,
-        "older_row",
+        "stored_row_regressed",
         SourcePatch(
             MemoryRowStore,
             "_put",
             ("(stored.row.version, stored.digest) <= (old.row.version, old.digest)", "stored.digest == old.digest"),
         ),
     ),
-    PlantedBug("a tombstone is purged only after all replicas are repaired", 0, "never_repaired", EARLY_PURGE_PATCH),
+    PlantedBug(
+        "a tombstone is purged only after all replicas are repaired", 0, "repair_never_completed", EARLY_PURGE_PATCH
+    ),
     PlantedBug(
         "a stale replica is rejected",
         1,
-        "older_row",
+        "stored_row_regressed",
         EARLY_PURGE_PATCH,
         SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),
     ),
@@ -373,9 +375,9 @@ def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool) ->
 
 
 def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch: ApplyPatch) -> None:
-    """A member that restarts with a longer interval stays alive.
+    """A member that restarts with a longer gossip interval is not convicted based on its old heartbeat intervals.
 
-    The simulation cannot detect this bug, because all its nodes use the same interval.
+    This safeguard needs its own test, because all nodes in a simulation run use the same interval.
     """
 
     async def count_down_samples() -> int:
@@ -397,7 +399,7 @@ def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch:
 
 
 def test_store_that_lost_its_rows_rejects_reads(apply_patch: ApplyPatch) -> None:
-    """A node that lost its rows rejects reads. Random runs rarely test this, because rows are restored quickly."""
+    """A node that lost its rows rejects reads until it recovers them. Random runs rarely hit this short window."""
     read_results: list[object] = []
 
     async def scenario(nodes: SimulatedNodes) -> None:

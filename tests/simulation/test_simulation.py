@@ -106,7 +106,7 @@ def test_paused_process_makes_no_progress_and_killed_process_exits() -> None:
 
 
 class RowsFixture:
-    """The history of one key with an acknowledged put (version 10), deletion (20) and put (30)."""
+    """A row oracle for one key with three acknowledged writes: a put (version 10), a deletion (20) and a put (30)."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
@@ -127,7 +127,7 @@ def test_newest_acknowledged_row_passes_and_older_rows_are_reported() -> None:
     expected = fixture.rows.get_expected_ranks(b"key")
     for row in (last, first, deletion, None):
         fixture.rows.check_read(b"key", row, expected, "here")
-    assert fixture.violations == ["returned_row", "lost_write", "lost_write"]
+    assert fixture.violations == ["resurrected_row", "lost_write", "lost_write"]
     for row in (deletion, None, last):  # every valid result of a read that started before the last put
         fixture.rows.check_read(b"key", row, (get_rank(deletion), get_rank(deletion)), "here")
     fixture.rows.check_stored(last, get_rank(first))
@@ -135,17 +135,17 @@ def test_newest_acknowledged_row_passes_and_older_rows_are_reported() -> None:
     fixture.rows.record_acknowledged(Mutation(b"key", first.value), first.version, expected)
     assert fixture.violations.pop() == "lost_write"
     fixture.rows.check_stored(first, get_rank(last))
-    assert fixture.violations[3:] == ["older_row"]
+    assert fixture.violations[3:] == ["stored_row_regressed"]
 
 
 @pytest.mark.parametrize(
     ("row", "by_repair", "invariant"),
     [
         (Row(b"other", 5, b"x"), False, "phantom_row"),
-        (Row(b"key", 15, b"x"), False, "damaged_row"),
-        (Row(b"key", 10, b"x"), False, "damaged_row"),
+        (Row(b"key", 15, b"x"), False, "corrupt_row"),
+        (Row(b"key", 10, b"x"), False, "corrupt_row"),
         (Row(b"key", 15, generate_value(1, 2)), True, "phantom_row"),
-        (Row(b"key", 15, generate_value(2, 2)), False, "damaged_row"),
+        (Row(b"key", 15, generate_value(2, 2)), False, "corrupt_row"),
         (Row(b"key", 10, b"", deleted=True), True, "phantom_row"),
     ],
 )

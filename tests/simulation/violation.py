@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 
 class Violation(Exception):  # noqa: N818 - a finding of the simulation, not an error by the caller
-    """An invariant was violated. ``invariant`` is its short name, such as ``no_gap``."""
+    """An invariant was violated. ``invariant`` is its short name, such as ``version_gap``."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(invariant, detail)
@@ -19,4 +19,4 @@ class Violation(Exception):  # noqa: N818 - a finding of the simulation, not an 
 
 
 Report: TypeAlias = Callable[[Violation], None]
-"""A callback for reporting a violation where raising it would not work, because the code under test would catch it."""
+"""A callback that reports a violation from places where the code under test would swallow an exception."""

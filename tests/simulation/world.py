@@ -26,7 +26,7 @@ TRACE_LINES_MAX: Final = 60
 
 
 class FaultPhaseEndedError(Exception):
-    """Raised when the fault phase ends while a fault is active, so that the fault is not undone."""
+    """Raised inside an active fault when the fault phase ends, to skip the code that would undo the fault."""
 
 
 class World:
@@ -64,7 +64,7 @@ class World:
         self._faults_over = asyncio.Event()
 
     def create_rng(self, name: str) -> Random:
-        """Create a random number generator for the component ``name`` that is independent of all others."""
+        """Create an independent random number generator, seeded with the run's seed and ``name``."""
         return Random(f"{self.options.seed}/{name}")
 
     def log(self, line: str) -> None:
@@ -126,7 +126,10 @@ class World:
         return len(self.machines) - len(self.retired) > 3
 
     async def revive(self, machine: Machine) -> None:
-        """Retry starting a node until it succeeds, fixing the cause of each failure as an operator would."""
+        """Start a node, retrying after each failure and fixing its cause as an operator would.
+
+        Retries stop if the machine is retired, or if the fault phase has ended and the machine is not in the core.
+        """
         while machine not in self.retired and (error := await self._start(machine)) is not None:
             self.log(f"{machine.endpoint} failed to start: {error}")
             self.counts["start failed"] += 1
@@ -149,7 +152,7 @@ class World:
         return error
 
     async def _watch(self, machine: Machine) -> None:
-        """Restart the node with a new identity if its gossiper stops. Report a violation unless it was removed."""
+        """Restart the node with a new identity if its gossiper stops by itself, which only a removal may cause."""
         node, gossiper = machine.node, machine.member
         assert gossiper is not None
         await gossiper.wait_stopped()
@@ -159,9 +162,7 @@ class World:
         self.counts["stopped by itself"] += 1
         if not self.owners.was_removed(machine.endpoint):
             self.report(
-                Violation(
-                    "stopped_without_reason", f"{machine.endpoint} stopped without being removed: {gossiper.failure}"
-                )
+                Violation("unexpected_stop", f"{machine.endpoint} stopped without being removed: {gossiper.failure}")
             )
         await machine.crash()
         machine.reset_as_new_node()
@@ -170,7 +171,7 @@ class World:
     # -- faults ------------------------------------------------------------------------------------------------------
 
     async def hold_fault(self, seconds: float) -> None:
-        """Wait for ``seconds`` while a fault is in effect.
+        """Keep the calling fault in effect by waiting for the given number of ``seconds``.
 
         Raises:
             FaultPhaseEndedError: If the fault phase ends first, in which case the fault is not undone.

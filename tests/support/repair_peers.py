@@ -221,11 +221,11 @@ def make_compare_request(root: Root, session: int, **fields: Any) -> pb.CompareR
     return request
 
 
-def fetch_tokens(difference: Difference) -> NDArray[np.uint64]:
+def tokens_to_fetch(difference: Difference) -> NDArray[np.uint64]:
     """Return the tokens at which the remote row wins."""
     return difference.tokens[difference.remote.wins_over(difference.local)]
 
 
-def push_tokens(difference: Difference) -> NDArray[np.uint64]:
+def tokens_to_push(difference: Difference) -> NDArray[np.uint64]:
     """Return the tokens at which the local row wins."""
     return difference.tokens[difference.local.wins_over(difference.remote)]

@@ -19,12 +19,12 @@ from repair_peers import (
     MessageFault,
     Node,
     PeerNetwork,
-    fetch_tokens,
     make_compare_request,
     make_row,
     make_tombstone,
-    push_tokens,
     sort_by_token,
+    tokens_to_fetch,
+    tokens_to_push,
     wait_until,
 )
 
@@ -83,12 +83,12 @@ async def run_session(client: PeerClient, local: Node) -> None:
         while (request := locator.next_request()) is not None:
             locator.feed(await client.locate(request))
         difference = locator.difference
-        if len(push_tokens(difference)):
-            result = await client.push(lambda: snapshot.rows_at(push_tokens(difference).tolist()))
-            assert result.rows_sent == len(push_tokens(difference))
-        if len(fetch_tokens(difference)):
-            rows = [row async for batch in client.fetch(fetch_tokens(difference)) for row in batch]
-            assert [row.token for row in rows] == fetch_tokens(difference).tolist()
+        if len(tokens_to_push(difference)):
+            result = await client.push(lambda: snapshot.rows_at(tokens_to_push(difference).tolist()))
+            assert result.rows_sent == len(tokens_to_push(difference))
+        if len(tokens_to_fetch(difference)):
+            rows = [row async for batch in client.fetch(tokens_to_fetch(difference)) for row in batch]
+            assert [row.token for row in rows] == tokens_to_fetch(difference).tolist()
             local.store.apply(rows, from_repair=True)
     finally:
         snapshot.close()

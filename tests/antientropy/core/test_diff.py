@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from repair_peers import fetch_tokens, push_tokens
+from repair_peers import tokens_to_fetch, tokens_to_push
 
 from antientropy.core import index
 from antientropy.core.diff import by_sketch, by_tree
@@ -100,7 +100,7 @@ def search(local: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, 
 
 
 def summarize(diff: Difference) -> tuple[list[int], list[int], list[int]]:
-    return fetch_tokens(diff).tolist(), push_tokens(diff).tolist(), diff.colliding.tolist()
+    return tokens_to_fetch(diff).tolist(), tokens_to_push(diff).tolist(), diff.colliding.tolist()
 
 
 def assert_matches_brute_force(local: Replica, remote: Replica, locator: Locator) -> None:
@@ -201,7 +201,7 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
     def select_tokens(rows: RowDigests, tokens: NDArray[np.uint64]) -> RowDigests:
         return rows.take(np.isin(rows.tokens, tokens))
 
-    fetched_tokens, pushed_tokens, shared = fetch_tokens(diff), push_tokens(diff), diff.colliding
+    fetched_tokens, pushed_tokens, shared = tokens_to_fetch(diff), tokens_to_push(diff), diff.colliding
     colliding_rows = sorted(
         {
             (token, version, high, low)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
-from repair_peers import fetch_tokens, push_tokens
+from repair_peers import tokens_to_fetch, tokens_to_push
 
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.sync_plan import Difference, difference
@@ -40,8 +40,8 @@ def test_difference_matches_brute_force(local: dict[int, State], remote: dict[in
     tokens = sorted(local.keys() | remote.keys())
     missing = (-1, b"")
     assert diff.tokens.tolist() == [token for token in tokens if local.get(token) != remote.get(token)]
-    assert fetch_tokens(diff).tolist() == [t for t in tokens if remote.get(t, missing) > local.get(t, missing)]
-    assert push_tokens(diff).tolist() == [t for t in tokens if local.get(t, missing) > remote.get(t, missing)]
+    assert tokens_to_fetch(diff).tolist() == [t for t in tokens if remote.get(t, missing) > local.get(t, missing)]
+    assert tokens_to_push(diff).tolist() == [t for t in tokens if local.get(t, missing) > remote.get(t, missing)]
     assert not len(diff.colliding)
 
 

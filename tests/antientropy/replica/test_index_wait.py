@@ -27,7 +27,7 @@ class BlockedStore(MemoryRowStore):
     def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
         assert self.unblocked.wait(20)
         if self.is_broken:
-            raise StoreError("a broken disk")
+            raise StoreError("simulated disk failure")
         return super().read(on_open)
 
 
@@ -65,7 +65,7 @@ async def test_stalled_or_failed_index_build_fails_the_repair_and_is_retried() -
         assert "index" in join_messages(updates)
         remote.is_broken = True
         remote.unblocked.set()
-        assert "a broken disk" in join_messages(await run_repair(nodes[0]))
+        assert "simulated disk failure" in join_messages(await run_repair(nodes[0]))
         remote.is_broken = False
         assert (await run_repair(nodes[0]))[-1].state is RepairState.COMPLETED
 

@@ -253,7 +253,7 @@ async def test_closing_a_stream_cancels_the_call(harness: Harness) -> None:
 async def test_request_iterator_error_propagates_to_caller(harness: Harness) -> None:
     async def failing_requests() -> AsyncIterator[Message]:
         yield pb.PushRequest(session=1)
-        raise ValueError("the disk is broken")
+        raise ValueError("simulated disk failure")
 
     with pytest.raises(ValueError, match="disk"):
         await harness.connection.request_stream("Push", failing_requests(), 10, 10)
@@ -302,7 +302,7 @@ async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: 
 
 
 async def test_handler_exception_becomes_unknown_status(harness: Harness) -> None:
-    harness.echo.error = ZeroDivisionError("oops")
+    harness.echo.error = ZeroDivisionError("simulated handler bug")
     with pytest.raises(CallError) as caught:
         await send_heartbeat(harness.connection)
     assert caught.value.code is grpc.StatusCode.UNKNOWN

@@ -110,8 +110,8 @@ def test_join_error_reports_timeout_and_attempted_peers() -> None:
 def test_rejection_by_all_peers_fails_immediately() -> None:
     shadow_round = ShadowRound(make_config(), Now(0.0, WALL))
     shadow_round.poll(Now(0.0, WALL))
-    shadow_round.handle_failure(A, TransportError("this is cluster 'x'", reason="refused", retriable=False))
-    with pytest.raises(JoinError, match="this is cluster 'x'"):
+    shadow_round.handle_failure(A, TransportError("cluster name mismatch", reason="refused", retriable=False))
+    with pytest.raises(JoinError, match="cluster name mismatch"):
         shadow_round.decide(Now(1.0, WALL))
 
 

@@ -268,10 +268,10 @@ async def test_hanging_peer_times_out_without_blocking_other_calls(harness: Harn
 @pytest.mark.parametrize(
     ("error", "reason", "retriable"),
     [
-        (PeerProtocolError("cluster_mismatch", "this is 'a', not 'b'"), "refused", False),
-        (PeerProtocolError("invalid_generation", "of tomorrow"), "refused", False),
-        (PeerProtocolError("too_large", "too many"), "too_large", False),
-        (PeerProtocolError("not_running", "stopped"), "refused", True),
+        (PeerProtocolError("cluster_mismatch", "expected cluster 'a', got 'b'"), "refused", False),
+        (PeerProtocolError("invalid_generation", "the generation is in the future"), "refused", False),
+        (PeerProtocolError("too_large", "too many digests"), "too_large", False),
+        (PeerProtocolError("not_running", "the node has stopped"), "refused", True),
         (NotRunningError("not started"), "refused", True),
     ],
 )
@@ -397,7 +397,7 @@ async def test_concurrent_calls_all_succeed(harness: Harness) -> None:
 async def raw_channel(
     grpc_harness: GrpcHarness,
 ) -> AsyncIterator[tuple[grpc.aio.Channel, GossipMetrics, list[Request]]]:
-    """Yield a raw-bytes channel to a transport, the transport's metrics, and the requests that it has handled."""
+    """Start a gRPC transport, and yield a plain channel to it, its metrics, and a list of the requests it handles."""
     requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
@@ -657,8 +657,8 @@ async def test_stopping_server_is_unavailable_but_finishes_in_flight_calls(grpc_
 async def test_rejections_are_logged_once(grpc_harness: GrpcHarness, caplog: pytest.LogCaptureFixture) -> None:
     def handler(request: Request) -> Reply:
         if isinstance(request, GossipDigestSyn):
-            raise PeerProtocolError("cluster_mismatch", "not ours")
-        raise NotRunningError("stopped")
+            raise PeerProtocolError("cluster_mismatch", "wrong cluster name")
+        raise NotRunningError("the node has stopped")
 
     client, _, _ = await grpc_harness.start()
     _, server, _ = await grpc_harness.start(handler)
@@ -667,8 +667,8 @@ async def test_rejections_are_logged_once(grpc_harness: GrpcHarness, caplog: pyt
             with pytest.raises(TransportError):
                 await client.send(server, request, TIMEOUT_SECONDS)
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
-    assert "peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=not ours" in caplog.messages[0]
-    assert "peer=127.0.0.1 kind=echo_request reason=not_running detail=stopped" in caplog.messages[1]
+    assert "peer=127.0.0.1 kind=syn reason=cluster_mismatch detail=wrong cluster name" in caplog.messages[0]
+    assert "peer=127.0.0.1 kind=echo_request reason=not_running detail=the node has stopped" in caplog.messages[1]
 
 
 async def test_long_messages_are_compressed(grpc_harness: GrpcHarness) -> None:

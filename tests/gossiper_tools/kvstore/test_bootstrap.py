@@ -89,7 +89,11 @@ TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
         pytest.param(ScriptedRepairs(()), [ALL_UP], 0, 2, id="one repair with all replicas suffices"),
         pytest.param(ScriptedRepairs(()), [ONE_DOWN, ALL_UP], 60, 100, id="waits for a node that is down"),
         pytest.param(
-            ScriptedRepairs(RepairRunningError("another one"), ("c",), (LOCAL,), ()), [ALL_UP], 3, 30, id="retries"
+            ScriptedRepairs(RepairRunningError("another repair is running"), ("c",), (LOCAL,), ()),
+            [ALL_UP],
+            3,
+            30,
+            id="retries",
         ),
         pytest.param(
             ScriptedRepairs(()), [ONE_DOWN], TIMEOUT_SECONDS, 1.3 * TIMEOUT_SECONDS, id="times out if a node stays down"
@@ -184,7 +188,7 @@ async def test_failed_checkpoint_write_makes_the_next_start_bootstrap_again(
     bootstrap = await initialize_bootstrap(store, 8, last_known=7)
 
     def fail_write(*_arguments: Any) -> None:
-        raise StoreFullError("full")
+        raise StoreFullError("no space left on device")
 
     with monkeypatch.context() as patch:
         patch.setattr(store, "write_metadata", fail_write)

@@ -263,10 +263,10 @@ async def test_requests_time_out_if_no_majority_responds() -> None:
 
 
 async def test_unexpected_exception_is_logged(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    cluster.fail({THREE: RuntimeError("a bug")})
+    cluster.fail({THREE: RuntimeError("simulated bug")})
     await cluster.put(b"city", b"Paris")
     await cluster.coordinator.close()
-    assert "a bug" in caplog.text
+    assert "simulated bug" in caplog.text
 
 
 # -- reads -------------------------------------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ async def test_read_queries_a_majority_and_a_spare_replica_if_one_is_slow_or_fai
     assert cluster.calls[2:] == ["read 1", "read 2", "read 3", "read 1", "read 3"], (
         "the slow replica must be tried last"
     )
-    cluster.fail({THREE: UnreachableError("gone")})
+    cluster.fail({THREE: UnreachableError("connection refused")})
     cluster.release()
     await cluster.coordinator.read(b"city", Consistency.QUORUM)
     assert cluster.calls[-3:] == ["read 1", "read 3", "read 2"]
@@ -398,9 +398,9 @@ async def test_scan_fails_over_when_a_replica_fails_or_hangs(cluster: Cluster) -
     rows += [row async for batch in batches for row in batch]
     assert rows == expected
     assert asyncio.get_running_loop().time() - start_time < 5.0, "the scan must not wait for the 30 s timeout"
-    cluster.fail({TWO: UnreachableError("no answer"), THREE: UnreachableError("no answer")})
+    cluster.fail({TWO: UnreachableError("no response"), THREE: UnreachableError("no response")})
     cluster.release()
-    with pytest.raises(ReplicaFailureError, match="no answer"):
+    with pytest.raises(ReplicaFailureError, match="no response"):
         await cluster.scan_all()
 
 

@@ -106,7 +106,7 @@ def test_writes_are_batched_up_to_the_byte_limit(excess_bytes: int, batches: lis
     async def scenario() -> None:
         coordinator, (local, *_) = make_cluster()
         value_bytes = MUTATIONS_BYTES_MAX // 2 - ROW_COST_BYTES - 1 + excess_bytes
-        local.error = StorageError("disk")
+        local.error = StorageError("simulated disk failure")
         writes = (coordinator.write([Mutation(key, bytes(value_bytes))]) for key in (b"a", b"b"))
         await asyncio.gather(*writes, return_exceptions=True)
         await coordinator.close()
