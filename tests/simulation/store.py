@@ -214,6 +214,7 @@ class SynchronousReplica(Replica):
     """A replica that opens and rebuilds its index synchronously, without advancing virtual time.
 
     Waiting for the background thread keeps runs deterministic, because a real thread finishes at an arbitrary time.
+    In a simulation run, growth of the store alone never triggers a rebuild.
     """
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
