@@ -169,7 +169,7 @@ class RepairHistory:
     def _log_io_error(self, error: OSError) -> None:
         if not self._has_io_error:
             logger.warning(
-                "cannot access the repair history %s: %s; repairs continue but are not saved",
+                "cannot access the repair history %s: %s; repairs continue, but the history is not saved",
                 self._path,
                 error.strerror,
             )

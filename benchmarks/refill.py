@@ -2,8 +2,8 @@
 
 Usage: ``python -m benchmarks.refill [--rows N] [--writes N] [--json]``
 
-Three nodes run on this machine. One is killed and restarted without its rows. The benchmark measures the time from when
-it is ready until it serves reads. Meanwhile, a client writes to another node at a steady rate.
+Three nodes run on this machine. One is killed and restarted without its rows. The benchmark measures the time between
+that node becoming ready and serving its first read. Meanwhile, a client writes to another node at a steady rate.
 """
 
 from __future__ import annotations

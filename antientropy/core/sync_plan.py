@@ -108,7 +108,7 @@ class Difference:
         return Difference(self.tokens[keep], self.local.take(keep), self.remote.take(keep), self.colliding[:0])
 
     def without(self, tokens: NDArray[np.uint64]) -> Difference:
-        """Return the difference without `tokens`. Colliding tokens are always kept."""
+        """Return a copy of this difference that excludes `tokens`. Colliding tokens are always kept."""
         keep = ~np.isin(self.tokens, tokens)
         return Difference(self.tokens[keep], self.local.take(keep), self.remote.take(keep), self.colliding)
 

@@ -306,7 +306,7 @@ class LmdbReader:
                 yield
 
     def _read_single_tokens(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
-        """Append headers like :meth:`_read_ranges`, but look up many single-token ranges in each batch."""
+        """Append the row headers of single-token ``ranges`` to ``headers``, yielding after each batch of lookups."""
         tokens = (TOKEN.pack(token_range.first) for token_range in ranges)
         while batch := [*islice(tokens, min(_LOOKUPS_PER_BATCH, DIGESTS_PER_CHUNK_MAX - len(headers)))]:
             with self._open_cursor() as cursor:

@@ -304,7 +304,10 @@ class MemoryCluster:
                 f"{observer.endpoint} does not consider {missing} alive"
                 for missing in sorted(endpoints - alive_endpoints)
             ]
-            lines += [f"{observer.endpoint} considers {extra} alive" for extra in sorted(alive_endpoints - endpoints)]
+            lines += [
+                f"{observer.endpoint} considers {unexpected_endpoint} alive"
+                for unexpected_endpoint in sorted(alive_endpoints - endpoints)
+            ]
             for owner in group:
                 expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
                 if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):

@@ -29,7 +29,10 @@ class NodetoolError(click.ClickException):
 
 
 class OutputError(NodetoolError):
-    """The output cannot be written, for example to a full disk. ``outcome`` describes the state of the operation."""
+    """The output cannot be written, for example because the disk is full.
+
+    ``outcome`` describes the state of the operation.
+    """
 
     def __init__(self, error: OSError, outcome: str = "") -> None:
         reason = error.strerror or str(error)

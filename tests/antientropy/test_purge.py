@@ -119,7 +119,7 @@ async def test_equal_replica_is_not_marked_repaired_while_another_differs() -> N
 
 
 async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> None:
-    """A tombstone replaces the old value even while a third replica continuously overwrites the row."""
+    """A deleted row stays deleted while another replica keeps overwriting its key during repair."""
     stores: list[Store] = [MemoryRowStore() for _ in range(3)]
     async with memory_cluster(*stores, config=make_config()) as cluster:
         versions = [version_at(cluster.clock() - hours * 3_600) for hours in (9, 8)]

@@ -1,4 +1,4 @@
-"""Tests the built wheel, which is what ``pip install .`` gives a user, instead of the checkout.
+"""Tests the built wheel, as installed by ``pip install .``, rather than the source checkout.
 
 The wheel is installed with the newest dependencies into a clean environment and used from an empty directory, so that
 nothing can be imported from the checkout. This also verifies that the code generated for the oldest supported protobuf

@@ -78,7 +78,10 @@ class Owners:
         history = self.get_generation(endpoint, generation) or self.start_generation(endpoint, generation)
         if heartbeat < history.heartbeat or states_version < history.states_version or gc_version < history.gc_version:
             raise Violation(
-                "owner_state_regressed", f"{location}: the heartbeat, states_version or gc_version decreased"
+                "owner_state_regressed",
+                f"{location}: (heartbeat, states_version, gc_version) regressed from "
+                f"{history.heartbeat, history.states_version, history.gc_version} to "
+                f"{heartbeat, states_version, gc_version}",
             )
         if tick_of(states_version) > heartbeat:
             raise Violation(

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
-from played_nodes import SimulatedNodes, run_scenario
+from simulated_nodes import SimulatedNodes, run_scenario
 
 from antientropy.core import tombstones
 from antientropy.core.rows import Row

@@ -539,7 +539,7 @@ class Model:
                 row = replica.rows.get(key)
                 if version and not self.deleted[version]:
                     if row != (version, False):
-                        raise LiveRowLostError(f"{replica.name}: key {key} is {row}, expected version {version}")
+                        raise LiveRowLostError(f"{replica.name}: expected version {version} of key {key}, got {row}")
                 elif row is not None and not row[1]:
                     raise DeletedRowReturnedError(
                         f"{replica.name}: key {key} is {row}, but was deleted at version {version}"

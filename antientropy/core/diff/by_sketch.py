@@ -439,9 +439,9 @@ class SketchSearch:
         mean = float(estimates.mean())
         samples = np.maximum(decoder.lengths - 1, 1)
         noise = 2.0 * mean**2 / samples
-        spread = max(mean, float(np.var(estimates)) - float(noise.mean()))
-        posterior: NDArray[np.float64] = (active_estimates * spread + mean * noise[active_indices]) / (
-            spread + noise[active_indices]
+        prior_variance = max(mean, float(np.var(estimates)) - float(noise.mean()))
+        posterior: NDArray[np.float64] = (active_estimates * prior_variance + mean * noise[active_indices]) / (
+            prior_variance + noise[active_indices]
         )
         return posterior
 

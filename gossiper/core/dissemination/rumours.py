@@ -52,7 +52,7 @@ PUSHES_PER_SECOND_MAX: Final = 100.0
 #: The burst size and rate for forwarding changes that are not urgent. Each such rumour costs every node six messages,
 #: whereas digests deliver the change within seconds at a tenth of the cost.
 NON_URGENT_BURST_MAX: Final = 20.0
-NON_URGENT_PER_SECOND: Final = 1.0
+NON_URGENT_RUMOURS_PER_SECOND_MAX: Final = 1.0
 #: The maximum number of rumours in one message and in the queue. Any excess is left to the digest exchange.
 QUEUED_RUMOURS_MAX: Final = 256
 #: The maximum number of queued user events, enough for one from every node of a large cluster. Any excess is dropped.
@@ -111,7 +111,7 @@ class Rumours:
         self._neighbor_queue: dict[Update, _Rumour] = {}
         self._next_message_at = 0.0
         self._push_budget = _TokenBucket(PUSHES_PER_SECOND_MAX, PUSHES_PER_SECOND_MAX)
-        self._non_urgent_budget = _TokenBucket(NON_URGENT_BURST_MAX, NON_URGENT_PER_SECOND)
+        self._non_urgent_budget = _TokenBucket(NON_URGENT_BURST_MAX, NON_URGENT_RUMOURS_PER_SECOND_MAX)
 
     # -- queueing ----------------------------------------------------------------------------------------------------
 

@@ -37,10 +37,10 @@ class PeerSelector:
     ) -> list[int | str]:
         """Return the distinct peers for one round.
 
-        ``seeds`` holds slots, or endpoint strings for seeds without a slot, and must exclude the local node. If no seed
-        was drawn, one is added with probability S / (L + U), where S, L and U are the numbers of seeds, live peers and
-        unreachable peers. A seed is always added if no peer is live. This lets disjoint groups of nodes find each other
-        (CASSANDRA-150).
+        ``seeds`` holds slots, or endpoint strings for seeds without a slot, and must exclude the local node. If the
+        chosen live peer is not a seed, or there are fewer live peers than seeds, a seed is added with probability
+        S / (L + U), where S, L and U are the numbers of seeds, live peers and unreachable peers. A seed is always added
+        if no peer is live. This lets disjoint groups of nodes find each other (CASSANDRA-150).
         """
         partners = self._choose_partners(live_slots)
         targets: list[int | str] = [self._rng.choice(partners)] if partners else []

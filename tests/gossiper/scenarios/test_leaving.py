@@ -321,15 +321,15 @@ async def test_removal_survives_restart_of_all_other_members(
 # -- replacing --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("is_new_address", [True, False])
+@pytest.mark.parametrize("has_new_address", [True, False])
 @cluster_of(3)
-async def test_new_node_replaces_dead_member(cluster: Members, is_new_address: bool) -> None:
+async def test_new_node_replaces_dead_member(cluster: Members, has_new_address: bool) -> None:
     a, b, c = cluster.nodes
     watch = a.watch("role")
     await c.publish({"role": "writer"})
     assert (await anext(watch)).value == "writer"
     await cluster.crash(c)
-    new = await start_replacement(cluster, c, NEW_ENDPOINT if is_new_address else c.endpoint)
+    new = await start_replacement(cluster, c, NEW_ENDPOINT if has_new_address else c.endpoint)
     await cluster.converged()
     change = await anext(watch)
     assert (change.endpoint, change.value) == (c.endpoint, None)

@@ -9,7 +9,7 @@ import asyncio
 import shutil
 
 import pytest
-from played_nodes import SimulatedNodes, run_scenario
+from simulated_nodes import SimulatedNodes, run_scenario
 
 from antientropy.errors import StoreFullError
 from gossiper import LifecycleError
