@@ -52,6 +52,8 @@ class RepairProgress:
         self._fraction_span = (0.0, 0.0)
         """The overall progress at the start and at the end of the current streaming pass."""
         self._rows_streamed_before_pass = 0
+        self._rows_streamed_peak = 0
+        """The highest row count of the current pass. The count itself drops when a stream is interrupted."""
         self._rows_to_stream = 0
         """The number of rows that will have been streamed when the current pass finishes."""
         self._detail_line_count = 0
@@ -81,9 +83,7 @@ class RepairProgress:
         """The fraction of the work that is done, from 0 to 1."""
         start, end = self._fraction_span
         pass_rows = self._rows_to_stream - self._rows_streamed_before_pass
-        pass_fraction = (
-            (self._statistics.rows_moved - self._rows_streamed_before_pass) / pass_rows if pass_rows else 0.0
-        )
+        pass_fraction = (self._rows_streamed_peak - self._rows_streamed_before_pass) / pass_rows if pass_rows else 0.0
         return start + (end - start) * min(max(pass_fraction, 0.0), 1.0)
 
     @property
@@ -117,7 +117,7 @@ class RepairProgress:
     def start_streaming_pass(self, row_count: int, end_fraction: float) -> None:
         """Start a streaming pass of ``row_count`` rows, during which the progress advances to ``end_fraction``."""
         self._fraction_span = self.fraction_done, end_fraction
-        self._rows_streamed_before_pass = self._statistics.rows_moved
+        self._rows_streamed_before_pass = self._rows_streamed_peak = self._statistics.rows_moved
         self._rows_to_stream = self._rows_streamed_before_pass + row_count
         self._publish("")
 
@@ -162,6 +162,7 @@ class RepairProgress:
     def add_rows_streamed(self, row_count: int) -> None:
         """Add to the count of streamed rows. A negative ``row_count`` subtracts unacknowledged rows."""
         self._statistics.rows_moved += row_count
+        self._rows_streamed_peak = max(self._rows_streamed_peak, self._statistics.rows_moved)
         self._publish("")
 
     def add_rows_applied(self, row_count: int) -> None:

@@ -49,6 +49,11 @@ def get_state_name(update: RepairUpdate | RepairInfo) -> str:
     return get_enum_name(update, "state") or "unknown"
 
 
+def _is_incomplete(repair: RepairUpdate | RepairInfo) -> bool:
+    """Return True if a repair ended early, in which case replicas may have applied rows that were never counted."""
+    return get_state_name(repair) in {"partial", "failed", "cancelled"}
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration as ``85 ms``, ``9.1 s``, ``4:05`` or ``3:04:05``, or as ``?`` if it is not finite."""
     if not math.isfinite(seconds):
@@ -157,7 +162,7 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
             format_age(repair.started_at, now),
             format_duration(repair.statistics.elapsed_seconds),
             f"{repair.statistics.rows_differing:,}",
-            f"{repair.statistics.rows_moved:,}",
+            f"{'>=' * _is_incomplete(repair)}{repair.statistics.rows_moved:,}",
             format_bytes(repair.statistics.find_bytes),
             addresses.format(repair.coordinator),
             ",".join(addresses.format(name) for name in sorted(repair.replicas, key=address_sort_key)),
@@ -315,10 +320,9 @@ def format_byte_count(count: int) -> str:
     return f"{count:,} ({format_bytes(count)})" if count >= 1024 else str(count)
 
 
-def format_statistics(statistics: RepairStatistics, mode: str, *, is_complete: bool) -> list[str]:
+def format_statistics(statistics: RepairStatistics, mode: str, *, is_incomplete: bool) -> list[str]:
     """Format the statistics of a repair as labeled lines. Rare conditions are only listed if they occurred."""
-    # An interrupted stream may have delivered rows that were never acknowledged.
-    qualifier = "" if is_complete else "at least "
+    qualifier = "at least " if is_incomplete else ""
     streams_rows = mode in {"repair", "pull"}
     rows = [("Rows that differed", f"{statistics.rows_differing:,}")]
     if streams_rows:
@@ -353,7 +357,7 @@ def format_repair_summary(update: RepairUpdate, mode: str) -> str:
         "cancelled": f"{title} was cancelled at {format_percent(update.progress)}",
     }[state]
     lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
-    lines += format_statistics(statistics, mode, is_complete=state == "completed")
+    lines += format_statistics(statistics, mode, is_incomplete=_is_incomplete(update))
     lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
     if state in {"completed", "partial"}:
         if mode == "preview":

@@ -85,6 +85,7 @@ async def test_repairs_are_listed(run: Run) -> None:
         f"47249135  kv        streaming  43%   4 min ago  1.2 s  {numbers}  {ports},127.0.0.1:7002",
     ]
     assert full_listing.out.splitlines()[3].startswith("aaaaaaaa  kv        partial    100%  60 min ago  1.2 s")
+    assert [">=" in line for line in full_listing.out.splitlines()[1:4]] == [False, False, True]
     assert full_listing.out.splitlines()[4:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
 
