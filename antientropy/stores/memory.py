@@ -123,10 +123,8 @@ class MemoryRowStore:
 
     def _put(self, stored_row: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
         previous_row = self._rows.get(stored_row.row.key)
-        if previous_row is not None and (stored_row.row.version, stored_row.digest) <= (
-            previous_row.row.version,
-            previous_row.digest,
-        ):
+        precedence = (stored_row.row.version, stored_row.digest)
+        if previous_row is not None and precedence <= (previous_row.row.version, previous_row.digest):
             return False
         if enforce_fence and stored_row.row.version < self._watermarks.get_write_fence(stored_row.token):
             self._rows_rejected += 1

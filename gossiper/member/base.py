@@ -323,7 +323,7 @@ class GossiperBase:
 
         Raises:
             PublishError: An argument exceeds its limit. The query was not sent.
-            ValueError: One of ``endpoints`` is not a valid ``host:port``.
+            ValueError: One of ``endpoints`` is not a valid ``host:port``, or ``timeout_seconds`` is NaN.
             NotRunningError: The gossiper has not been started or is stopping.
         """
         recipients = tuple(dict.fromkeys(map(canonical_endpoint, endpoints)))
@@ -352,8 +352,9 @@ class GossiperBase:
             reason: A human-readable explanation of why it cannot.
 
         Raises:
+            PublishError: ``reason`` is not a valid value or exceeds a limit. The health was not changed.
             LifecycleError: This node is leaving the cluster.
-            NotRunningError: The gossiper has not been started or is stopping.
+            NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 

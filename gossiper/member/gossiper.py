@@ -193,7 +193,7 @@ class AsyncGossiper(GossiperBase):
             True if the cluster view settled, or False if the timeout expired first.
 
         Raises:
-            NotRunningError: The gossiper has not been started.
+            NotRunningError: The gossiper has not been started after one gossip interval.
         """
         stable_polls = 0
         previous_view: list[tuple[str, Liveness]] = []
@@ -228,8 +228,9 @@ class AsyncGossiper(GossiperBase):
 
         Raises:
             PublishError: A key is invalid or managed by the gossiper, or a limit is exceeded. Nothing was published.
+            TypeError: A key is not a string.
             LifecycleError: This node is leaving the cluster.
-            NotRunningError: The gossiper has not been started or is stopping.
+            NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
         expires_at_ms = 0
         if ttl_seconds is not None:

@@ -334,7 +334,10 @@ STORE_BUGS = (
         SourcePatch(
             MemoryRowStore,
             "_put",
-            ("(stored.row.version, stored.digest) <= (old.row.version, old.digest)", "stored.digest == old.digest"),
+            (
+                "precedence <= (previous_row.row.version, previous_row.digest)",
+                "stored_row.digest == previous_row.digest",
+            ),
         ),
     ),
     PlantedBug(

@@ -41,7 +41,7 @@ def test_every_button_works_by_keyboard_on_a_phone_screen() -> None:
 
         expect(counts).to_have_text(re.compile("^3 alive"))
         press("kill", "node2", "1 down")
-        expect(page.get_by_text("connection refused").first).to_be_visible()
+        expect(page.locator("p.why", has_text="connection refused")).to_be_visible()
         expect(page.get_by_role("button", name="start node2")).to_be_focused()
         press("start", "node2", "^3 alive")
         press("pause", "node3", "1 down")
