@@ -133,3 +133,12 @@ def test_only_an_operator_can_sign_an_order(ca: Authority, verifier: Tls, role: 
 def test_unsigned_order_is_rejected(verifier: Tls) -> None:
     with pytest.raises(SignatureError, match="--operator"):
         verify_order(verifier, "")
+
+
+def test_certificate_that_only_claims_the_trusted_issuer_is_rejected(
+    ca: Authority, verifier: Tls, tmp_path: Path
+) -> None:
+    forger = Authority(tmp_path / "forger")
+    (forger.directory / "ca.crt").write_bytes((ca.directory / "ca.crt").read_bytes())
+    with pytest.raises(SignatureError, match=r"ca\.crt"):
+        verify_signature(verifier, *issue_rsa_certificate(forger, ["spiffe://shop/operator/a"]), b"text")
