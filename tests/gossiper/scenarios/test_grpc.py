@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -25,54 +25,64 @@ class Relay:
         self.is_cut = False
         self.ports = ports
         self._rng = Random(0)
-        self._lossy_writers: set[asyncio.StreamWriter] = set()
+        self._lossy_sockets: set[socket.socket] = set()
         self._connections: list[asyncio.Task[None]] = []
 
     async def serve(self, stack: AsyncExitStack) -> str:
         """Listen until ``stack`` is closed, and return the listening address."""
+        # The stack owns every socket from the moment it is accepted. asyncio's servers leak a connection that arrives
+        # while they are closing, and the resulting ResourceWarning fails whichever test runs next.
+        sockets = stack.enter_context(ExitStack())
+        listener = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener.setblocking(False)
+
+        def accept() -> None:
+            with suppress(BlockingIOError, ConnectionError):
+                client = sockets.enter_context(listener.accept()[0])
+                upstream = sockets.enter_context(socket.socket())
+                self._connections.append(asyncio.create_task(self._handle_connection(client, upstream)))
+
+        loop = asyncio.get_running_loop()
         stack.push_async_callback(self._cancel_connections)
-        server = await stack.enter_async_context(await asyncio.start_server(self._handle_connection, "127.0.0.1", 0))
-        return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        loop.add_reader(listener, accept)
+        stack.callback(loop.remove_reader, listener)
+        return f"127.0.0.1:{listener.getsockname()[1]}"
 
     def heal(self) -> None:
         """Resume forwarding, and close the connections that lost data."""
         self.is_cut = False
-        for writer in self._lossy_writers:
-            writer.close()
+        for lossy_socket in self._lossy_sockets:
+            _shut_down(lossy_socket)
 
     async def _cancel_connections(self) -> None:
         for connection in self._connections:
             connection.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        connection = asyncio.current_task()
-        assert connection is not None
-        port = self._rng.choice(self.ports)
-        self._connections.append(connection)
-        try:
-            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
-        except OSError:
-            await _close_writer(writer)
-            return
-        await asyncio.gather(self._forward(reader, upstream_writer), self._forward(upstream_reader, writer))
+    async def _handle_connection(self, client: socket.socket, upstream: socket.socket) -> None:
+        with client, upstream, suppress(OSError):
+            for end in (client, upstream):
+                end.setblocking(False)
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().sock_connect(upstream, ("127.0.0.1", self._rng.choice(self.ports)))
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._forward(client, upstream))
+                tasks.create_task(self._forward(upstream, client))
 
-    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            with suppress(OSError):
-                while data := await reader.read(65_536):
-                    if self.is_cut:
-                        self._lossy_writers.add(writer)
-                    else:
-                        writer.write(data)
-        finally:
-            await _close_writer(writer)
+    async def _forward(self, source: socket.socket, target: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        with suppress(OSError):
+            while data := await loop.sock_recv(source, 65_536):
+                if self.is_cut:
+                    self._lossy_sockets.add(target)
+                else:
+                    await loop.sock_sendall(target, data)
+        _shut_down(target)
 
 
-async def _close_writer(writer: asyncio.StreamWriter) -> None:
-    writer.close()
+def _shut_down(connection: socket.socket) -> None:
     with suppress(OSError):
-        await writer.wait_closed()
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 def find_free_port() -> int:
