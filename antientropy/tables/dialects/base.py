@@ -13,14 +13,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from typing import Any, Final, Self
-from urllib.parse import urlsplit, urlunsplit
 
 import numpy as np
 
 from antientropy.tables.difference import SEGMENTS, RowText, SegmentLayout
-from antientropy.tables.errors import DatabaseError
 from antientropy.tables.iblt import CELL_INDEX_BITS, HALF_MASK, SUBTABLES, U64, Elements, Iblt
 from antientropy.tables.schema import Field, Kind, Selection, Table
+from antientropy.tables.urls import validate_url
 
 #: The size of the largest value that is included verbatim in the text of a row. Longer values are replaced by their
 #: SHA-256, because a server may fail to build a string of many megabytes.
@@ -308,20 +307,8 @@ def open_database(url: str, *, writable: bool = False) -> Database:
     Raises:
         DatabaseError: The URL is not supported, the driver is not installed, or the connection failed.
     """
+    validate_url(url)
     scheme = url.partition("://")[0].partition("+")[0]  # Accept SQLAlchemy URLs such as postgresql+psycopg://.
-    module_name = _MODULE_BY_SCHEME.get(scheme) if "://" in url else None
-    if module_name is None:
-        raise DatabaseError(
-            f"unsupported database URL {strip_password(url)}: expected postgresql://, mysql:// or sqlite:///"
-        )
+    module_name = _MODULE_BY_SCHEME[scheme]
     database: Database = import_module(f"antientropy.tables.dialects.{module_name}").connect(url, writable=writable)
     return database
-
-
-def strip_password(url: str) -> str:
-    """Return ``url`` without its password, so that it is safe to display."""
-    parts = urlsplit(url)
-    if "@" not in parts.netloc:
-        return url.partition("?")[0] if "password" in parts.query else url
-    user, _, host = parts.netloc.rpartition("@")
-    return urlunsplit(parts._replace(netloc=f"{user.partition(':')[0]}@{host}", query=""))

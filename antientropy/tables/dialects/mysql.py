@@ -9,12 +9,13 @@ from functools import cached_property
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from antientropy.tables.dialects.base import Database, strip_password
+from antientropy.tables.dialects.base import Database
 from antientropy.tables.dialects.writer import STAGING_TABLE, Writer, quote_string, render_number
 from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout
 from antientropy.tables.errors import DatabaseError, ReadInterruptedError, RowsRejectedError, TableRejectedError
 from antientropy.tables.iblt import SUBTABLES, U64, Elements, Iblt
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
+from antientropy.tables.urls import redact, strip_password
 
 try:
     import pymysql
@@ -56,7 +57,7 @@ def connect(url: str, *, writable: bool = False) -> _Mysql:
     try:
         return _Mysql(parse_connection_options(url), display_name, writable=writable)
     except (AttributeError, TypeError, ValueError) as error:  # PyMySQL does not validate its arguments.
-        raise DatabaseError(f"{display_name}: invalid URL: {error}") from error
+        raise DatabaseError(f"{display_name}: invalid URL: {redact(str(error), url)}") from None
 
 
 def parse_connection_options(url: str) -> dict[str, Any]:

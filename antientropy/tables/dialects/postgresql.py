@@ -8,12 +8,13 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Final
 
-from antientropy.tables.dialects.base import FREE_FORM_KINDS, Database, strip_password
+from antientropy.tables.dialects.base import FREE_FORM_KINDS, Database
 from antientropy.tables.dialects.writer import POSITION_COLUMN, STAGING_TABLE, Batch, Writer, quote_string
 from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, RowText, SegmentLayout
 from antientropy.tables.errors import DatabaseError, ReadInterruptedError, RowsRejectedError, TableRejectedError
 from antientropy.tables.iblt import CELL_DTYPE, SUBTABLES, Elements, Iblt
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
+from antientropy.tables.urls import redact, strip_password
 
 try:
     import psycopg
@@ -275,7 +276,7 @@ class _Postgresql(Database):
                 error_type = ReadInterruptedError
             elif isinstance(error, _ROW_LEVEL_ERRORS):
                 error_type = RowsRejectedError
-            raise error_type(f"{self.display_name}: {' '.join(str(error).split())}") from error
+            raise error_type(f"{self.display_name}: {' '.join(redact(str(error), self._url).split())}") from error
 
 
 def _classify_type(type_: str, *, is_enum: bool) -> Kind:

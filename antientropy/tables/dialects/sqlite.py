@@ -14,16 +14,16 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote as url_quote
-from urllib.parse import urlsplit
 
 import numpy as np
 
-from antientropy.tables.dialects.base import Database, strip_password
+from antientropy.tables.dialects.base import Database
 from antientropy.tables.dialects.writer import STAGING_TABLE, Writer, quote_string, render_number
 from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, RowText, SegmentLayout
 from antientropy.tables.errors import DatabaseError, RowsRejectedError, TableRejectedError
 from antientropy.tables.iblt import U64, Elements, Iblt
 from antientropy.tables.schema import Column, Field, Kind, Selection, Table
+from antientropy.tables.urls import strip_password
 from antientropy.tables.values import CONVERTERS
 
 #: Serializes fetches between threads. ``sqlite3`` releases the GIL for every row, so two concurrent readers would spend
@@ -39,14 +39,9 @@ def connect(url: str, *, writable: bool = False) -> Database:
         The open database.
 
     Raises:
-        DatabaseError: The URL names a host, or the file does not exist or cannot be opened.
+        DatabaseError: The file does not exist or cannot be opened.
     """
     display_name = strip_password(url)
-    if urlsplit(url).netloc:
-        raise DatabaseError(
-            f"{display_name}: remote SQLite files are not supported; use sqlite3_rsync to sync a file on another"
-            " machine, or specify a local file as sqlite:///relative.db or sqlite:////absolute.db"
-        )
     path = Path(url.partition("://")[2].removeprefix("/"))
     if not path.is_file():
         raise DatabaseError(f"{url}: file {path} does not exist")

@@ -111,7 +111,7 @@ def test_missing_schema_is_an_error(new_database: NewDatabase, capsys: pytest.Ca
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("shop.db", "URL shop.db"),
+        ("shop.db", "shop.db: unsupported"),
         ("sqlite:///nowhere.db", "file nowhere.db"),
         ("postgresql://clerk:secret@127.0.0.1:1/shop", "postgresql://clerk@127.0.0.1:1/shop"),
         ("mysql://clerk:secret@127.0.0.1:1/shop", "mysql://clerk@127.0.0.1:1/shop"),
