@@ -9,12 +9,13 @@ import click
 
 from antientropy.cli.options import selection_options, throttle_option
 from antientropy.cli.output import EXIT_DIFFERENT, WRITER_FACTORIES, show_progress, write_text
+from antientropy.cli.process import run
 from antientropy.cli.repair import repair_tables
 from antientropy.cli.watch import watch_tables
 from antientropy.tables.api import compare_pair, create_table_pair, open_databases
 from antientropy.tables.dialects.base import Database
 from antientropy.tables.errors import TableRejectedError, TablesError
-from peerkit.cli import EXIT_FAILURE, CommandGroup, format_examples, run_command
+from peerkit.cli import EXIT_FAILURE, CommandGroup, format_examples
 
 #: The exit status when some, but not all, of the tables could not be compared.
 EXIT_PARTIAL: Final = 4
@@ -145,4 +146,4 @@ antientropy.add_command(watch_tables)
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    return run_command(antientropy, "antientropy", args, errors=(TablesError,))
+    return run(antientropy, args)
