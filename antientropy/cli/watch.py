@@ -3,44 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import sys
 import time
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
-from urllib.request import Request, urlopen
 
 import click
 
 from antientropy.cli.options import selection_options, throttle_option
 from antientropy.cli.output import EXIT_DIFFERENT, format_summary, summarize_as_dict
+from antientropy.cli.process import get_termination_signals
+from antientropy.cli.webhook import Webhook
 from antientropy.tables.api import Comparison, compare_async
-from antientropy.tables.errors import DatabaseError
-from peerkit.cli import EXIT_FAILURE, format_json_line, output_option, print_result
+from antientropy.tables.errors import TablesError
+from antientropy.tables.urls import validate_url
+from peerkit.cli import EXIT_FAILURE, output_option, print_result
 from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
 
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-#: The timeout for a webhook request, so that an unresponsive webhook cannot hold up the next comparison.
-_WEBHOOK_TIMEOUT_SECONDS: Final = 10.0
+_EXIT_PARTIAL: Final = 4
+_TIMESTAMP_METRIC: Final = "antientropy_table_compared_timestamp_seconds"
 
 _EPILOG: Final = """\b
 Exit status:
-  0    stopped by Ctrl-C or SIGTERM
+  0    stopped by Ctrl-C, SIGTERM or SIGHUP
   1    failure, such as an unreachable database or an unsupported table
   2    invalid usage
   3    rows differ
-  With --webhook or --metrics, differences and database errors do not stop it.
+  4    some tables could not be compared, and rows may differ in the others
+  With --webhook or --metrics, it keeps running when rows differ, a table
+  cannot be compared, or the output cannot be written.
 
 \b
 The webhook receives a JSON POST for each table that differs or cannot be
-compared. It contains the summary line as "text", and the row counts.
+compared. It contains the summary line as "text", and the row counts or
+the error. A user name and password in its URL are sent with basic
+authentication. Redirects are not followed.
 
 \b
 Prometheus metrics, served at http://HOST:PORT/metrics:
-  antientropy_table_rows_differing{table}
-  antientropy_table_compared_timestamp_seconds{table}
-  A timestamp older than the period means that comparisons are failing.
+  antientropy_table_comparison_failed{table}   1 if the last attempt failed
+  antientropy_table_rows_differing{table}      absent if it failed
+  antientropy_table_compared_timestamp_seconds{table}   of the last success
 
 \b
 Examples:
@@ -88,7 +97,7 @@ def parse_address(text: str) -> tuple[str, int]:
 )
 @selection_options
 @throttle_option
-@click.option("--webhook", metavar="URL", help="Notify this URL when rows differ, and keep running.")
+@click.option("--webhook", type=Webhook, metavar="URL", help="Notify this URL when rows differ, and keep running.")
 @click.option("--metrics", type=parse_address, metavar="HOST:PORT", help="Serve Prometheus metrics, and keep running.")
 @output_option
 def watch_tables(
@@ -97,14 +106,15 @@ def watch_tables(
     *,
     tables: tuple[str, ...],
     period_seconds: float,
-    webhook: str | None,
+    webhook: Webhook | None,
     metrics: tuple[str, int] | None,
     output: str,
     **options: Any,
 ) -> int:
     """Compare tables periodically and report any differences."""
-    if webhook is not None and not webhook.startswith(("http://", "https://")):
-        raise click.UsageError(f"--webhook must be an http:// or https:// URL, got {webhook!r}")
+    for url in (url_a, url_b):
+        validate_url(url)  # Retrying cannot help with an invalid URL.
+    keeps_running = webhook is not None or metrics is not None
     samples: dict[str, Sequence[Sample]] = {}
     if metrics is not None:
         _serve_metrics(*metrics, samples)
@@ -112,52 +122,95 @@ def watch_tables(
     async def check_table(table: str) -> int:
         try:
             result = await compare_async(url_a, url_b, table=table, rows_max=0, **options)
-        except DatabaseError as error:
+        except TablesError as error:
             status, line = EXIT_FAILURE, f"{table}: {error}"
             content = {"table": table, "error": str(error)}
+            samples[table] = _build_failure_samples(table, samples.get(table, ()))
         else:
             status, line, content = (
                 0 if result.equal else EXIT_DIFFERENT,
                 format_summary(result),
                 summarize_as_dict(result),
             )
-            samples[table] = tuple(_build_samples(result))
-        print_result(
-            output,
-            {"time": format_rfc3339(time.time()), **content},
-            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {line}",
-        )
+            samples[table] = _build_samples(table, result)
         if status and webhook is not None:
-            await asyncio.to_thread(_post_webhook, webhook, {"text": line, **content})
+            webhook.notify(table, {"text": line, **content})
+        _print_report(output, content, line, keeps_running=keeps_running)
         return status
 
     async def watch() -> int:
-        while True:
-            started_at = time.monotonic()
-            statuses = [await check_table(table) for table in tables]
-            if any(statuses) and webhook is None and metrics is None:
-                return max(statuses)
-            await asyncio.sleep(started_at + period_seconds - time.monotonic())
+        delivery = None if webhook is None else asyncio.create_task(webhook.deliver(_warn))
+        try:
+            while True:
+                started_at = time.monotonic()
+                statuses = {await check_table(table) for table in tables}
+                if any(statuses) and not keeps_running:
+                    return _EXIT_PARTIAL if EXIT_FAILURE in statuses and len(statuses) > 1 else max(statuses)
+                await asyncio.sleep(started_at + period_seconds - time.monotonic())
+        finally:
+            if delivery is not None:
+                delivery.cancel()
 
     return asyncio.run(_run_until_signal(watch()))
 
 
 async def _run_until_signal(coroutine: Coroutine[Any, Any, int]) -> int:
-    """Return the exit status from ``coroutine``, or 0 if SIGINT or SIGTERM stops it."""
+    """Return the exit status from ``coroutine``, or 0 if SIGINT, SIGTERM or SIGHUP stops it."""
     task = asyncio.ensure_future(coroutine)
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signal_number, task.cancel)
+
+    def stop() -> None:
+        if not task.cancelling():  # A second cancellation would interrupt the cancellation of the queries.
+            task.cancel()
+
+    for signal_number in (signal.SIGINT, *get_termination_signals()):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop)
     try:
         return await task
     except asyncio.CancelledError:
         return 0
 
 
-def _build_samples(result: Comparison) -> Iterator[Sample]:
-    labels = (("table", result.table),)
+def _print_report(output: str, content: dict[str, Any], line: str, *, keeps_running: bool) -> None:
+    """Print the outcome of one comparison.
+
+    Raises:
+        click.ClickException: The output cannot be written, and nothing else receives the outcome.
+    """
+    try:
+        print_result(
+            output,
+            {"time": format_rfc3339(time.time()), **content},
+            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {line}",
+        )
+    except OSError as error:
+        message = f"cannot write the output: {error.strerror or error}"
+        if not keeps_running:
+            raise click.ClickException(message) from error
+        _warn(f"{message}; still watching")
+        if isinstance(error, BrokenPipeError):  # Unlike a full disk, a closed pipe does not recover.
+            with open(os.devnull, "wb") as null:  # noqa: PTH123 - os.devnull is a string.
+                os.dup2(null.fileno(), sys.stdout.fileno())
+
+
+def _warn(message: str) -> None:
+    with suppress(OSError):  # Standard error may be closed too.
+        click.echo(f"antientropy: {message}", err=True)
+
+
+def _build_samples(table: str, result: Comparison) -> list[Sample]:
+    labels = (("table", table),)
     differing_count = result.changed + result.only_first + result.only_second + result.unsettled
-    yield Sample("antientropy_table_rows_differing", differing_count, labels)
-    yield Sample("antientropy_table_compared_timestamp_seconds", time.time(), labels)
+    return [
+        Sample("antientropy_table_comparison_failed", 0, labels),
+        Sample("antientropy_table_rows_differing", differing_count, labels),
+        Sample(_TIMESTAMP_METRIC, time.time(), labels),
+    ]
+
+
+def _build_failure_samples(table: str, previous: Sequence[Sample]) -> list[Sample]:
+    """Return the samples after a failure. They keep the time of the last success, but not its stale row count."""
+    failed = Sample("antientropy_table_comparison_failed", 1, (("table", table),))
+    return [failed, *(sample for sample in previous if sample.name == _TIMESTAMP_METRIC)]
 
 
 def _serve_metrics(host: str, port: int, samples: dict[str, Sequence[Sample]]) -> None:
@@ -178,13 +231,3 @@ def _serve_metrics(host: str, port: int, samples: dict[str, Sequence[Sample]]) -
         start_http_server(port, host, registry)
     except OSError as error:
         raise click.ClickException(f"cannot serve metrics on {host}:{port}: {error.strerror or error}") from error
-
-
-def _post_webhook(url: str, content: dict[str, Any]) -> None:
-    # watch_tables has checked that the URL scheme is http or https.
-    request = Request(url, format_json_line(content).encode(), {"Content-Type": "application/json"})  # noqa: S310
-    try:
-        with urlopen(request, timeout=_WEBHOOK_TIMEOUT_SECONDS):  # noqa: S310
-            pass
-    except OSError as error:
-        click.echo(f"antientropy: webhook request to {url} failed: {error}", err=True)
