@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 import click
 
-from antientropy.cli.options import selection_options, throttle_option
-from antientropy.cli.output import EXIT_DIFFERENT, WRITER_FACTORIES, show_progress, write_text
+from antientropy.cli.options import check_table_options, selection_options, table_options, throttle_option
+from antientropy.cli.output import WRITER_FACTORIES, choose_exit_status, report_table_error, show_progress, write_text
 from antientropy.cli.process import run
 from antientropy.cli.repair import repair_tables
 from antientropy.cli.watch import watch_tables
-from antientropy.tables.api import compare_pair, create_table_pair, open_databases
-from antientropy.tables.dialects.base import Database
-from antientropy.tables.errors import TableRejectedError, TablesError
-from peerkit.cli import EXIT_FAILURE, CommandGroup, format_examples
+from antientropy.tables.api import compare_table
+from antientropy.tables.catalog import NameSpec, create_column_options, plan_tables
+from antientropy.tables.connections import open_databases
+from antientropy.tables.errors import ConnectionLostError, TablesError
+from peerkit.cli import CommandGroup, format_examples
 
-#: The exit status when some, but not all, of the tables could not be compared.
-EXIT_PARTIAL: Final = 4
 #: The number of differing rows per table that the text output shows by default.
 DEFAULT_ROWS_SHOWN: Final = 10
 
@@ -44,6 +44,8 @@ Examples:
   antientropy compare $A $B --table orders --where "updated_at > '2026-01-01'"
   antientropy compare $A $B                                 # all tables
   antientropy compare $A sqlite:///cache.db --table orders --columns name
+  antientropy compare $A $B --table Client=customers --map-column Tel=phone
+  antientropy compare $A $B --table sales_view --key day,shop
   antientropy compare $A $B --output json | jq .changed
 """
 
@@ -62,14 +64,7 @@ def antientropy() -> None:
 
 
 @antientropy.command("compare", epilog=_EPILOG, short_help="Find the rows that differ.")
-@click.option(
-    "--table",
-    "tables",
-    multiple=True,
-    metavar="NAME",
-    help="Table to compare. Can be repeated.  [default: all tables in the schema]",
-)
-@click.option("--schema", metavar="NAME", help="Compare all tables in this schema.")
+@table_options
 @selection_options
 @throttle_option
 @click.option(
@@ -86,58 +81,46 @@ def compare_tables(
     url_a: str,
     url_b: str,
     *,
-    tables: tuple[str, ...],
-    schema: str | None,
-    columns: Sequence[str],
+    tables: Sequence[NameSpec],
+    schema: NameSpec | None,
+    exclude_tables: Sequence[str],
     where: str | None,
+    allow: Sequence[str],
     lag_seconds: float,
     throttle: float,
     rows_max: int | None,
     output: str,
+    **column_options: Any,
 ) -> int:
     """Find the rows that differ between two databases, A and B, without modifying either.
 
     Only read privileges are required, and a hot standby works too. Each table is scanned once, and the segments that
     differ are read a second time. About 70 bytes are transferred per differing row.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
-    if tables and schema:
-        raise click.UsageError(
-            f"--schema cannot be combined with --table; to compare one table, use --table {schema}.{tables[0]}"
-        )
+    check_table_options(tables, schema)
     if rows_max is None and output == "text":
         rows_max = DEFAULT_ROWS_SHOWN
     write = write_text if output == "text" else WRITER_FACTORIES[output]()
-    rejected_count, has_differences = 0, False
-    with open_databases((url_a, url_b)) as databases:
-        table_names = list(tables) or _list_all_tables(databases, schema)
-        for index, table in enumerate(table_names):
-            for database in databases if index else ():
-                database.refresh()  # Release the locks on the previous table.
+    failure_count, has_differences = 0, False
+    with open_databases((url_a, url_b), allow=allow) as connections:
+        options = create_column_options(**column_options)
+        requests = plan_tables(connections, options, tables, schema=schema, exclude_tables=exclude_tables)
+        for request in requests:
             try:
-                with show_progress(f"comparing {table}"):
-                    pair = create_table_pair(databases, table, columns=columns, where=where)
-                    result, rows = compare_pair(
-                        pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
+                with show_progress(partial("comparing {}".format, request.label)):
+                    result, rows = compare_table(
+                        connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
                     )
-            except TableRejectedError as error:
-                if len(table_names) == 1:
-                    raise
-                click.echo(f"antientropy: {error}", err=True)
-                rejected_count += 1
-                continue
-            write(result, rows)
-            has_differences = has_differences or not result.equal
-    if rejected_count:
-        return EXIT_FAILURE if rejected_count == len(table_names) else EXIT_PARTIAL
-    return EXIT_DIFFERENT if has_differences else 0
-
-
-def _list_all_tables(databases: tuple[Database, Database], schema: str | None) -> list[str]:
-    first, second = (database.list_tables(schema) for database in databases)
-    names = sorted({*first, *second})
-    if not names:
-        raise TablesError(f"no tables found in {f'schema {schema} of ' if schema else ''}{databases[0].display_name}")
-    return names
+                write(result, rows)
+                has_differences = has_differences or not result.equal
+            except ConnectionLostError:
+                raise
+            except TablesError as error:
+                report_table_error(request.label, str(error), output)
+                failure_count += 1
+            if request is not requests[-1]:
+                connections.refresh()  # Release the locks on this table.
+    return choose_exit_status(len(requests), failure_count, has_differences=has_differences)
 
 
 antientropy.add_command(repair_tables)

@@ -2,50 +2,162 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import click
 
-from antientropy.tables.api import DEFAULT_LAG_SECONDS
+from antientropy.tables.api import DEFAULT_LAG_SECONDS, LAG_SECONDS_MAX, THROTTLE_MIN
+from antientropy.tables.catalog import NameSpec
+from antientropy.tables.errors import Risk
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _parse_column_names(text: str) -> list[str]:
-    return [name.strip() for name in text.split(",") if name.strip()]
+def parse_name(text: str) -> NameSpec:
+    """Return ``NAME`` as it is, and ``A=B`` as a pair. An equals sign inside quotes is part of a name.
+
+    Raises:
+        click.BadParameter: A name is empty.
+    """
+    parts = _split_unquoted(text, "=")
+    if len(parts) > 2 or not all(parts):
+        raise click.BadParameter(f"expected NAME or NAME_IN_A=NAME_IN_B, got {text!r}")
+    return text if len(parts) == 1 else (parts[0], parts[1])
+
+
+def _split_unquoted(text: str, separator: str) -> list[str]:
+    parts, is_quoted = [""], False
+    for char in text:
+        is_quoted ^= char == '"'
+        if char == separator and not is_quoted:
+            parts.append("")
+        else:
+            parts[-1] += char
+    return parts
+
+
+def _unquote(name: str) -> str:
+    name = name.strip()
+    return name[1:-1].replace('""', '"') if len(name) > 1 and name[0] == name[-1] == '"' else name
+
+
+def _parse_column_lists(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> list[str]:
+    names = [_unquote(name) for text in texts for name in _split_unquoted(text, ",")]
+    if not all(names):  # An unset shell variable must not select all columns.
+        raise click.BadParameter(f"expected column names separated by commas, got {','.join(texts)!r}")
+    return names
+
+
+def _parse_column_map(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> dict[str, str]:
+    mapping: dict[str, str] = {}
+    for text in (part for item in texts for part in _split_unquoted(item, ",")):
+        names = parse_name(text)
+        if isinstance(names, str) or _unquote(names[0]) in mapping:
+            raise click.BadParameter(f"expected NAME_IN_A=NAME_IN_B once per column, got {text!r}")
+        mapping[_unquote(names[0])] = _unquote(names[1])
+    return mapping
+
+
+def _reject_blank(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not text.strip():  # An unset shell variable must not select all rows.
+        raise click.BadParameter("the condition is empty")
+    return text
+
+
+def _reject_nan(_context: click.Context, _parameter: click.Parameter, value: float) -> float:
+    if math.isnan(value):
+        raise click.BadParameter("expected a number")
+    return value
+
+
+def _add_options(command: F, *options: Callable[[F], F]) -> F:
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def table_options(command: F) -> F:
+    """Add the parameters ``tables``, ``schema`` and ``exclude_tables`` to a command."""
+    return _add_options(
+        command,
+        click.option(
+            "--table",
+            "tables",
+            multiple=True,
+            type=parse_name,
+            metavar="NAME[=NAME]",
+            help="Table or view, with its name in B if that differs. Can be repeated.  [default: all tables]",
+        ),
+        click.option(
+            "--schema",
+            type=parse_name,
+            metavar="NAME[=NAME]",
+            help="Use all tables of this schema instead of the default one.",
+        ),
+        click.option(
+            "--exclude-table", "exclude_tables", multiple=True, metavar="NAME", help="Skip this table. Can be repeated."
+        ),
+    )
+
+
+def check_table_options(tables: Sequence[NameSpec], schema: NameSpec | None) -> None:
+    """Raise ``click.UsageError`` if both ``--table`` and ``--schema`` were given."""
+    if tables and schema:
+        names = (name if isinstance(name, str) else name[0] for name in (schema, tables[0]))
+        raise click.UsageError(
+            f"--schema cannot be combined with --table; for one table, use --table {'.'.join(names)}"
+        )
 
 
 def selection_options(command: F) -> F:
-    """Add the parameters ``url_a``, ``url_b``, ``columns``, ``where`` and ``lag_seconds`` to a command."""
-    for option in (
+    """Add the URLs, the options that select columns and rows, ``allow`` and ``lag_seconds`` to a command."""
+    column_list: dict[str, Any] = {"multiple": True, "callback": _parse_column_lists, "metavar": "A,B"}
+    return _add_options(
+        command,
+        click.argument("url_a"),
+        click.argument("url_b"),
+        click.option("--key", **column_list, help="Columns that identify a row.  [default: the primary key]"),
+        click.option("--columns", **column_list, help="Include only these columns and the key."),
+        click.option(
+            "--exclude-columns", **column_list, help="Leave out these columns. TABLE.COLUMN applies to one table."
+        ),
+        click.option(
+            "--map-column",
+            "column_map",
+            multiple=True,
+            callback=_parse_column_map,
+            metavar="NAME=NAME",
+            help="Match a column of A with a column of B. Can be repeated.",
+        ),
+        click.option(
+            "--where", metavar="SQL", callback=_reject_blank, help="Include only the rows that match this condition."
+        ),
+        click.option(
+            "--allow",
+            multiple=True,
+            type=click.Choice([risk.value for risk in Risk]),
+            metavar="RISK",
+            help=f"Accept a risk that a message names: {', '.join(Risk)}. Can be repeated.",
+        ),
         click.option(
             "--lag",
             "lag_seconds",
-            type=click.FloatRange(0, 3600),
+            type=click.FloatRange(0, LAG_SECONDS_MAX),
+            callback=_reject_nan,
             metavar="SECONDS",
             default=DEFAULT_LAG_SECONDS,
             show_default=True,
             help="Recheck differing rows after this delay. It should exceed the replication lag.",
         ),
-        click.option("--where", metavar="SQL", help="Include only the rows that match this condition."),
-        click.option(
-            "--columns",
-            type=_parse_column_names,
-            metavar="A,B",
-            default="",
-            help="Include only these columns and the key.",
-        ),
-        click.argument("url_b"),
-        click.argument("url_a"),
-    ):
-        command = option(command)
-    return command
+    )
 
 
 throttle_option = click.option(
     "--throttle",
-    type=click.FloatRange(0.01, 1.0),
+    type=click.FloatRange(THROTTLE_MIN, 1.0),
+    callback=_reject_nan,
     metavar="FRACTION",
     default=1.0,
     help="Scan for only this fraction of the time, such as 0.2. Requires an integer key.",

@@ -15,10 +15,13 @@ from typing import Any, Final
 import click
 
 from antientropy.tables.api import Comparison, RowDifference
-from peerkit.cli import format_json_line
+from antientropy.tables.values import escape_controls
+from peerkit.cli import EXIT_FAILURE, format_json_line
 
 #: The exit status when rows differ.
 EXIT_DIFFERENT: Final = 3
+#: The exit status when some, but not all, of the tables could not be compared or repaired.
+EXIT_PARTIAL: Final = 4
 #: The maximum width of a key or column name in the text output. JSON and CSV output is never truncated.
 _NAME_LENGTH_MAX: Final = 30
 #: The minimum width of a value in the text output, however narrow the terminal is.
@@ -27,6 +30,20 @@ _VALUE_LENGTH_MIN: Final = 12
 _COMMON_PREFIX_LENGTH: Final = 8
 
 ResultWriter = Callable[[Comparison, Iterable[RowDifference]], None]
+
+
+def choose_exit_status(table_count: int, failure_count: int, *, has_differences: bool) -> int:
+    """Return the exit status of a command that processed ``table_count`` tables."""
+    if failure_count:
+        return EXIT_FAILURE if failure_count == table_count else EXIT_PARTIAL
+    return EXIT_DIFFERENT if has_differences else 0
+
+
+def report_table_error(table: str, error: str, output: str) -> None:
+    """Report on standard error, and also in the JSON output, that a table could not be processed."""
+    if output == "json":
+        click.echo(format_json_line({"table": table, "equal": False, "error": error}))
+    click.echo(escape_controls(f"antientropy: {table}: {error}"), err=True)
 
 
 def format_summary(result: Comparison) -> str:
@@ -49,7 +66,7 @@ def _format_row_count(count: int) -> str:
 
 def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
     """Print the summary line, followed by a table that shows the differing values side by side."""
-    click.echo(format_summary(result))
+    click.echo(escape_controls(format_summary(result)))
     result = replace(result, rows=tuple(rows))
     if result.rows:
         click.echo()
@@ -61,7 +78,10 @@ def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
 
 def _format_table(result: Comparison) -> Iterator[str]:
     """Yield the lines of the table of differences, fitted to the terminal width and with the values in color."""
-    lines = [(", ".join(result.key), "column", "A", "B"), *(line for row in result.rows for line in _format_row(row))]
+    lines = [
+        (escape_controls(", ".join(result.key)) or "row", "column", "A", "B"),
+        *(line for row in result.rows for line in _format_row(row)),
+    ]
     key_width, name_width = (min(_NAME_LENGTH_MAX, max(len(line[column]) for line in lines)) for column in (0, 1))
     width = max(_VALUE_LENGTH_MIN, (shutil.get_terminal_size().columns - key_width - name_width - 8) // 2)
     values = [_fit_values(first, second, width) for *_, first, second in lines]
@@ -80,7 +100,7 @@ def _format_row(row: RowDifference) -> Iterator[tuple[str, str, str, str]]:
 
     Only the first tuple includes the key. A row that exists in only one table yields a single tuple without values.
     """
-    key = ", ".join(map(_format_value, row.key))
+    key = ", ".join(map(_format_value, row.key or (row.first or row.second or {}).values()))
     if row.first is None or row.second is None:
         yield key, "only in B" if row.first is None else "only in A", "", ""
         return
@@ -114,22 +134,26 @@ def _format_value(value: str | None) -> str:
     """Format a value for display. Control characters are escaped, and the strings "" and "NULL" are quoted."""
     if value is None:
         return "NULL"
-    text = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in value)
+    text = escape_controls(value)
     return text if text and text != "NULL" else repr(text)
 
 
 @contextmanager
-def show_progress(description: str) -> Iterator[None]:
-    """Show an indeterminate progress bar while the block runs, if standard error is a terminal."""
+def show_progress(describe: Callable[[], str]) -> Iterator[None]:
+    """Show an indeterminate progress bar with the current result of ``describe``, if standard error is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield
         return
     from rich.console import Console  # noqa: PLC0415 - rich is slow to import and only needed here.
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415
 
-    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn())
+    class Description:
+        def __format__(self, _: str) -> str:
+            return escape_controls(describe())
+
+    columns = (TextColumn("{task.fields[step]}", markup=False), BarColumn(), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        progress.add_task(description, total=None)
+        progress.add_task("", total=None, step=Description())
         yield
 
 
@@ -152,10 +176,12 @@ def make_json_writer() -> ResultWriter:
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
         sys.stdout.write(format_json_line(summarize_as_dict(result) | {"differences": []}).removesuffix("]}"))
-        for index, row in enumerate(rows):
-            content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
-            sys.stdout.write(f"{', ' if index else ''}{json.dumps(content)}")
-        click.echo("]}")
+        try:
+            for index, row in enumerate(rows):
+                content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
+                sys.stdout.write(f"{', ' if index else ''}{json.dumps(content)}")
+        finally:  # An error is reported on a line of its own.
+            click.echo("]}")
 
     return write
 
@@ -171,7 +197,8 @@ def make_csv_writer() -> ResultWriter:
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
         for row in rows:
-            key = json.dumps(row.key[0] if len(row.key) == 1 else row.key, ensure_ascii=False).strip('"')
+            values = row.key or tuple((row.first or row.second or {}).values())
+            key = values[0] if len(values) == 1 else json.dumps(values, ensure_ascii=False)
             first, second = row.first or {}, row.second or {}
             difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
             for column in row.columns or (first or second):

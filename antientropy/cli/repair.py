@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, Literal, TextIO, cast
+from typing import IO, Any, Final, TextIO, cast
 
 import click
 
-from antientropy.cli.options import selection_options
-from antientropy.cli.output import EXIT_DIFFERENT, show_progress
-from antientropy.tables.sync import TableRepair, repair
+from antientropy.cli.options import check_table_options, selection_options, table_options
+from antientropy.cli.output import choose_exit_status, show_progress
+from antientropy.tables.sync import RepairRun, TableRepair, format_counts
+from antientropy.tables.values import escape_controls
 from peerkit.cli import format_json_line, output_option
 
 #: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
 _SQL_PREVIEW_LINES: Final = 15
+#: The number of characters of each previewed line.
+_SQL_PREVIEW_WIDTH: Final = 500
 #: The JSON keys that differ from the corresponding attribute names of :class:`TableRepair`.
 _JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"}
 _EPILOG: Final = """\b
@@ -26,17 +30,19 @@ Exit status:
   1    failure, such as an unreachable database or an unsupported table
   2    invalid usage
   3    rows differ, because this was a dry run or some could not be repaired
+  4    some tables could not be compared or repaired
 
 \b
 Examples:
   antientropy repair $A $B --table orders --source A           # shows the SQL
   antientropy repair $A $B --table orders --source A --apply   # applies it
   antientropy repair $A $B --table orders --newest updated_at --apply
+  antientropy repair $A $B --source A --apply                  # all tables
 """
 
 
-@click.command("repair", epilog=_EPILOG)
-@click.option("--table", required=True, metavar="NAME", help="Table to repair.")
+@click.command("repair", epilog=_EPILOG, short_help="Make tables equal.")
+@table_options
 @click.option(
     "--source",
     type=click.Choice(("A", "B"), case_sensitive=False),
@@ -53,68 +59,75 @@ Examples:
     help="Write the SQL of a dry run to this file, or to standard output if it is -.",
 )
 @output_option
-def repair_tables(
-    url_a: str,
-    url_b: str,
-    *,
-    source: Literal["A", "B"] | None,
-    newest: str | None,
-    apply: bool,
-    sql: Path | None,
-    output: str,
-    **options: Any,
-) -> int:
-    """Synchronize a table between two databases.
+def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, output: str, **options: Any) -> int:
+    """Synchronize tables between two databases, in the order that their foreign keys require.
 
     Use --source or --newest to choose how conflicts are resolved. A row is written only if it has not changed since it
-    was compared.
+    was compared, and it is read back and verified before it is committed.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
+    check_table_options(options["tables"], options["schema"])
+    source, newest = options["source"], options["newest"]
     if (source is None) == (newest is None):
         raise click.UsageError("Specify exactly one of --source A, --source B and --newest COLUMN.")
     if options["deleted"] is not None and newest is None:
         raise click.UsageError("--deleted requires --newest; --source deletes every row that the source does not have.")
     if apply and sql is not None:
         raise click.UsageError("--sql cannot be combined with --apply, because it is only for dry runs.")
+    if output == "json" and str(sql) == "-":
+        raise click.UsageError("--sql - cannot be combined with --output json; write the SQL to a file.")
     # Buffer the SQL in a temporary file, so that a failure cannot leave a partial script that looks complete, and so
     # that the SQL does not interleave with the progress bar.
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as statements:
-        with show_progress(f"{'repairing' if apply else 'comparing'} {options['table']}"):
-            result = repair(
-                url_a,
-                url_b,
-                source=source,
-                newest=newest,
-                apply=apply,
-                sql=cast("TextIO", statements),
-                **options,
+        run = RepairRun(apply=apply, sql=None if apply else cast("TextIO", statements))
+        try:
+            with show_progress(lambda: run.status):
+                results = run.execute((url_a, url_b), **options)
+        except BaseException:
+            _print_results(run.list_partial_results(), output, applied=True)
+            raise
+        _print_script(statements, sql, output)
+    _print_results(results, output, applied=apply)
+    failures = [result for result in results if result.error]
+    for result in failures:
+        click.echo(escape_controls(f"antientropy: {result.table}: {result.error}"), err=True)
+    return choose_exit_status(len(results), len(failures), has_differences=any(result.remaining for result in results))
+
+
+def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
+    statements.seek(0)
+    if path is not None:
+        with click.open_file(str(path), "w", encoding="utf-8") as sql_file:
+            shutil.copyfileobj(statements, sql_file)
+    elif output == "text":
+        for line in islice(statements, _SQL_PREVIEW_LINES):
+            click.echo(
+                escape_controls(line[:_SQL_PREVIEW_WIDTH].rstrip("\n")) + "..." * (len(line) > _SQL_PREVIEW_WIDTH)
             )
-        statements.seek(0)
-        if sql is not None:
-            with click.open_file(str(sql), "w") as sql_file:
-                shutil.copyfileobj(statements, sql_file)
-        elif output == "text":
-            click.echo("".join(islice(statements, _SQL_PREVIEW_LINES)), nl=False)
-            if hidden_count := sum(1 for _ in statements):
-                click.echo(f"... and {hidden_count:,} more lines; use --sql FILE to write all of them", err=True)
-    if output == "json":
-        content = {_JSON_KEY_BY_FIELD.get(name, name): value for name, value in asdict(result).items()}
-        click.echo(format_json_line(content))
-    else:
-        click.echo(format_summary(result, applied=apply), err=not apply)  # In a dry run, stdout carries the SQL.
-    return EXIT_DIFFERENT if result.remaining else 0
+        if hidden_count := sum(1 for _ in statements):
+            click.echo(f"... and {hidden_count:,} more lines; use --sql FILE to write all of them", err=True)
+
+
+def _print_results(results: Sequence[TableRepair], output: str, *, applied: bool) -> None:
+    for result in results:
+        if output == "json":
+            content = {_JSON_KEY_BY_FIELD.get(name, name): value for name, value in asdict(result).items()}
+            click.echo(format_json_line(content | {"completed": result.completed}))
+        elif not result.error or (
+            applied and (result.inserted or result.updated or result.deleted or result.unconfirmed)
+        ):
+            click.echo(format_summary(result, applied=applied), err=not applied)  # In a dry run, stdout has the SQL.
 
 
 def format_summary(result: TableRepair, *, applied: bool) -> str:
-    """Return a summary of the changes, followed by the unrepaired rows grouped by reason."""
-    changes = f"{result.inserted:,} inserted, {result.updated:,} updated, {result.deleted:,} deleted"
-    remaining = result.remaining - (0 if applied else result.inserted + result.updated + result.deleted)
+    """Return a summary of the changes, followed by the unrepaired rows grouped by reason, and by the notes."""
+    changes, change_count = format_counts(result), result.inserted + result.updated + result.deleted
+    remaining = result.remaining - (0 if applied else change_count)
     if remaining:
         changes += f", {remaining:,} {'row still differs' if remaining == 1 else 'rows still differ'}"
-    if result.remaining:
-        outcome = f"{'not completed' if applied else 'nothing was changed; with --apply'}: {changes}"
+    if result.completed:
+        outcome = f"equal now: {changes}" if change_count else "equal"
     else:
-        is_changed = applied and (result.inserted or result.updated or result.deleted)
-        outcome = f"equal now: {changes}" if is_changed else "equal"
+        outcome = f"{'not completed' if applied else 'nothing was changed; with --apply'}: {changes}"
     lines = [f"{result.table}: {outcome}"]
     keys_by_reason: dict[str, list[str]] = {}
     for row in result.unrepaired_rows:
@@ -122,4 +135,5 @@ def format_summary(result: TableRepair, *, applied: bool) -> str:
             ", ".join(f"{name} {value}" for name, value in row.key.items())
         )
     lines.extend(f"  {'; '.join(rows)}: {reason}" for reason, rows in keys_by_reason.items())
-    return "\n".join(lines)
+    lines.extend(f"  note: {note}" for note in result.notes)
+    return "\n".join(map(escape_controls, lines))

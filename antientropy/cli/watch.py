@@ -14,11 +14,13 @@ from typing import Any, Final
 
 import click
 
-from antientropy.cli.options import selection_options, throttle_option
-from antientropy.cli.output import EXIT_DIFFERENT, format_summary, summarize_as_dict
+from antientropy.cli.options import parse_name, selection_options, throttle_option
+from antientropy.cli.output import EXIT_DIFFERENT, EXIT_PARTIAL, format_summary, summarize_as_dict
 from antientropy.cli.process import get_termination_signals
 from antientropy.cli.webhook import Webhook
-from antientropy.tables.api import Comparison, compare_async
+from antientropy.tables.api import Comparison, compare_table
+from antientropy.tables.catalog import NameSpec, create_column_options, plan_tables
+from antientropy.tables.connections import make_async, open_databases
 from antientropy.tables.errors import TablesError
 from antientropy.tables.urls import validate_url
 from peerkit.cli import EXIT_FAILURE, output_option, print_result
@@ -26,7 +28,6 @@ from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
 
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-_EXIT_PARTIAL: Final = 4
 _TIMESTAMP_METRIC: Final = "antientropy_table_compared_timestamp_seconds"
 
 _EPILOG: Final = """\b
@@ -84,7 +85,13 @@ def parse_address(text: str) -> tuple[str, int]:
 
 @click.command("watch", epilog=_EPILOG)
 @click.option(
-    "--table", "tables", multiple=True, required=True, metavar="NAME", help="Table to watch. Can be repeated."
+    "--table",
+    "tables",
+    multiple=True,
+    required=True,
+    type=parse_name,
+    metavar="NAME[=NAME]",
+    help="Table to watch, with its name in B if that differs. Can be repeated.",
 )
 @click.option(
     "--every",
@@ -104,7 +111,7 @@ def watch_tables(
     url_a: str,
     url_b: str,
     *,
-    tables: tuple[str, ...],
+    tables: Sequence[NameSpec],
     period_seconds: float,
     webhook: Webhook | None,
     metrics: tuple[str, int] | None,
@@ -114,14 +121,17 @@ def watch_tables(
     """Compare tables periodically and report any differences."""
     for url in (url_a, url_b):
         validate_url(url)  # Retrying cannot help with an invalid URL.
+    tables = list(dict.fromkeys(tables))
     keeps_running = webhook is not None or metrics is not None
     samples: dict[str, Sequence[Sample]] = {}
     if metrics is not None:
         _serve_metrics(*metrics, samples)
 
-    async def check_table(table: str) -> int:
+    async def check_table(index: int) -> int:
+        spec = tables[index]
+        table = spec if isinstance(spec, str) else spec[0]
         try:
-            result = await compare_async(url_a, url_b, table=table, rows_max=0, **options)
+            result = await make_async(_compare_one_table)((url_a, url_b), tables, index, **options)
         except TablesError as error:
             status, line = EXIT_FAILURE, f"{table}: {error}"
             content = {"table": table, "error": str(error)}
@@ -143,15 +153,34 @@ def watch_tables(
         try:
             while True:
                 started_at = time.monotonic()
-                statuses = {await check_table(table) for table in tables}
+                statuses = {await check_table(index) for index in range(len(tables))}
                 if any(statuses) and not keeps_running:
-                    return _EXIT_PARTIAL if EXIT_FAILURE in statuses and len(statuses) > 1 else max(statuses)
+                    return EXIT_PARTIAL if EXIT_FAILURE in statuses and len(statuses) > 1 else max(statuses)
                 await asyncio.sleep(started_at + period_seconds - time.monotonic())
         finally:
             if delivery is not None:
                 delivery.cancel()
 
     return asyncio.run(_run_until_signal(watch()))
+
+
+def _compare_one_table(
+    urls: tuple[str, str],
+    tables: Sequence[NameSpec],
+    index: int,
+    *,
+    where: str | None,
+    allow: Sequence[str],
+    lag_seconds: float,
+    throttle: float,
+    **column_options: Any,
+) -> Comparison:
+    """Compare one of ``tables`` over new connections. The others determine which column options apply to it."""
+    with open_databases(urls, allow=allow) as connections:
+        request = plan_tables(connections, create_column_options(**column_options), tables)[index]
+        return compare_table(connections, request, where=where, rows_max=0, lag_seconds=lag_seconds, throttle=throttle)[
+            0
+        ]
 
 
 async def _run_until_signal(coroutine: Coroutine[Any, Any, int]) -> int:

@@ -1,14 +1,14 @@
 """Compares and repairs SQL tables across PostgreSQL, MySQL, MariaDB and SQLite databases.
 
 :func:`compare` finds the rows that differ while transferring only a few kilobytes, and :func:`repair` makes the tables
-equal. Use :func:`compare_async` and :func:`repair_async` with asyncio.
+equal. :func:`repair_schema` repairs many tables in foreign-key order. Each has an ``_async`` version for asyncio.
 """
 
 from __future__ import annotations
 
 from antientropy.tables.api import Comparison, RowDifference, compare, compare_async
 from antientropy.tables.errors import DatabaseError, TableRejectedError, TablesError
-from antientropy.tables.sync import TableRepair, UnrepairedRow, repair, repair_async
+from antientropy.tables.sync import TableRepair, UnrepairedRow, repair, repair_async, repair_schema, repair_schema_async
 
 __all__ = [
     "Comparison",
@@ -22,4 +22,6 @@ __all__ = [
     "compare_async",
     "repair",
     "repair_async",
+    "repair_schema",
+    "repair_schema_async",
 ]

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Final
 
+from antientropy.tables.catalog import NameSpec, TableRequest, create_column_options, plan_tables
 from antientropy.tables.comparison import TablePair
-from antientropy.tables.dialects.base import Database, open_database
-from antientropy.tables.difference import RowText, find_differing_columns
-from antientropy.tables.errors import TablesError
+from antientropy.tables.connections import DatabasePair, make_async, open_databases
 from antientropy.tables.iblt import U64
-from antientropy.tables.schema import Field, Kind, create_selections
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from antientropy.tables.schema import Field
+from antientropy.tables.values import Row, Value, find_differing_fields, format_value
 
 #: The default delay before differing rows are rechecked. It is longer than the lag of most replicas.
 DEFAULT_LAG_SECONDS: Final = 3.0
-_active_pairs: ContextVar[list[TablePair] | None] = ContextVar("pairs", default=None)
-"""The table pairs opened by the current async call, tracked so that their queries can be cancelled."""
+LAG_SECONDS_MAX: Final = 3_600
+THROTTLE_MIN: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +24,7 @@ class RowDifference:
     """A row that differs between the two tables. Values are given as text, with None for NULL.
 
     Attributes:
-        key: The values of the key columns.
+        key: The values of the key columns. It is empty if the table has no key.
         first: The row's values in the first table by column name, or None if that table lacks the row.
         second: The row's values in the second table by column name, or None if that table lacks the row.
         columns: The names of the columns whose values differ. Empty if only one table has the row.
@@ -49,7 +42,7 @@ class Comparison:
 
     Attributes:
         table: The name of the table.
-        key: The names of the columns that identify a row.
+        key: The names of the columns that identify a row. It is empty if the rows were compared as multisets.
         first_count: The number of rows compared in the first table.
         second_count: The number of rows compared in the second table.
         only_first: The number of rows that exist only in the first table.
@@ -76,35 +69,29 @@ class Comparison:
         return not (self.only_first or self.only_second or self.changed or self.unsettled)
 
 
-@contextmanager
-def open_databases(urls: tuple[str, str]) -> Iterator[tuple[Database, Database]]:
-    """Open both databases read-only, and close them on exit."""
-    with open_database(urls[0]) as first, open_database(urls[1]) as second:
-        yield first, second
+def validate_timing(lag_seconds: float, throttle: float = 1.0) -> None:
+    """Raise ``ValueError`` if ``lag_seconds`` or ``throttle`` is out of range."""
+    if not 0 <= lag_seconds <= LAG_SECONDS_MAX:
+        raise ValueError(f"lag_seconds must be between 0 and {LAG_SECONDS_MAX}, got {lag_seconds!r}")
+    if not THROTTLE_MIN <= throttle <= 1:
+        raise ValueError(f"throttle must be between {THROTTLE_MIN} and 1, got {throttle!r}")
 
 
-def create_table_pair(
-    databases: tuple[Database, Database], table: str, *, columns: Sequence[str] = (), where: str | None = None
-) -> TablePair:
-    """Read the schema of ``table`` from both databases and return a :class:`TablePair` for comparing it."""
-    first, second = databases
-    use_native_hash = bool(first.native_hash_id) and first.native_hash_id == second.native_hash_id
-    tables = first.describe(table), second.describe(table)
-    pair = TablePair(
-        databases, create_selections(tables, columns=columns, where=where, use_native_hash=use_native_hash)
-    )
-    if (pairs := _active_pairs.get()) is not None:
-        pairs.append(pair)
-    return pair
-
-
-def compare_pair(
-    pair: TablePair, table: str, *, rows_max: int | None, lag_seconds: float, throttle: float = 1.0
+def compare_table(
+    connections: DatabasePair,
+    request: TableRequest,
+    *,
+    where: str | None,
+    rows_max: int | None,
+    lag_seconds: float,
+    throttle: float,
 ) -> tuple[Comparison, Iterator[RowDifference]]:
     """Compare two tables, and return a summary without rows and a lazy iterator over the differing rows."""
+    pair = request.open(connections, where)
+    pair.check_keys()
     difference, unsettled_keys = pair.settle(pair.find_difference(throttle), lag_seconds)
     result = Comparison(
-        table=table,
+        table=request.label,
         key=tuple(field.name for field in pair.selections[0].key),
         first_count=pair.counts[0],
         second_count=pair.counts[1],
@@ -121,9 +108,13 @@ def compare(
     url_a: str,
     url_b: str,
     *,
-    table: str,
+    table: NameSpec,
+    key: Sequence[str] = (),
     columns: Sequence[str] = (),
+    exclude_columns: Sequence[str] = (),
+    column_map: Mapping[str, str] | None = None,
     where: str | None = None,
+    allow: Collection[str] = (),
     rows_max: int | None = 100,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
     throttle: float = 1.0,
@@ -139,9 +130,15 @@ def compare(
         url_a: The URL of the first database: ``postgresql://user@host/db``, ``mysql://user@host/db`` or
             ``sqlite:///file.db``.
         url_b: The URL of the second database.
-        table: The table name, schema-qualified if the table is not in the default schema.
-        columns: The columns to compare in addition to the key. Defaults to all non-generated columns.
+        table: The name of the table or view, schema-qualified if it is not in the default schema, or a pair of its
+            names in A and in B.
+        key: The columns that identify a row. The default is a unique key of either table. Tables without any key are
+            compared as multisets of rows.
+        columns: The columns to compare in addition to the key. Defaults to all columns.
+        exclude_columns: The columns to leave out.
+        column_map: The name in B of each column of A that was renamed. Other names match regardless of case.
         where: An SQL condition, valid in both databases, that selects the rows to compare. Defaults to all rows.
+        allow: The risks to accept. Only ``owner-code`` concerns a comparison.
         rows_max: The maximum number of differing rows to return with their values, or None for no limit.
         lag_seconds: The delay in seconds before differing rows are rechecked, so that writes that are still being
             replicated are not reported. It should exceed the replication lag. Use 0 if there are no concurrent writes.
@@ -153,7 +150,9 @@ def compare(
 
     Raises:
         DatabaseError: A database is unreachable or a query failed.
-        TableRejectedError: The table or one of its columns cannot be compared.
+        TableRejectedError: The table or one of its columns cannot be compared, or the key is not unique.
+        TypeError: A list of columns was given as a single string.
+        ValueError: ``allow``, ``lag_seconds`` or ``throttle`` is invalid.
 
     Example:
         >>> import sqlite3
@@ -169,33 +168,14 @@ def compare(
         >>> result.rows[0].first, result.rows[0].second
         ({'id': '2', 'status': 'paid'}, {'id': '2', 'status': 'open'})
     """
-    with open_databases((url_a, url_b)) as databases:
-        pair = create_table_pair(databases, table, columns=columns, where=where)
-        result, rows = compare_pair(pair, table, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle)
+    validate_timing(lag_seconds, throttle)
+    options = create_column_options(key=key, columns=columns, exclude_columns=exclude_columns, column_map=column_map)
+    with open_databases((url_a, url_b), allow=allow) as connections:
+        (request,) = plan_tables(connections, options, [table])
+        result, rows = compare_table(
+            connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
+        )
         return replace(result, rows=tuple(rows))
-
-
-def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Return an async version of ``function`` that runs it in a thread. Cancelling it aborts the running queries."""
-
-    @wraps(function)
-    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        pairs: list[TablePair] = []
-        token = _active_pairs.set(pairs)
-        task = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
-        _active_pairs.reset(token)
-        try:
-            return await asyncio.shield(task)
-        except asyncio.CancelledError:
-            while not task.done():
-                for pair in pairs:
-                    await asyncio.to_thread(pair.cancel)
-                await asyncio.wait([task], timeout=0.1)
-            with suppress(TablesError):
-                task.result()
-            raise
-
-    return wrapper
 
 
 compare_async = make_async(compare)
@@ -205,33 +185,19 @@ def _fetch_row_differences(pair: TablePair, keys: U64) -> Iterator[RowDifference
     selection = pair.selections[0]
     names = [field.name for field in selection.fields]
 
-    def to_dict(side: int, row: RowText | None, other: RowText | None) -> dict[str, str | None] | None:
+    def to_dict(side: int, row: Row | None, other: Row | None) -> dict[str, str | None] | None:
         if row is None:
             return None
-        other_values = other or (None,) * len(row)
-        return {
-            name: _format_value(field, value, other_value)
-            for name, field, value, other_value in zip(
-                names, pair.selections[side].fields, row, other_values, strict=True
-            )
-        }
+        texts = map(_format_field, pair.selections[side].fields, row, other or (None,) * len(row))
+        return dict(zip(names, texts, strict=True))
 
     for _, first, second in pair.fetch_differing_rows(keys):
-        columns = () if first is None or second is None else find_differing_columns(first, second, selection.fields)
+        indices = [] if first is None or second is None else find_differing_fields(first, second, selection.fields)
         first_values, second_values = to_dict(0, first, second), to_dict(1, second, first)
         key = tuple((first_values or second_values or {}).values())[: selection.key_length]
-        yield RowDifference(key, first_values, second_values, columns)
+        yield RowDifference(key, first_values, second_values, tuple(names[index] for index in indices))
 
 
-def _format_value(field: Field, value: str | None, other: str | None) -> str | None:
-    """Return the human-readable form of a compared value.
-
-    SQLite values are compared as SQL literals. The quotes around a string are removed, unless that would make it
-    indistinguishable from ``other``, the value in the other table.
-    """
-    if value and field.column.type == "timestamp with time zone" and value[-1].isdigit():  # "infinity" has no offset.
-        return f"{value}+00"
-    if field.kind is not Kind.ANY or value is None or not value.startswith("'"):
-        return value
-    text = value[1:-1].replace("''", "'")
-    return value if text == other else text
+def _format_field(field: Field, value: Value, other: Value) -> str | None:
+    text = format_value(value, other if find_differing_fields((value,), (other,), (field,)) else None)
+    return f"{text}+00" if text and field.column.type == "timestamptz" and text[-1].isdigit() else text

@@ -5,29 +5,25 @@ Repair also builds on this module: :class:`TablePair` identifies the differing r
 
 from __future__ import annotations
 
-import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from math import log1p
 from typing import Final, TypeVar
 
 import numpy as np
 
+from antientropy.tables.connections import DatabasePair
 from antientropy.tables.dialects.base import Database, batch_keys
-from antientropy.tables.difference import (
-    SEGMENT_DIGEST_BYTES,
-    SEGMENTS,
-    RowText,
-    SegmentLayout,
-    TableDifference,
-    find_differing_columns,
-    has_canonical_text,
-)
-from antientropy.tables.errors import DatabaseError, ReadInterruptedError, TableRejectedError
-from antientropy.tables.iblt import CELL_DTYPE, CELL_INDEX_BITS, SUBTABLES, U64, Iblt, choose_subtable_size, is_in
-from antientropy.tables.schema import Selection
+from antientropy.tables.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout, TableDifference
+from antientropy.tables.errors import ReadInterruptedError, TableRejectedError
+from antientropy.tables.iblt import CELL_DTYPE, CELL_INDEX_BITS, SUBTABLES, U64, Iblt, choose_subtable_size
+from antientropy.tables.schema import Selection, has_canonical_text
+from antientropy.tables.values import Row, find_differing_fields, normalize_row
 
 T = TypeVar("T")
 
@@ -47,9 +43,8 @@ SAMPLE_STRIDE: Final = 64
 RECHECKS_MAX: Final = 5
 #: The maximum number of times that the key range is halved after interrupted reads, which gives 1,024 ranges.
 RANGE_HALVINGS_MAX: Final = 10
-#: The interval between checks for sessions that are waiting on our locks. It limits how long an ALTER TABLE waits for
-#: a scan, which matters because all other queries queue up behind the ALTER TABLE.
-LOCK_CHECK_INTERVAL_SECONDS: Final = 1.0
+#: The number of times that an interrupted read is repeated if its key range cannot be halved.
+RETRIES_MAX: Final = 2
 #: The target duration of each burst of a throttled scan.
 THROTTLED_SCAN_SECONDS: Final = 0.5
 
@@ -61,11 +56,15 @@ class TablePair:
         counts: The number of rows scanned so far in each table.
     """
 
-    def __init__(self, databases: tuple[Database, Database], selections: tuple[Selection, Selection]) -> None:
-        self.databases: Final = databases
+    def __init__(self, connections: DatabasePair, selections: tuple[Selection, Selection]) -> None:
+        self.connections: Final = connections
+        self.databases: Final = connections.databases
         self.selections: Final = selections
         self.counts = (0, 0)
-        self._cancel_event = threading.Event()
+
+    def check_keys(self) -> None:
+        """Raise :class:`TableRejectedError` if the key does not identify every selected row of both tables."""
+        self._run_on_both(lambda database, selection: database.check_key(selection))
 
     def find_difference(self, throttle: float = 1.0) -> TableDifference:
         """Return the current difference between the two tables, found by scanning both.
@@ -82,6 +81,9 @@ class TablePair:
                 f"cannot throttle the scan of {self.selections[0].table.name} because its key is not a single integer"
                 " column; compare it without --throttle"
             )
+        if throttle == 1.0 and (difference := self._diff_locally()) is not None:
+            return difference
+        self.counts, retries = (0, 0), 0
         bounds = self._fetch_key_bounds()
         first, last = bounds or (0, 0)
         width_min = max(1, (last - first) >> RANGE_HALVINGS_MAX)
@@ -95,20 +97,20 @@ class TablePair:
                     self.scan(SegmentLayout(bounds and key_range, covers_table=key_range == (bounds or key_range)))
                 )
             except ReadInterruptedError as error:
-                if width <= width_min:
+                retries += width <= width_min
+                if retries > RETRIES_MAX:
                     raise ReadInterruptedError(
                         f"{error}; the scan cannot be split into smaller key ranges, so increase the statement timeout,"
                         " or retry when the table is not being altered"
                     ) from error
-                width //= 2
-                self._refresh()
+                width = max(width_min, width // 2)
+                self.connections.refresh()
                 continue
             first += width
             if throttle < 1.0:
                 scan_seconds = time.monotonic() - started_at
                 width = width * 2 if scan_seconds < THROTTLED_SCAN_SECONDS else max(1, width // 2)
-                self._refresh()
-                self._pause(scan_seconds * (1.0 / throttle - 1.0))
+                self.connections.pause(scan_seconds * (1.0 / throttle - 1.0))
         return TableDifference.union(differences)
 
     def settle(self, difference: TableDifference, lag_seconds: float) -> tuple[TableDifference, U64]:
@@ -121,8 +123,7 @@ class TablePair:
         for _ in range(RECHECKS_MAX):
             if not len(difference.keys):
                 break
-            self._refresh()
-            self._pause(lag_seconds)
+            self.connections.pause(lag_seconds)
             rechecks = [
                 self._recheck(part)
                 for part in difference.split_by_keys(batch_keys(self.selections[0], difference.keys))
@@ -131,52 +132,70 @@ class TablePair:
             difference = TableDifference.union(unstable for _, unstable in rechecks)
         return self._drop_false_positives(TableDifference.union(stable_differences)), difference.keys
 
-    def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, RowText | None, RowText | None]]:
-        """Yield ``(key, first_row, second_row)`` for each row in ``keys`` that still differs. Missing rows are None."""
+    def fetch_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
+        """Yield ``(key, first_row, second_row)`` for each of ``keys``. A missing row is None."""
         for batch in batch_keys(self.selections[0], keys):
-            first, second = self._run_on_both(partial(_fetch_rows_by_key, keys=batch))
-            for key in batch.tolist():
-                first_row, second_row = first.get(key), second.get(key)
-                if first_row is None or second_row is None:
-                    if first_row is not second_row:
-                        yield key, first_row, second_row
-                elif find_differing_columns(first_row, second_row, self.selections[0].fields):
-                    yield key, first_row, second_row
+            with ExitStack() as stack:
+                spools = self._run_on_both(
+                    lambda database, selection, batch=batch, stack=stack: stack.enter_context(  # type: ignore[misc]
+                        database.fetch_rows(selection, batch)
+                    )
+                )
+                for key in batch.tolist():
+                    first, second = (spool.load(key) if key in spool else None for spool in spools)
+                    yield key, first, second
 
-    def with_selection(self, transform: Callable[[Selection], Selection]) -> TablePair:
-        """Return a pair with ``transform`` applied to both selections. It shares the connections and cancellation."""
-        first, second = map(transform, self.selections)
-        pair = TablePair(self.databases, (first, second))
-        pair._cancel_event = self._cancel_event
-        return pair
+    def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
+        """Yield the results of :meth:`fetch_rows` for the rows that still differ."""
+        for key, first, second in self.fetch_rows(keys):
+            if first is None or second is None:
+                if first is not second:
+                    yield key, first, second
+            elif find_differing_fields(first, second, self.selections[0].fields):
+                yield key, first, second
 
-    def cancel(self) -> None:
-        """Cancel the comparison from another thread. Running queries are aborted, and the comparison fails."""
-        self._cancel_event.set()
-        self._cancel_queries()
-
-    def raise_if_cancelled(self) -> None:
-        """Raise :class:`DatabaseError` if :meth:`cancel` has been called."""
-        if self._cancel_event.is_set():
-            raise DatabaseError("the operation was cancelled")
+    def without_filter(self) -> TablePair:
+        """Return a pair that selects all rows of the same tables."""
+        first, second = (replace(selection, where=None) for selection in self.selections)
+        return TablePair(self.connections, (first, second))
 
     def scan(self, layout: SegmentLayout) -> TableDifference:
         """Return the difference in the key range of ``layout``.
 
         After one full scan, the segments whose digests differ are read again. If the result does not account for the
         totals, for example because of a digest collision, all segments are read again.
+
+        Raises:
+            ReadInterruptedError: The reads are inconsistent, because a table without snapshots was modified.
         """
         totals = self._run_on_both(lambda database, selection: database.scan(selection, layout))
+        difference = TableDifference.union([]) if totals[0] == totals[1] else self._locate_difference(layout, totals)
+        if not difference.accounts_for(*totals):
+            raise ReadInterruptedError(
+                f"{self.selections[0].table.name} returned different rows in the same transaction"
+            )
         self.counts = (self.counts[0] + totals[0][0], self.counts[1] + totals[1][0])
-        if totals[0] == totals[1]:
-            return TableDifference.union([])
+        return difference
+
+    def _diff_locally(self) -> TableDifference | None:
+        (first, second), selections = self.databases, self.selections
+        (result,) = self.connections.run_concurrently(
+            [partial(first.diff_locally, selections[0], second, selections[1])]
+        )
+        if result is None:
+            return None
+        self.counts = result[0]
+        return TableDifference.from_elements(*result[1:])
+
+    def _locate_difference(self, layout: SegmentLayout, totals: Sequence[tuple[int, int]]) -> TableDifference:
+        row_count = max(count for count, _ in totals)
         first, second = self._run_on_both(
             lambda database, _: np.frombuffer(database.fetch_segment_digests(), (np.uint8, SEGMENT_DIGEST_BYTES))
         )
-        difference = self._diff_segments(layout, np.flatnonzero((first != second).any(axis=1)).tolist())
+        difference = self._diff_segments(layout, np.flatnonzero((first != second).any(axis=1)).tolist(), row_count)
         # A segment digest collision hides a difference in about one in a million comparisons.
         if not difference.accounts_for(*totals):
-            difference = self._diff_segments(layout, range(SEGMENTS))
+            difference = self._diff_segments(layout, range(SEGMENTS), row_count)
         return difference
 
     def _fetch_key_bounds(self) -> tuple[int, int] | None:
@@ -203,15 +222,36 @@ class TablePair:
 
     def _drop_false_positives(self, difference: TableDifference) -> TableDifference:
         """Return ``difference`` without the rows that differ only in formatting."""
-        if all(has_canonical_text(selection) for selection in self.selections):
+        if has_canonical_text(self.selections):
             return difference
-        changed_keys = difference.changed
-        differing_keys = np.fromiter((key for key, _, _ in self.fetch_differing_rows(changed_keys)), np.uint64)
-        return difference.exclude_keys(changed_keys[~is_in(changed_keys, differing_keys)])
+        first, second = (replace(selection, fields=selection.key) for selection in self.selections)
+        if first.key and has_canonical_text((first, second)):
+            changed = difference.changed
+            differing = np.fromiter((key for key, _, _ in self.fetch_differing_rows(changed)), np.uint64)
+            return difference.exclude_keys(np.setdiff1d(changed, differing))
+        # Formatting also affects the keys, so equal rows are paired by their content.
+        contents: tuple[dict[int, bytes], ...] = ({}, {})
+        for key, *rows in self.fetch_rows(difference.keys):
+            for side, row in enumerate(rows):
+                if row is not None:
+                    contents[side][key] = sha256(
+                        ascii(normalize_row(row, self.selections[side].fields)).encode()
+                    ).digest()
+        common = Counter(contents[0].values()) & Counter(contents[1].values())
+        sides = []
+        for elements, content_by_key in zip((difference.first, difference.second), contents, strict=True):
+            unpaired, is_kept = common.copy(), []
+            for key in elements.keys.tolist():
+                unpaired[content := content_by_key.get(key, b"")] -= 1
+                is_kept.append(unpaired[content] < 0)
+            sides.append(elements.take(np.array(is_kept, np.bool_)))
+        return TableDifference(*sides)
 
-    def _diff_segments(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
+    def _diff_segments(self, layout: SegmentLayout, segments: Sequence[int], total_count: int) -> TableDifference:
         """Diff ``segments`` with an IBLT that grows until it decodes, or with a row listing if that is cheaper."""
-        row_count, size = max(self.counts), choose_subtable_size(self._estimate_elements(layout, segments))
+        if not segments:
+            return TableDifference.union([])
+        row_count, size = total_count, choose_subtable_size(self._estimate_elements(layout, segments))
         while (
             LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * row_count
             and size < 1 << CELL_INDEX_BITS
@@ -220,7 +260,7 @@ class TablePair:
             if (decoded := difference.decode()) is not None:
                 return TableDifference(*decoded)
             size = max(2 * size, choose_subtable_size(1.2 * difference.estimate_difference()))
-        listing_count = min(LISTINGS_MAX, 1 + max(self.counts) * len(segments) // (SEGMENTS * ROWS_PER_LISTING))
+        listing_count = min(LISTINGS_MAX, 1 + total_count * len(segments) // (SEGMENTS * ROWS_PER_LISTING))
         return TableDifference.union(
             self._diff_by_listing(layout, chunk.tolist())
             for chunk in np.array_split(segments, listing_count)
@@ -229,11 +269,7 @@ class TablePair:
 
     def _diff_by_listing(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
         return TableDifference.from_elements(
-            *self._run_on_both(
-                lambda database, selection: database.fetch_elements(
-                    selection, database.render_segment_filter(selection, layout, segments)
-                )
-            )
+            *self._run_on_both(lambda database, selection: database.fetch_elements(selection, layout, segments))
         )
 
     def _estimate_elements(self, layout: SegmentLayout, segments: Sequence[int]) -> float:
@@ -250,50 +286,14 @@ class TablePair:
     def _fetch_iblt_difference(self, layout: SegmentLayout, segments: Sequence[int], size: int) -> tuple[int, Iblt]:
         """Return the larger of the two row counts in ``segments``, and the difference of the two IBLTs."""
         (first_count, first), (second_count, second) = self._run_on_both(
-            lambda database, selection: database.build_iblt(
-                selection, database.render_segment_filter(selection, layout, segments), size
-            )
+            lambda database, selection: database.build_iblt(selection, layout, segments, size)
         )
         return max(first_count, second_count), first.subtract(second)
 
     def _run_on_both(self, operation: Callable[[Database, Selection], T]) -> tuple[T, T]:
-        """Run ``operation`` on both databases concurrently. A failure or Ctrl-C cancels the remaining queries."""
-        self.raise_if_cancelled()
-        with ThreadPoolExecutor(2, "tables") as pool:
-            futures = [
-                pool.submit(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)
-            ]
-            try:
-                done_futures, pending_futures = wait(futures, LOCK_CHECK_INTERVAL_SECONDS, return_when=FIRST_EXCEPTION)
-                while pending_futures and not any(future.exception() for future in done_futures):
-                    if any(database.is_blocking_others() for database in self.databases):
-                        break  # The scan resumes with half the range, and the waiting sessions run in between.
-                    done_futures, pending_futures = wait(
-                        futures, LOCK_CHECK_INTERVAL_SECONDS, return_when=FIRST_EXCEPTION
-                    )
-            except BaseException:
-                self._cancel_queries()
-                raise
-            if pending_futures:
-                self._cancel_queries()
-        # Raise the original failure, not the cancellation that it caused.
-        for future in (*done_futures, *pending_futures):
-            future.result()
-        first, second = (future.result() for future in futures)
+        """Run ``operation`` on both databases concurrently."""
+        first, second = self.connections.run_concurrently(
+            [partial(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)],
+            [selection.table for selection in self.selections],
+        )
         return first, second
-
-    def _cancel_queries(self) -> None:
-        for database in self.databases:
-            database.cancel()
-
-    def _refresh(self) -> None:
-        self._run_on_both(lambda database, _: database.refresh())
-
-    def _pause(self, seconds: float) -> None:
-        self._cancel_event.wait(seconds)
-
-
-def _fetch_rows_by_key(database: Database, selection: Selection, keys: U64) -> dict[int, RowText]:
-    rows = dict(database.fetch_rows(selection, keys))
-    database.refresh()  # Release the snapshot, because the caller may consume the rows slowly.
-    return rows

@@ -12,8 +12,8 @@ import numpy as np
 
 from antientropy.tables.difference import TableDifference
 from antientropy.tables.errors import TableRejectedError
-from antientropy.tables.iblt import U64
-from antientropy.tables.values import normalize_timestamp
+from antientropy.tables.iblt import U64, is_in
+from antientropy.tables.values import parse_timestamp
 
 #: The lowest number that is accepted as a timestamp (September 2001 in Unix seconds). A smaller number is probably a
 #: version counter, which is unsafe because it restarts when a row is deleted and inserted again.
@@ -38,6 +38,10 @@ class ChangeSet:
     def keys(self) -> U64:
         """The keys of all rows to insert, update or delete."""
         return np.concatenate((self.upsert_keys, self.delete_keys))
+
+    def exclude_keys(self, keys: U64) -> ChangeSet:
+        """Return the changes whose keys are not in ``keys``."""
+        return ChangeSet(*(part[~is_in(part, keys)] for part in (self.upsert_keys, self.delete_keys)))
 
 
 #: The changes for the first and for the second table.
@@ -113,13 +117,13 @@ def parse_timestamp_micros(text: str | None) -> int:
         number = Decimal(text)
     except InvalidOperation:
         try:
-            elapsed = datetime.fromisoformat(normalize_timestamp(text)).replace(tzinfo=UTC) - _EPOCH
+            elapsed = datetime.fromisoformat(str(parse_timestamp(text))).replace(tzinfo=UTC) - _EPOCH
         except ValueError:
             raise TableRejectedError(
                 f"invalid timestamp {text!r}: --newest requires a column that holds each row's modification time"
             ) from None
         return max(0, (elapsed.days * 86_400 + elapsed.seconds) * 10**6 + elapsed.microseconds)
-    if not number >= _TIMESTAMP_MIN:
+    if not number.is_finite() or number < _TIMESTAMP_MIN:
         raise TableRejectedError(
             f"invalid timestamp {text}: --newest requires a column that holds each row's modification time;"
             " a version counter is unsafe because it restarts when a row is deleted and inserted again"

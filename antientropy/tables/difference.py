@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import Final, Self
 
 import numpy as np
 
 from antientropy.tables.iblt import U64, Elements, is_in
-from antientropy.tables.schema import Field, Kind, Selection
 
 #: The number of segments that a table is divided into. Their digests amount to 12 kB from each database.
 SEGMENTS: Final = 4_096
 #: The size of one segment digest in bytes.
 SEGMENT_DIGEST_BYTES: Final = 3
-
-#: The values of one row as text, in the order of the selection's fields. None represents NULL.
-RowText = tuple[str | None, ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -125,36 +119,3 @@ class SegmentLayout:
         if self.key_range is None or self.key_range[1] - self.key_range[0] >= 2**62:
             return 0
         return (self.key_range[1] - self.key_range[0]) // SEGMENTS + 1
-
-
-def has_canonical_text(selection: Selection) -> bool:
-    """Return True if rows with different digests are guaranteed to have different values.
-
-    This is not the case for JSON, because only some databases preserve key order and number formatting. Nor is it the
-    case for floats in different database systems, which may format the same value differently.
-    """
-    kinds = {field.kind for field in selection.fields}
-    return Kind.JSON not in kinds and (selection.use_native_hash or Kind.FLOAT not in kinds)
-
-
-def find_differing_columns(first: RowText, second: RowText, fields: Sequence[Field]) -> tuple[str, ...]:
-    """Return the names of the columns whose values differ between two rows."""
-    return tuple(
-        field.name
-        for field, first_value, second_value in zip(fields, first, second, strict=True)
-        if first_value != second_value and not _is_same_value(first_value, second_value, field)
-    )
-
-
-def _is_same_value(first: str | None, second: str | None, field: Field) -> bool:
-    if first is None or second is None:
-        return False
-    try:
-        if field.kind is Kind.JSON:
-            first_json, second_json = (
-                json.loads(text, parse_float=Decimal, parse_int=Decimal) for text in (first, second)
-            )
-            return bool(first_json == second_json)
-        return field.kind is Kind.FLOAT and float(first) == float(second)
-    except ValueError:
-        return False

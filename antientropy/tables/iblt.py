@@ -86,6 +86,13 @@ class Elements:
         key_slice = slice(np.searchsorted(self.keys, first), np.searchsorted(self.keys, last, "right"))
         return Elements(self.digests[key_slice], self.keys[key_slice])
 
+    def get_digests(self, keys: U64) -> dict[int, int]:
+        """Return the digest of each of ``keys`` that is present. Both the elements and ``keys`` must be sorted."""
+        indices = np.searchsorted(self.keys, keys)
+        indices = indices[indices < len(self)]
+        found = self.take(indices[self.keys[indices] == keys[: len(indices)]])
+        return dict(zip(found.keys.tolist(), found.digests.tolist(), strict=True))
+
     def exclude(self, other: Elements) -> Elements:
         """Return the elements that are not in ``other``. Keys must be unique within each set."""
         if not len(other):

@@ -1,54 +1,24 @@
-"""Repairs a table in two databases by comparing it, writing the differing rows, and comparing it again."""
+"""Repairs tables in two databases by comparing them, writing the differing rows, and comparing them again."""
 
 from __future__ import annotations
 
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
-from itertools import islice
-from typing import Final, Literal, TextIO
+from typing import Any, Final, Literal, TextIO
 
-import numpy as np
+from antientropy.tables.api import DEFAULT_LAG_SECONDS, validate_timing
+from antientropy.tables.applying import Applier
+from antientropy.tables.catalog import NameSpec, create_column_options, plan_tables
+from antientropy.tables.connections import make_async, open_databases
+from antientropy.tables.dialects.target import Action
+from antientropy.tables.errors import Risk, TablesError
+from antientropy.tables.jobs import Policy, TableJob
+from antientropy.tables.preview import preview
 
-from antientropy.tables.api import DEFAULT_LAG_SECONDS, create_table_pair, make_async, open_databases
-from antientropy.tables.comparison import TablePair
-from antientropy.tables.conflicts import (
-    ChangeSet,
-    ChangeSets,
-    find_possible_key_collisions,
-    plan_by_source,
-    plan_by_timestamp,
-)
-from antientropy.tables.dialects.base import batch_keys, open_database
-from antientropy.tables.dialects.writer import Batch, Writer, open_writer
-from antientropy.tables.difference import RowText, TableDifference
-from antientropy.tables.errors import TableRejectedError
-from antientropy.tables.iblt import U64, Elements, is_in
-from antientropy.tables.schema import Field, Kind, Selection
-
-#: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
-ROWS_PER_BATCH: Final = 5_000
-#: The number of rows per transaction after the first pass. It is large because rows that failed may swap unique
-#: values, in which case they must be written together.
-_ROWS_PER_RETRY_BATCH: Final = 100_000
+#: The maximum number of times that the differing rows are written and the tables are compared again.
+_ROUNDS_MAX: Final = 4
 #: The maximum number of unrepaired rows that are listed in the result.
 _REPORTED_ROWS_MAX: Final = 20
-_CONCURRENT_CHANGE_REASON: Final = "it was modified during the repair"
-_SAME_TIMESTAMP_REASON: Final = "both versions of the row have the same timestamp"
-_MISSING_ROW_REASON: Final = (
-    "it exists in only one database, so it may be new there or deleted in the other; specify the column that marks"
-    " deleted rows with --deleted, or choose a database with --source"
-)
-_KEY_COLLISION_REASON: Final = (
-    "the two databases may have assigned this key to different new rows; change the key of one row, or choose a"
-    " database with --source"
-)
-
-#: A function that returns the changes for both tables and a mapping from the key of each skipped row to the reason.
-_Planner = Callable[[TableDifference], tuple[ChangeSets, dict[int, str]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +46,9 @@ class TableRepair:
         remaining: The number of rows that still differ. In a dry run, this includes the rows that would be repaired.
         unrepaired_rows: Up to 20 of the rows that could not be repaired, with the reasons.
         writing_seconds: The time spent reading and writing the repaired rows, excluding the comparisons.
+        notes: The triggers that do not fire, the sequences that are or are not advanced, and the accepted risks.
+        error: The reason why the repair of this table ended early, or None. The counts say what was written before.
+        unconfirmed: The number of further rows that may have been written, because a commit was interrupted.
     """
 
     table: str
@@ -85,23 +58,36 @@ class TableRepair:
     remaining: int
     unrepaired_rows: tuple[UnrepairedRow, ...]
     writing_seconds: float = 0.0
+    notes: tuple[str, ...] = ()
+    error: str | None = None
+    unconfirmed: int = 0
 
     @property
     def completed(self) -> bool:
         """Whether the two tables are now equal."""
-        return not self.remaining
+        return not self.remaining and self.error is None
+
+
+def format_counts(result: TableRepair) -> str:
+    """Return the numbers of inserted, updated and deleted rows as text."""
+    text = f"{result.inserted:,} inserted, {result.updated:,} updated, {result.deleted:,} deleted"
+    return f"{text}, and possibly {result.unconfirmed:,} more in an unconfirmed commit" if result.unconfirmed else text
 
 
 def repair(
     url_a: str,
     url_b: str,
     *,
-    table: str,
+    table: NameSpec,
     source: Literal["A", "B"] | None = None,
     newest: str | None = None,
     deleted: str | None = None,
+    key: Sequence[str] = (),
     columns: Sequence[str] = (),
+    exclude_columns: Sequence[str] = (),
+    column_map: Mapping[str, str] | None = None,
     where: str | None = None,
+    allow: Collection[str] = (),
     apply: bool = False,
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
@@ -109,21 +95,26 @@ def repair(
     """Synchronize a table between two databases.
 
     Conflicts are resolved in favor of either one database (``source``) or the most recently modified row
-    (``newest``). A row is written only if it has not changed since it was compared. The tables are then compared
-    again, and rows that changed in the meantime are repaired too.
+    (``newest``). A row is written only if it has not changed since it was compared, and it is read back and verified
+    before it is committed. The tables are then compared again, and rows that changed in the meantime are repaired too.
 
     ``repair_async`` takes the same arguments and runs in a worker thread. Cancelling it stops the repair.
 
     Args:
         url_a: The URL of database A: ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
         url_b: The URL of database B.
-        table: The table name, schema-qualified if the table is not in the default schema.
+        table: The table name, schema-qualified if it is not in the default schema, or a pair of its names in A and B.
         source: The authoritative database. Rows that exist only in the other database are deleted from it.
         newest: The column that holds each row's modification time. The row with the later time wins.
         deleted: The column that marks deleted rows, for use with ``newest``. Without it, rows that exist in only one
             database are skipped, because they may be either new or deleted.
-        columns: The columns to compare and write in addition to the key. Defaults to all non-generated columns.
+        key: The columns that identify a row. The default is a unique key of either table.
+        columns: The columns to compare and write in addition to the key. Defaults to all columns.
+        exclude_columns: The columns to leave out. A missing row is inserted only if no column of its table is left out.
+        column_map: The name in B of each column of A that was renamed. Other names match regardless of case.
         where: An SQL condition, valid in both databases, that selects the rows to repair. Defaults to all rows.
+        allow: The risks to accept: ``triggers``, ``partial-rows``, ``replication``, ``hidden-references`` and
+            ``owner-code``.
         apply: Whether to write the changes. The default is a dry run.
         sql: A text stream to which a dry run writes the SQL statements that would repair the table.
         lag_seconds: The delay in seconds before differing rows are rechecked. It should exceed the replication lag.
@@ -133,9 +124,11 @@ def repair(
         The number of rows written (or to be written, in a dry run), and the rows that could not be repaired.
 
     Raises:
-        ValueError: Both or neither of ``source`` and ``newest`` were given.
-        DatabaseError: A database is unreachable or a query failed. Batches that were already committed remain.
-        TableRejectedError: The table cannot be repaired safely. Nothing was written.
+        ValueError: Both or neither of ``source`` and ``newest`` were given, or another argument is invalid.
+        TypeError: A list of columns was given as a single string.
+        DatabaseError: A database is unreachable or a query failed. Committed batches remain, and a note on the
+            exception says how many rows they contain.
+        TableRejectedError: The table cannot be repaired safely.
 
     Example:
         >>> import sqlite3
@@ -149,242 +142,248 @@ def repair(
         >>> result.completed, result.updated
         (True, 1)
     """
-    if (source is None) == (newest is None):
-        raise ValueError(f"exactly one of source and newest is required, got source={source!r} and newest={newest!r}")
-    selected_columns = [*columns, *(name for name in (newest, deleted) if name)] if columns else []
-    with ExitStack() as stack:
-        pair = create_table_pair(
-            stack.enter_context(open_databases((url_a, url_b))), table, columns=selected_columns, where=where
-        )
-        planner = (
-            _make_timestamp_planner(pair, newest, deleted) if newest else _make_source_planner("AB".index(source or ""))
-        )
+    run = RepairRun(apply=apply, sql=sql)
+    (result,) = run.execute(
+        (url_a, url_b),
+        tables=[table],
+        source=source,
+        newest=newest,
+        deleted=deleted,
+        key=key,
+        columns=columns,
+        exclude_columns=exclude_columns,
+        column_map=column_map,
+        where=where,
+        allow=allow,
+        lag_seconds=lag_seconds,
+    )
+    run.raise_first_error()
+    return result
 
-        @cache
-        def get_writer(side: int) -> Writer:
-            database = stack.enter_context(open_database((url_a, url_b)[side], writable=True))
-            return open_writer(database, replace(pair.selections[side], where=None))
 
-        repairer = _TableRepairer(table, pair, planner, get_writer, lag_seconds)
-        return repairer.apply() if apply else repairer.preview(sql)
+def repair_schema(
+    url_a: str,
+    url_b: str,
+    *,
+    tables: Sequence[NameSpec] = (),
+    schema: NameSpec | None = None,
+    exclude_tables: Collection[str] = (),
+    source: Literal["A", "B"] | None = None,
+    newest: str | None = None,
+    deleted: str | None = None,
+    key: Sequence[str] = (),
+    columns: Sequence[str] = (),
+    exclude_columns: Sequence[str] = (),
+    column_map: Mapping[str, str] | None = None,
+    where: str | None = None,
+    allow: Collection[str] = (),
+    apply: bool = False,
+    sql: TextIO | None = None,
+    lag_seconds: float = DEFAULT_LAG_SECONDS,
+) -> list[TableRepair]:
+    """Synchronize several tables, or all tables of a schema, in the order that their foreign keys require.
+
+    Rows that reference each other in a cycle are written in one transaction. A table that cannot be repaired does not
+    stop the others. ``repair_schema_async`` takes the same arguments and runs in a worker thread.
+
+    Args:
+        url_a: The URL of database A.
+        url_b: The URL of database B.
+        tables: The tables, each named as for :func:`repair`. Defaults to all tables of ``schema``.
+        schema: The schema, or a pair of its names in A and B. Defaults to each connection's default schema.
+        exclude_tables: The tables to leave out.
+        source: The authoritative database, as for :func:`repair`.
+        newest: The column that holds each row's modification time in every table.
+        deleted: The column that marks deleted rows in every table.
+        key: The columns that identify a row. Here and in the next three arguments, ``table.column`` applies to one
+            table only.
+        columns: The columns to compare and write in addition to the key.
+        exclude_columns: The columns to leave out of the tables that have them.
+        column_map: The name in B of each column of A that was renamed.
+        where: An SQL condition that is valid for every table in both databases.
+        allow: The risks to accept, as for :func:`repair`.
+        apply: Whether to write the changes. The default is a dry run.
+        sql: A text stream to which a dry run writes the SQL statements that would repair the tables.
+        lag_seconds: The delay in seconds before differing rows are rechecked.
+
+    Returns:
+        One result per table. If a table could not be compared or written, its ``error`` says why.
+
+    Raises:
+        ValueError: Both or neither of ``source`` and ``newest`` were given, or another argument is invalid.
+        TypeError: A list of names was given as a single string.
+        DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
+        TablesError: There are no tables, or an excluded table or column does not exist.
+
+    Example:
+        >>> import sqlite3
+        >>> from contextlib import closing
+        >>> from antientropy.tables import repair_schema
+        >>> schema = "create table customers (id integer primary key);"
+        >>> schema += "create table orders (id integer primary key, customer references customers);"
+        >>> rows = "insert into customers values (7); insert into orders values (1, 7);"
+        >>> for path, script in [("shop.db", schema + rows), ("copy.db", schema)]:
+        ...     with closing(sqlite3.connect(path)) as connection:
+        ...         _ = connection.executescript(script)
+        >>> results = repair_schema("sqlite:///shop.db", "sqlite:///copy.db", source="A", apply=True, lag_seconds=0)
+        >>> [(result.table, result.inserted, result.completed) for result in results]
+        [('customers', 1, True), ('orders', 1, True)]
+    """
+    return RepairRun(apply=apply, sql=sql).execute(
+        (url_a, url_b),
+        tables=tables,
+        schema=schema,
+        exclude_tables=exclude_tables,
+        source=source,
+        newest=newest,
+        deleted=deleted,
+        key=key,
+        columns=columns,
+        exclude_columns=exclude_columns,
+        column_map=column_map,
+        where=where,
+        allow=allow,
+        lag_seconds=lag_seconds,
+    )
 
 
 repair_async = make_async(repair)
+repair_schema_async = make_async(repair_schema)
 
 
-def _make_source_planner(source: int) -> _Planner:
-    return lambda difference: (plan_by_source(difference, source), {})
+class RepairRun:
+    """One repair or dry run of a list of tables. Its results remain available if it is interrupted."""
 
+    def __init__(self, *, apply: bool, sql: TextIO | None) -> None:
+        self._apply = apply
+        self._sql = sql
+        self._jobs: list[TableJob] = []
+        self._step = "connecting"
 
-def _make_timestamp_planner(pair: TablePair, newest: str, deleted: str | None) -> _Planner:
-    """Return a planner that picks the row with the later value in the column ``newest``.
+    @property
+    def status(self) -> str:
+        """A description of the current step, for a progress display."""
+        written_count = sum(job.counts.total() for job in self._jobs)
+        return f"{self._step} ({written_count:,} rows written)" if self._apply and written_count else self._step
 
-    Raises:
-        TableRejectedError: The column ``newest`` or ``deleted`` does not exist.
-    """
-    table, names = pair.selections[0].table.name, [field.name for field in pair.selections[0].fields]
-    for column in (newest, deleted):
-        if column is not None and column not in names:
-            raise TableRejectedError(f"{table} has no column {column}")
-    timestamp_index = names.index(newest)
-
-    def select_timestamp(selection: Selection) -> Selection:
-        field = selection.fields[timestamp_index]
-        if field.kind is Kind.ANY:
-            field = replace(field, kind=Kind.TEXT)
-        return replace(selection, fields=(*selection.key, field), where=None)
-
-    timestamp_pair = pair.with_selection(select_timestamp)
-
-    def plan(difference: TableDifference) -> tuple[ChangeSets, dict[int, str]]:
-        reasons: dict[int, str] = {}
-
-        def skip(keys: U64, reason: str) -> None:
-            nonlocal difference
-            difference = difference.exclude_keys(keys)
-            reasons.update(dict.fromkeys(keys.tolist(), reason))
-
-        if pair.selections[0].has_integer_key:
-            skip(
-                find_possible_key_collisions(difference, _fetch_highest_keys(pair, len(difference.first) + 1)),
-                _KEY_COLLISION_REASON,
-            )
-        if deleted is None:
-            skip(np.concatenate((difference.only_first, difference.only_second)), _MISSING_ROW_REASON)
-        rows = timestamp_pair.fetch_differing_rows(difference.changed)
-        change_sets = plan_by_timestamp(
-            difference,
-            ((key, first_row[-1], second_row[-1]) for key, first_row, second_row in rows if first_row and second_row),
-        )
-        skip(
-            np.setdiff1d(difference.keys, np.concatenate([changes.keys for changes in change_sets])),
-            _SAME_TIMESTAMP_REASON,
-        )
-        return change_sets, reasons
-
-    return plan
-
-
-def _fetch_highest_keys(pair: TablePair, count: int) -> U64:
-    """Return the ``count`` highest integer keys of the first table."""
-    database, selection = pair.databases[0], pair.selections[0]
-    key = database.quote(selection.key[0].name)
-    rows = database.execute(f"select {key} from {selection.table.name} order by {key} desc limit {count}")
-    return np.array([value for (value,) in rows], np.int64).view(np.uint64)
-
-
-class _TableRepairer:
-    """The state of a single repair or dry run of one table."""
-
-    def __init__(
+    def execute(
         self,
-        table_name: str,
-        pair: TablePair,
-        planner: _Planner,
-        get_writer: Callable[[int], Writer],
+        urls: tuple[str, str],
+        *,
+        tables: Sequence[NameSpec],
+        schema: NameSpec | None = None,
+        exclude_tables: Collection[str] = (),
+        source: str | None,
+        newest: str | None,
+        deleted: str | None,
+        where: str | None,
+        allow: Collection[str],
         lag_seconds: float,
-    ) -> None:
-        self._table_name = table_name
-        self._filtered_pair = pair
-        self._pair = pair.with_selection(lambda selection: replace(selection, where=None))
-        self._planner = planner
-        self._get_writer = get_writer
-        self._lag_seconds = lag_seconds
-        self._write_counts: Counter[str] = Counter()
-        self._skip_reasons: dict[int, str] = {}
-        self._writing_seconds = 0.0
-
-    def preview(self, sql: TextIO | None) -> TableRepair:
-        """Perform a dry run, and write its SQL statements to ``sql`` unless that is None."""
-        difference = self._find_difference()
-        for target, changes in enumerate(self._plan_changes(difference)):
-            if not len(changes.keys):
-                continue
-            writer = self._get_writer(target)
-            if sql is not None:
-                sql.write(f"-- in {writer.database.display_name}\n")
-                sql.writelines(f"{statement};\n" for statement in writer.get_session_settings())
-
-            def preview_batch(batch: Batch, expected_rows: Elements, writer: Writer = writer) -> dict[int, str]:
-                skip_reasons = writer.check(batch)
-                if sql is not None:
-                    sql.writelines(writer.render_script(batch, expected_rows, skip_reasons))
-                return skip_reasons
-
-            # A dry run writes nothing, so references to rows of an earlier batch would seem to dangle. Use one batch.
-            batch_size = None if writer.is_self_referencing else ROWS_PER_BATCH
-            self._process_batches(
-                difference, target, self._build_batches(writer, target, changes, batch_size), preview_batch
+        **column_options: Any,
+    ) -> list[TableRepair]:
+        """Perform the repair, with the arguments, results and errors of :func:`repair_schema`."""
+        if (source is None) == (newest is None) or source not in (None, "A", "B"):
+            raise ValueError(
+                f"either source ('A' or 'B') or newest is required, got source={source!r} and newest={newest!r}"
             )
-        return self._build_result(difference, np.array(sorted(self._skip_reasons), np.uint64))
+        if deleted is not None and newest is None:
+            raise ValueError("deleted requires newest; source deletes every row that the source does not have")
+        if self._apply and self._sql is not None:
+            raise ValueError("sql cannot be combined with apply, because it is only for dry runs")
+        validate_timing(lag_seconds)
+        options = create_column_options(**column_options)
+        policy = Policy(None if source is None else "AB".index(source), newest, deleted, where, lag_seconds)
+        sides = [side for side in (0, 1) if side != policy.source]
+        try:
+            with open_databases(urls, allow=allow, writable=sides if self._apply else ()) as connections:
+                for request in plan_tables(connections, options, tables, schema=schema, exclude_tables=exclude_tables):
+                    if request.options.columns:
+                        columns = [*request.options.columns, *filter(None, (newest, deleted))]
+                        request = replace(request, options=replace(request.options, columns=columns))  # noqa: PLW2901
+                    self._jobs.append(TableJob(request, connections, policy))
+                for job in self._jobs:
+                    self._step = f"comparing {job.request.label}"
+                    with job.catch_errors():
+                        job.open()
+                        job.compare()
+                if self._apply:
+                    self._write(sides, fires_triggers=Risk.TRIGGERS in allow)
+                else:
+                    self._plan()
+                    for side in sides:
+                        preview(self._jobs, side, self._sql)
+                return [self._build_result(job) for job in self._jobs]
+        except BaseException as error:
+            self._add_notes(error)
+            raise
 
-    def apply(self) -> TableRepair:
-        """Write the differing rows and compare again, until the tables are equal or a pass makes no progress."""
-        difference, batch_size = self._find_difference(), ROWS_PER_BATCH
-        while len(difference.keys):
-            previous_difference_count, previous_write_count = len(difference.keys), self._write_counts.total()
-            change_sets = self._plan_changes(difference)
-            writers = [
-                self._get_writer(target) if len(changes.keys) else None for target, changes in enumerate(change_sets)
+    def _plan(self) -> None:
+        for job in self._list_active_jobs():
+            self._step = f"planning {job.request.label}"
+            with job.catch_errors():
+                job.plan()
+
+    def _list_active_jobs(self) -> list[TableJob]:
+        return [job for job in self._jobs if job.error is None]
+
+    def _write(self, sides: Sequence[int], *, fires_triggers: bool) -> None:
+        """Write and compare again, until nothing differs that another round could repair."""
+        for round_number in range(_ROUNDS_MAX):
+            self._plan()
+            self._step = "repairing"
+            for side in sides:
+                Applier(self._jobs, side).apply()
+            has_written = not all(job.is_verified for job in self._list_active_jobs())
+            for job in self._list_active_jobs():
+                # A trigger may have written to any table.
+                if not job.is_verified or job.has_fresh_differences() or (has_written and fires_triggers):
+                    self._step = f"comparing {job.request.label} again"
+                    with job.catch_errors():
+                        job.compare()
+            if (round_number and not has_written) or not any(
+                job.has_fresh_differences() for job in self._list_active_jobs()
+            ):
+                return
+
+    def _build_result(self, job: TableJob) -> TableRepair:
+        unrepaired: list[UnrepairedRow] = []
+        if job.error is None:
+            keys = job.difference.keys.tolist() if self._apply else sorted(job.rejections)
+            # One row for each distinct reason comes first, so that a frequent reason does not hide the others.
+            examples = {job.rejections.get(key): key for key in reversed(keys)}
+            reported = list(dict.fromkeys((*sorted(examples.values()), *keys[:_REPORTED_ROWS_MAX])))[
+                :_REPORTED_ROWS_MAX
             ]
-            started_at = time.monotonic()
-            for target, (writer, changes) in enumerate(zip(writers, change_sets, strict=True)):
-                if writer is not None:
-                    self._process_batches(
-                        difference, target, self._build_batches(writer, target, changes, batch_size), writer.write
-                    )
-            self._writing_seconds += time.monotonic() - started_at
-            if self._write_counts.total() > previous_write_count:
-                difference = self._find_difference()
-            if batch_size == _ROWS_PER_RETRY_BATCH and len(difference.keys) >= previous_difference_count:
-                break
-            batch_size = _ROWS_PER_RETRY_BATCH
-        return self._build_result(difference, difference.keys)
+            with job.catch_errors():
+                unrepaired = [UnrepairedRow(*row) for row in job.describe_rows(reported)]
+        return replace(self._summarize(job), unrepaired_rows=tuple(unrepaired))
 
-    def _plan_changes(self, difference: TableDifference) -> ChangeSets:
-        """Return the changes for both tables, and record why the remaining rows are skipped."""
-        change_sets, self._skip_reasons = self._planner(difference)
-        for database in self._pair.databases:
-            database.refresh()  # An open snapshot would block other sessions, including our own SQLite writer.
-        return change_sets
-
-    def _find_difference(self) -> TableDifference:
-        """Return the confirmed difference between the tables, and record the number of unsettled rows."""
-        # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
-        difference, unsettled_keys = self._pair.settle(self._filtered_pair.find_difference(), self._lag_seconds)
-        self._unsettled_count = len(unsettled_keys)
-        return difference
-
-    def _process_batches(
-        self,
-        difference: TableDifference,
-        target: int,
-        batches: Iterator[Batch],
-        write: Callable[[Batch, Elements], dict[int, str]],
-    ) -> None:
-        """Pass each batch to ``write``, and update the row counts and the skip reasons."""
-        expected_rows = (difference.first, difference.second)[target]
-        expected_rows = expected_rows.sort_by_key()
-        for batch in batches:
-            self._pair.raise_if_cancelled()
-            skip_reasons = write(batch, expected_rows)
-            self._skip_reasons |= skip_reasons
-            written_keys = np.setdiff1d(batch.keys, np.array(list(skip_reasons), np.uint64))
-            if batch.is_deletion:
-                self._write_counts += Counter(deleted=len(written_keys))
-            elif len(written_keys):
-                updated = int(
-                    is_in(written_keys, expected_rows.slice_by_key(written_keys[0], written_keys[-1]).keys).sum()
-                )
-                self._write_counts += Counter(updated=updated, inserted=len(written_keys) - updated)
-
-    def _build_batches(
-        self, writer: Writer, target: int, changes: ChangeSet, batch_size: int | None
-    ) -> Iterator[Batch]:
-        """Yield the batches for table ``target``. Deletions come first, since they may free up unique values."""
-        first, second = self._pair.databases
-        is_native = first.kind == second.kind
-        render_value = writer.render_native_text if is_native else None
-        rows_to_delete = self._read_rows(
-            target, changes.delete_keys, self._pair.selections[target].key, writer.render_native_text
-        )
-        rows_to_upsert = self._read_rows(
-            1 - target, changes.upsert_keys, writer.map_fields(self._pair.selections[1 - target]), render_value
-        )
-        # Rows that reference each other must be deleted in the same batch.
-        delete_batch_size = None if writer.is_self_referencing else batch_size
-        for rows, is_deletion, limit in (
-            (rows_to_delete, True, delete_batch_size),
-            (rows_to_upsert, False, batch_size),
-        ):
-            while chunk := list(islice(rows, limit)):
-                keys, texts = np.array([key for key, _ in chunk], np.uint64), [row for _, row in chunk]
-                yield Batch(keys, texts, is_deletion=is_deletion, is_native=is_deletion or is_native)
-
-    def _read_rows(
-        self, side: int, keys: U64, fields: tuple[Field, ...], render_value: Callable[[Field], str] | None
-    ) -> Iterator[tuple[int, RowText]]:
-        database, selection = self._pair.databases[side], self._pair.selections[side]
-        for key_batch in batch_keys(selection, keys):
-            rows = list(database.fetch_rows(replace(selection, fields=fields), key_batch, render_value))
-            database.refresh()
-            yield from rows
-
-    def _build_result(self, difference: TableDifference, reported_keys: U64) -> TableRepair:
-        names = [field.name for field in self._pair.selections[0].key]
-        rows = self._pair.fetch_differing_rows(reported_keys[:_REPORTED_ROWS_MAX])
+    def _summarize(self, job: TableJob) -> TableRepair:
         return TableRepair(
-            table=self._table_name,
-            inserted=self._write_counts["inserted"],
-            updated=self._write_counts["updated"],
-            deleted=self._write_counts["deleted"],
-            remaining=len(difference.keys) + self._unsettled_count,
-            unrepaired_rows=tuple(
-                UnrepairedRow(
-                    dict(zip(names, first_row or second_row or (), strict=False)),
-                    self._skip_reasons.get(key, _CONCURRENT_CHANGE_REASON),
-                )
-                for key, first_row, second_row in rows
-            ),
-            writing_seconds=self._writing_seconds,
+            table=job.request.label,
+            inserted=job.counts[Action.INSERT],
+            updated=job.counts[Action.UPDATE],
+            deleted=job.counts[Action.DELETE],
+            remaining=job.remaining_count + (0 if self._apply else job.counts.total()),
+            unrepaired_rows=(),
+            writing_seconds=job.writing_seconds,
+            notes=tuple(dict.fromkeys(note for target in job.targets.values() for note in target.notes.values())),
+            error=None if job.error is None else str(job.error),
+            unconfirmed=job.unconfirmed_count,
         )
+
+    def list_partial_results(self) -> list[TableRepair]:
+        """Return the results of the tables that were written before the repair was interrupted."""
+        jobs = [job for job in self._jobs if self._apply and (job.counts.total() or job.unconfirmed_count)]
+        return [replace(self._summarize(job), error=str(job.error or "the repair was interrupted")) for job in jobs]
+
+    def _add_notes(self, error: BaseException) -> None:
+        for result in self.list_partial_results():
+            error.add_note(f"{result.table}: {format_counts(result)}")
+
+    def raise_first_error(self) -> None:
+        """Raise the error that ended the repair of a table, if there was one."""
+        error: TablesError | None = next((job.error for job in self._jobs if job.error), None)
+        if error is not None:
+            self._add_notes(error)
+            raise error

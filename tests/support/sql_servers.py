@@ -203,7 +203,7 @@ class NewDatabase(Protocol):
 
 def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]:
     """Run statements in autocommit mode, and return the rows of the last one."""
-    from antientropy.tables.dialects.mysql import parse_connection_options
+    from antientropy.tables.dialects.mysql.database import parse_connection_options
 
     rows: list[Any] = []
     connection: Any

@@ -17,12 +17,15 @@ from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
 from antientropy.tables import DatabaseError, TableRejectedError, compare, compare_async, comparison, repair
-from antientropy.tables.api import create_table_pair, open_databases
-from antientropy.tables.dialects.base import Database, open_database
-from antientropy.tables.difference import SegmentLayout
+from antientropy.tables.catalog import TableRequest
+from antientropy.tables.connections import DatabasePair, open_databases
+from antientropy.tables.dialects import open_database
+from antientropy.tables.dialects.base import Database
+from antientropy.tables.dialects.server import Server
+from antientropy.tables.difference import SEGMENTS, SegmentLayout
 from antientropy.tables.errors import ReadInterruptedError
 from antientropy.tables.iblt import Iblt
-from antientropy.tables.schema import Selection
+from antientropy.tables.schema import ColumnOptions, Selection
 
 NUMBERS_TABLE = (
     "create table t (id int primary key, n int)",
@@ -30,12 +33,16 @@ NUMBERS_TABLE = (
 )
 
 
-def test_table_without_a_primary_key_is_rejected(new_database: NewDatabase) -> None:
+def open_pair(connections: DatabasePair) -> comparison.TablePair:
+    return TableRequest("t", ("t", "t"), ColumnOptions()).open(connections, None)
+
+
+def test_identical_rows_without_a_key_do_not_cancel_out(new_database: NewDatabase) -> None:
     # Both tables have the same row count and the same XOR of row hashes.
     first = new_database("postgresql", "create table t (a int, b int)", "insert into t values (1, 1), (1, 1)")
     second = new_database("postgresql", "create table t (a int, b int)", "insert into t values (2, 2), (2, 2)")
-    with pytest.raises(TableRejectedError, match="no primary key"):
-        compare(first, second, table="t")
+    result = compare(first, second, table="t", lag_seconds=0)
+    assert (result.key, result.only_first, result.only_second) == ((), 2, 2)
 
 
 def test_shifted_column_boundaries_are_detected(new_database: NewDatabase) -> None:
@@ -104,10 +111,15 @@ def test_row_level_security_is_an_error(postgresql: SqlServer) -> None:
         compare(url, url.replace("postgres@", f"{clerk}@"), table="t")
 
 
-def test_table_with_child_tables_is_rejected(new_database: NewDatabase) -> None:
-    urls = [new_database("postgresql", *NUMBERS_TABLE, "create table child () inherits (t)") for _ in range(2)]
+def test_table_is_compared_with_the_rows_of_its_child_tables(new_database: NewDatabase) -> None:
+    a, b = (new_database("postgresql", *NUMBERS_TABLE, "create table child () inherits (t)") for _ in range(2))
+    run_sql(a, "insert into child values (1001, 0)")
+    assert compare(a, b, table="t", lag_seconds=0).only_first == 1
     with pytest.raises(TableRejectedError, match="child tables"):
-        compare(*urls, table="t")
+        repair(a, b, table="t", source="A", apply=True, lag_seconds=0)
+    run_sql(a, "insert into child values (1, 1)")
+    with pytest.raises(TableRejectedError, match="not unique"):
+        compare(a, b, table="t")
 
 
 def test_partitioned_table_is_compared_and_repaired_against_a_plain_table(new_database: NewDatabase) -> None:
@@ -141,7 +153,7 @@ def test_row_too_long_to_hash_is_an_error(mariadb: SqlServer) -> None:
     ((packet,),) = run_sql(url, "select @@global.max_allowed_packet")
     run_sql(url, "set global max_allowed_packet = 16384")
     try:
-        with pytest.raises(TableRejectedError, match=r"1 row.*max_allowed_packet"):
+        with pytest.raises(TableRejectedError, match="max_allowed_packet"):
             compare(url, url, table="t")
     finally:
         run_sql(url, f"set global max_allowed_packet = {packet}")
@@ -152,7 +164,7 @@ def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) ->
     second = new_database(
         "postgresql", *NUMBERS_TABLE, "update t set n = 0 where id > 990", "alter table t add note text"
     )
-    with pytest.raises(TableRejectedError, match=r"note.*first.*--columns"):
+    with pytest.raises(TableRejectedError, match=r"note in A.*--exclude-columns"):
         compare(first, second, table="t")
     assert compare(first, second, table="t", columns=["n"], lag_seconds=0).changed == 10
     assert compare(first, second, table="t", columns=["n"], where="id % 5 = 0 -- 10", lag_seconds=0).changed == 2
@@ -163,8 +175,10 @@ def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) ->
 def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: str) -> None:
     fill = "insert into t select g from generate_series(1, 20000) g"
     url = new_database("postgresql", f"create table t (id {type_} primary key)", fill, "analyze t")
-    with open_databases((url, url)) as databases:
-        selection = create_table_pair(databases, "t").selections[0]
+    with open_databases((url, url)) as connections:
+        databases = connections.databases
+        selection = open_pair(connections).selections[0]
+        assert isinstance(databases[0], Server)
         for keys in ([5, 6, 7], [5, 70, 900]):
             condition = databases[0].render_key_filter(selection, np.array(keys, np.uint64))
             plan = databases[0].execute(f"explain {databases[0].build_elements_query(selection, condition)}")
@@ -175,11 +189,12 @@ def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: st
 def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDatabase, kind: str) -> None:
     rows = ", ".join(f"({number})" for number in range(-100, 100))
     url = new_database(kind, "create table t (id integer primary key)", f"insert into t values {rows}")
-    with open_databases((url, url)) as databases:
-        database, selection = databases[0], create_table_pair(databases, "t").selections[0]
+    with open_databases((url, url)) as connections:
+        databases = connections.databases
+        database, selection = databases[0], open_pair(connections).selections[0]
         for size in (5, 5_000):
-            count, iblt = database.build_iblt(selection, None, size)
-            expected = Iblt.from_elements(database.fetch_elements(selection, None), size)
+            count, iblt = database.build_iblt(selection, SegmentLayout(), range(SEGMENTS), size)
+            expected = Iblt.from_elements(database.fetch_elements(selection, SegmentLayout(), range(SEGMENTS)), size)
             assert count == 200
             assert np.array_equal(astuple(iblt), astuple(expected))
 
@@ -187,8 +202,8 @@ def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDa
 def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 0 where id in (1, 2, 3)")
     second = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 5 where id = 3")
-    with open_databases((first, second)) as databases:
-        pair = create_table_pair(databases, "t")
+    with open_databases((first, second)) as connections:
+        pair = open_pair(connections)
         difference = pair.find_difference()
         assert difference.changed.tolist() == [1, 2, 3]
         run_sql(second, "update t set n = 0 where id = 1", "update t set n = 7 where id = 3")
@@ -231,6 +246,7 @@ def test_interrupted_reads_are_split_in_half(new_database: NewDatabase, monkeypa
         scanned_ranges.append(parts.key_range)
         return scan(database, selection, parts)
 
+    monkeypatch.setattr(sqlite, "diff_locally", lambda *_: None)
     monkeypatch.setattr(sqlite, "scan", scan_short_ranges_only)
     result = compare(first, second, table="t", lag_seconds=0)
     assert (result.first_count, result.second_count, result.only_first, result.changed) == (1000, 2, 998, 1)
@@ -272,8 +288,9 @@ def test_sqlite_key_is_an_integer_only_if_all_its_values_are(new_database: NewDa
     table = "create table t (id bigint primary key, n int)"
     first, second = (new_database("sqlite", table, f"insert into t values (1, 1), (2, {n})") for n in (1, 2))
     assert compare(first, second, table="t", lag_seconds=0, throttle=0.5).changed == 1
-    with open_databases((first, second)) as databases:
-        pair = create_table_pair(databases, "t")
+    with open_databases((first, second)) as connections:
+        databases = connections.databases
+        pair = open_pair(connections)
         databases[1].refresh()
         run_sql(second, "insert into t values (1.5, 1)")
         with pytest.raises(DatabaseError, match="non-integer"):
@@ -282,9 +299,10 @@ def test_sqlite_key_is_an_integer_only_if_all_its_values_are(new_database: NewDa
 
 
 def test_user_with_one_connection_can_compare(postgresql: SqlServer) -> None:
-    url = postgresql.new_database("create role lonely login connection limit 1")
+    url = postgresql.new_database("create role lonely login connection limit 1", *NUMBERS_TABLE)
+    run_sql(url, f"grant usage on schema {url.rpartition('%3D')[2]} to lonely")
     with open_database(url.replace("//postgres@", "//lonely@")) as database:
-        assert not database.is_blocking_others()
+        assert not database.is_blocking_others(database.describe(database.resolve("t")))
 
 
 @pytest.mark.parametrize("writable", [False, True])

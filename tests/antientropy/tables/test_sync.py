@@ -25,11 +25,11 @@ from sql_servers import NewDatabase, new_sqlite, run_sql
 
 from antientropy.cli.main import main
 from antientropy.cli.repair import format_summary
-from antientropy.tables import TableRejectedError, TableRepair, compare, repair, repair_async, sync
-from antientropy.tables.comparison import TablePair
-from antientropy.tables.dialects.mysql import parse_connection_options
-from antientropy.tables.dialects.writer import Writer
-from antientropy.tables.sync import ROWS_PER_BATCH
+from antientropy.tables import TableRejectedError, TableRepair, compare, jobs, repair, repair_async
+from antientropy.tables.connections import DatabasePair
+from antientropy.tables.dialects.mysql.database import parse_connection_options
+from antientropy.tables.jobs import ROWS_PER_BATCH
+from antientropy.tables.writing import Rejections, Writer
 from gossiper_tools.kvstore.devcluster.children import wait_until
 
 Rows = list[tuple[int, int]]
@@ -326,9 +326,9 @@ def test_concurrently_changed_row_is_skipped_and_retried(
     a = new_database(kind, schema, "insert into t values (1, 1), (2, 1), (3, 1), (4, 1)")
     b = new_database(kind, schema, "insert into t values (1, 0), (2, 0), (3, 0), (5, 0)")
     write = Writer.write
-    skipped_rows: list[dict[int, str]] = []
+    skipped_rows: list[Rejections] = []
 
-    def write_after_concurrent_change(self: Writer, *args: Any, **options: Any) -> dict[int, str]:
+    def write_after_concurrent_change(self: Writer, *args: Any, **options: Any) -> Rejections:
         if not skipped_rows:
             run_sql(
                 b, "update t set n = 7 where id = 1", "delete from t where id = 2", "update t set n = 8 where id = 5"
@@ -339,7 +339,7 @@ def test_concurrently_changed_row_is_skipped_and_retried(
 
     monkeypatch.setattr(Writer, "write", write_after_concurrent_change)
     assert apply_repair(a, b).completed, "a later pass should repair the skipped rows"
-    assert [sorted(skipped) for skipped in skipped_rows[:2]] == [[5], [1, 2, 4]]
+    assert [sorted(key for _, key in skipped) for skipped in skipped_rows[:3]] == [[5], [1, 2], [4]]
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
@@ -462,19 +462,19 @@ async def test_cancelled_repair_stops_writing(new_database: NewDatabase, monkeyp
         "insert into t with recursive c(i) as (select 1 union all select i + 1 from c where i < 12000) select i from c"
     )
     a, b = new_database("sqlite", schema, fill), new_database("sqlite", schema)
-    write, cancel, write_started, cancelled = Writer.write, TablePair.cancel, threading.Event(), threading.Event()
+    write, cancel, write_started, cancelled = Writer.write, DatabasePair.cancel, threading.Event(), threading.Event()
 
-    def write_slowly(self: Writer, *args: Any, **options: Any) -> dict[int, str]:
+    def write_slowly(self: Writer, *args: Any, **options: Any) -> Rejections:
         write_started.set()
         assert cancelled.wait(60)
         return write(self, *args, **options)
 
-    def cancel_and_signal(self: TablePair) -> None:
+    def cancel_and_signal(self: DatabasePair) -> None:
         cancel(self)
         cancelled.set()
 
     monkeypatch.setattr(Writer, "write", write_slowly)
-    monkeypatch.setattr(TablePair, "cancel", cancel_and_signal)
+    monkeypatch.setattr(DatabasePair, "cancel", cancel_and_signal)
     task = asyncio.create_task(repair_async(a, b, table="t", source="A", apply=True, lag_seconds=0))
     assert await asyncio.to_thread(write_started.wait, 60)
     task.cancel()
@@ -525,10 +525,10 @@ def test_every_difference_is_repaired_or_counted_as_remaining(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source_rows: Rows, target_rows: Rows, parents: random.Random | None
 ) -> None:
     """Despite unique and foreign key constraints, each differing row is repaired or counted as remaining."""
-    monkeypatch.setattr(sync, "ROWS_PER_BATCH", 2)
+    monkeypatch.setattr(jobs, "ROWS_PER_BATCH", 2)
     # Run the queries sequentially, because thread overhead would dominate the test time.
     monkeypatch.setattr(
-        TablePair, "_run_on_both", lambda pair, query: tuple(map(query, pair.databases, pair.selections))
+        DatabasePair, "run_concurrently", lambda _, operations, tables=(): [run() for run in operations]
     )
     schema = "create table t (id integer primary key, code integer not null unique, parent integer references t)"
 

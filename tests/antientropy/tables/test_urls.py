@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
 
 from antientropy.tables import compare
-from antientropy.tables.dialects.mysql import parse_connection_options
+from antientropy.tables.dialects.mysql.database import parse_connection_options
 from antientropy.tables.errors import DatabaseError
 from antientropy.tables.urls import redact, strip_password, validate_url
 

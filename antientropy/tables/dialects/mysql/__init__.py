@@ -1,0 +1,1 @@
+"""Implements the dialect for MySQL 8 and MariaDB 10.6 or later."""

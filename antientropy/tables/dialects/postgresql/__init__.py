@@ -1,0 +1,1 @@
+"""Implements the dialect for PostgreSQL 14 or later."""

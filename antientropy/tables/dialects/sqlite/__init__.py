@@ -1,0 +1,1 @@
+"""Implements the dialect for SQLite 3.37 or later."""
