@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import click
 
+from antientropy.cli.process import redact_arguments
 from antientropy.tables.api import Comparison, RowDifference
 from antientropy.tables.values import escape_controls
 from peerkit.cli import EXIT_FAILURE, format_json_line
@@ -41,6 +42,7 @@ def choose_exit_status(table_count: int, failure_count: int, *, has_differences:
 
 def report_table_error(table: str, error: str, output: str) -> None:
     """Report on standard error, and also in the JSON output, that a table could not be processed."""
+    table, error = redact_arguments(table), redact_arguments(error)  # A misplaced URL is taken for a table name.
     if output == "json":
         click.echo(format_json_line({"table": table, "equal": False, "error": error}))
     click.echo(escape_controls(f"antientropy: {table}: {error}"), err=True)

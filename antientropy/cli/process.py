@@ -25,6 +25,7 @@ _EXIT_SIGNAL_BASE: Final = 128
 #: twice, and the second one must not interrupt the cancellation of the queries.
 _CLEANUP_SECONDS: Final = 10.0
 _CREDENTIALS: Final = re.compile(r"://|:.*@|(?:pass|pwd)\w*\s*=", re.IGNORECASE | re.DOTALL)
+_REDACT_KEY: Final = "antientropy.redact"
 
 
 class Terminated(KeyboardInterrupt):
@@ -46,6 +47,11 @@ def run(command: click.Command, args: Sequence[str] | None) -> int:
     with suppress(Terminated), _interrupt_on_termination(received):
         status = run_command(_RedactingCommand(command, arguments), "antientropy", arguments, errors=(TablesError,))
     return _EXIT_SIGNAL_BASE + received[0] if received else status
+
+
+def redact_arguments(message: str) -> str:
+    """Return ``message`` without the passwords in the arguments of the running command."""
+    return str(click.get_current_context().meta.get(_REDACT_KEY, str)(message))
 
 
 def get_termination_signals() -> list[signal.Signals]:
@@ -88,6 +94,7 @@ class _RedactingCommand(click.Command):
             return self._command.make_context(info_name, args, parent, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:
+        ctx.meta[_REDACT_KEY] = self._redact
         with self._redact_errors():
             return self._command.invoke(ctx)
 

@@ -13,7 +13,7 @@ from typing import IO, Any, Final, TextIO, cast
 import click
 
 from antientropy.cli.options import check_table_options, selection_options, table_options
-from antientropy.cli.output import choose_exit_status, show_progress
+from antientropy.cli.output import choose_exit_status, report_table_error, show_progress
 from antientropy.tables.sync import RepairRun, TableRepair, format_counts
 from antientropy.tables.values import escape_controls
 from peerkit.cli import format_json_line, output_option
@@ -89,7 +89,7 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
     _print_results(results, output, applied=apply)
     failures = [result for result in results if result.error]
     for result in failures:
-        click.echo(escape_controls(f"antientropy: {result.table}: {result.error}"), err=True)
+        report_table_error(result.table, result.error or "", "text")  # The JSON output already has the error.
     return choose_exit_status(len(results), len(failures), has_differences=any(result.remaining for result in results))
 
 

@@ -138,7 +138,7 @@ class SqlServer:
 
 
 @contextmanager
-def running_postgresql(primary: SqlServer | None = None) -> Iterator[SqlServer]:
+def running_postgresql(primary: SqlServer | None = None, settings: Sequence[str] = ()) -> Iterator[SqlServer]:
     """Run PostgreSQL with the superuser ``postgres``, as a hot standby of `primary` if one is given."""
     postgres, initdb, basebackup = (find_program(name) for name in ("postgres", "initdb", "pg_basebackup"))
     server = SqlServer("postgresql", "postgres")
@@ -151,7 +151,7 @@ def running_postgresql(primary: SqlServer | None = None) -> Iterator[SqlServer]:
             server.run(
                 basebackup, "-D", data, "-h", str(primary.directory), "-U", "postgres", "-R", "-c", "fast", "--no-sync"
             )
-        settings = ("listen_addresses=", f"unix_socket_directories={server.directory}", "fsync=off")
+        settings = ("listen_addresses=", f"unix_socket_directories={server.directory}", "fsync=off", *settings)
         options = [part for setting in settings for part in ("-c", setting)]
         server.start(postgres, "-D", data, *options, database="postgres")
         yield server

@@ -89,12 +89,18 @@ def test_timestamps_keep_their_time_zone(new_database: NewDatabase, capsys: pyte
 def test_table_that_cannot_be_compared_does_not_hide_the_others(
     new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    url = new_database("sqlite", *ORDERS, "create table notes (text)")
+    url = new_database("sqlite", *ORDERS, "create virtual table notes using fts5(text)")
     status, out, err = _run(capsys, url, url)
     assert (status, out) == (4, "orders: 2 rows, equal\n")
     assert "notes" in err
-    assert "has no primary key" in err
+    assert "virtual table" in err
     assert _run(capsys, url, url, "--table", "notes")[0] == 1
+    assert _run(capsys, url, url, "--exclude-table", "NOTES")[0] == 0
+    _, out, _ = _run(capsys, url, url, "--output", "json")
+    assert [(line["table"], "error" in line) for line in map(json.loads, out.splitlines())] == [
+        ("notes", True),
+        ("orders", False),
+    ]
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])

@@ -116,10 +116,10 @@ def test_table_is_compared_with_the_rows_of_its_child_tables(new_database: NewDa
     run_sql(a, "insert into child values (1001, 0)")
     assert compare(a, b, table="t", lag_seconds=0).only_first == 1
     with pytest.raises(TableRejectedError, match="child tables"):
-        repair(a, b, table="t", source="A", apply=True, lag_seconds=0)
+        repair(a, b, table="t", key=["id"], source="A", apply=True, lag_seconds=0)
     run_sql(a, "insert into child values (1, 1)")
     with pytest.raises(TableRejectedError, match="not unique"):
-        compare(a, b, table="t")
+        compare(a, b, table="t", key=["id"])
 
 
 def test_partitioned_table_is_compared_and_repaired_against_a_plain_table(new_database: NewDatabase) -> None:

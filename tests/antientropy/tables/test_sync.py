@@ -21,7 +21,7 @@ import pymysql
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from sql_servers import NewDatabase, new_sqlite, run_sql
+from sql_servers import NewDatabase, SqlServer, new_sqlite, run_sql
 
 from antientropy.cli.main import main
 from antientropy.cli.repair import format_summary
@@ -91,7 +91,7 @@ def test_rows_blocked_by_foreign_keys_are_skipped_and_reported(new_database: New
     b = new_database(kind, *schema, "insert into customer values (1, 'ann'), (3, 'eve')", "insert into t values (2, 3)")
     output = io.StringIO()
     preview = repair(a, b, table="customer", source="A", sql=output, lag_seconds=0)
-    assert "-- id 3 skipped: rows in " in output.getvalue()
+    assert "-- customer: id 3 skipped: rows in " in output.getvalue()
     assert "delete" not in output.getvalue()
     assert "1 inserted, 0 updated, 0 deleted, 1 row still differs\n  id 3: rows in" in format_summary(
         preview, applied=False
@@ -125,16 +125,17 @@ def test_self_referencing_rows_are_repaired_across_batches(new_database: NewData
     assert run_sql(b, "select count(*), sum(parent) from t") == run_sql(a, "select count(*), sum(parent) from t")
 
 
-def test_preview_marks_deletions_that_require_apply(new_database: NewDatabase) -> None:
-    schema = "create table t (id integer primary key, parent integer references t)"
-    a = new_database("sqlite", schema, "insert into t values (2, null)")
-    b = new_database("sqlite", schema, "insert into t values (1, null), (2, 1)")
+@pytest.mark.parametrize("kind", KINDS)
+def test_script_deletes_a_parent_after_its_child_has_moved(new_database: NewDatabase, kind: str) -> None:
+    schema = """create table t (id integer primary key, parent integer,
+        foreign key (parent) references t(id) on delete cascade)"""
+    a = new_database(kind, schema, "insert into t values (2, null)")
+    b = new_database(kind, schema, "insert into t values (1, null), (2, 1)")
     output = io.StringIO()
-    preview = repair(a, b, table="t", source="A", sql=output, lag_seconds=0)
-    (comment,) = [line for line in output.getvalue().splitlines() if line.startswith("-- id 1 skipped: ")]
-    assert "--apply" in comment
-    assert f"id 1: {comment.partition('skipped: ')[2]}" in format_summary(preview, applied=False)
-    assert apply_repair(a, b).completed
+    assert repair(a, b, table="t", source="A", sql=output, lag_seconds=0).unrepaired_rows == ()
+    assert output.getvalue().index("\nupdate") < output.getvalue().index("\ndelete")
+    run_sql(b, *(statement for statement in output.getvalue().split(";\n") if statement))
+    assert is_equal(a, b)
 
 
 STOCK_SCHEMA = (
@@ -168,23 +169,23 @@ def test_repair_does_not_fire_triggers(new_database: NewDatabase, kind: str, tab
 def test_triggers_that_cannot_be_disabled_are_rejected(new_database: NewDatabase) -> None:
     a, b = (new_database("mariadb", *STOCK_SCHEMA, SALE_TRIGGERS["mariadb"]) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
-    with pytest.raises(TableRejectedError, match="trigger, sold"):
+    with pytest.raises(TableRejectedError, match="triggers sold"):
         apply_repair(a, b)
     enable_always = "alter table t enable always trigger sold"
     a, b = (new_database("postgresql", *STOCK_SCHEMA, SALE_TRIGGERS["postgresql"], enable_always) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
-    with pytest.raises(TableRejectedError, match="disable trigger sold"):
+    with pytest.raises(TableRejectedError, match=r"sold.*disable trigger"):
         apply_repair(a, b)
     assert run_sql(b, "select * from t") == []
 
 
-def test_sharded_table_is_rejected(new_database: NewDatabase) -> None:
+def test_sharded_table_is_rejected(postgresql: SqlServer) -> None:
     """A Citus distributed table is rejected. The test simulates Citus by creating only its catalog."""
-    schema = (
-        "create table t (id int primary key)",
-        "create table pg_dist_partition as select 't'::regclass logicalrelid",
-    )
-    a, b = new_database("postgresql", *schema, "insert into t values (1)"), new_database("postgresql", *schema)
+    table = "create table t (id int primary key)"
+    a = postgresql.new_database(table, "insert into t values (1)")
+    run_sql(postgresql.url("postgres"), "create database sharded")
+    catalog = "create table pg_catalog.pg_dist_partition as select 't'::regclass logicalrelid"
+    run_sql(b := postgresql.url("sharded"), table, "set allow_system_table_mods = on", catalog)
     with pytest.raises(TableRejectedError, match="Citus"):
         apply_repair(a, b)
 
@@ -224,7 +225,7 @@ def test_zero_key_and_auto_updated_timestamp_are_preserved(new_database: NewData
     zero = "set sql_mode = 'NO_AUTO_VALUE_ON_ZERO'"
     a = new_database("mariadb", schema, zero, "insert into t values (0, 1, 1, '2021-01-01'), (7, 2, 2, '2021-01-01')")
     b = new_database("mariadb", schema, "insert into t values (7, 3, 3, '2022-02-02')")
-    assert apply_repair(a, b, columns=["n"]).completed
+    assert apply_repair(a, b, columns=["n"], allow=["partial-rows"]).completed
     assert run_sql(b, "select id, n, other, cast(at as char) from t order by id") == [
         (0, 1, None, "2020-01-01 00:00:00"),
         (7, 2, 3, "2022-02-02 00:00:00"),
@@ -415,8 +416,9 @@ def test_condition_restricts_what_is_written(new_database: NewDatabase) -> None:
     b = new_database("sqlite", schema, "insert into t values (1, 'us', 0), (2, 'eu', 0), (3, 'us', 0), (4, 'us', 0)")
     run_sql(b, "insert into t values (5, 'eu', 0)")
     # Rows 1 to 3 exist on both sides, though only one of them selects each.
-    assert apply_repair(a, b, where="region = 'eu'").completed
-    assert run_sql(b, "select * from t") == [(1, "eu", 1), (2, "us", 1), (3, "eu", 1), (4, "us", 0)]
+    result = apply_repair(a, b, where="region = 'eu'")
+    assert [(row.key["id"], "--where" in row.reason) for row in result.unrepaired_rows] == [("1", True), ("3", True)]
+    assert run_sql(b, "select * from t") == [(1, "us", 0), (2, "us", 1), (3, "us", 0), (4, "us", 0)]
 
 
 def test_repair_command_reports_its_changes(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
@@ -430,7 +432,10 @@ def test_repair_command_reports_its_changes(new_database: NewDatabase, capsys: p
     assert "--newest" in capsys.readouterr().err
     assert main([*command, "--source", "A"]) == 3
     output = capsys.readouterr()
-    assert """insert into "t" ("id", "n") values (1, 1);\nupdate "t" set "n" = 2 where "id" = 2;\n""" in output.out
+    assert (
+        """insert or abort into "t" ("id", "n") values (1, 1);\nupdate or abort "t" set "n" = 2 where "id" = 2;\n"""
+        in output.out
+    )
     assert "--apply: 1 inserted, 1 updated, 0 deleted" in output.err
     assert main([*command, "--source", "A", "--apply"]) == 0
     assert capsys.readouterr().out == "t: equal now: 1 inserted, 1 updated, 0 deleted\n"
@@ -444,16 +449,16 @@ def test_long_sql_preview_is_truncated(
     command = ["repair", a, new_database("sqlite", schema), "--table", "t", "--lag", "0", "--source", "A"]
     assert main([*command, "--sql", str(tmp_path / "all.sql")]) == 3
     written = (tmp_path / "all.sql").read_text()
-    assert written.count("insert into") == 2000
+    assert written.count("insert or abort into") == 2000
     capsys.readouterr()
     assert main(command) == 3
     output = capsys.readouterr()
     assert written.startswith(output.out)
-    assert 10 <= output.out.count("insert into") <= 15
+    assert 10 <= output.out.count("insert or abort into") <= 15
     hidden = written.count("\n") - output.out.count("\n")
     assert f"... and {hidden:,} more lines" in output.err
     assert main([*command, "--sql", "-"]) == 3
-    assert capsys.readouterr().out.count("insert into") == 2000
+    assert capsys.readouterr().out.count("insert or abort into") == 2000
 
 
 async def test_cancelled_repair_stops_writing(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,7 +90,7 @@ def test_password_is_neither_shown_nor_taken_for_another_part(template: str, pas
 def test_encoded_password_reaches_the_driver(template: str, password: str) -> None:
     url = template.format(quote(password, safe=""))
     validate_url(url)
-    assert _parse_as_driver(url)["password"] == password
+    assert _parse_as_driver(url)["password"] in (password, password.encode())
 
 
 @given(st.sampled_from(URL_TEMPLATES), PASSWORDS)

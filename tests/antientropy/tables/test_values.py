@@ -49,6 +49,8 @@ EQUAL_CASES = [
     (P, "integer[]", P, "integer[]", [("'{1,2}'", "array[1,2]")]),
     (P, "integer[]", M, "json", [("'{1,2}'", "'[1,2]'")]),
     (P, "text[]", S, "text", [("'{a,NULL}'", """'["a", null]'""")]),
+    (P, "text[]", M, "set('a', 'b')", [("'{a,b}'", "'a,b'"), ("'{}'", "''")]),
+    (P, "inet", M, "char(39)", [("'127.0.0.1'", "'127.0.0.1'")]),
     (P, "interval", P, "interval", [("'1 day'", "'1 day'")]),
     (M, "double", S, "real", [("0.1e0 + 0.2e0", "0.1 + 0.2"), ("1e22", "1e22")]),
     (M, "decimal(10,2)", S, "decimal(10,2)", [("1.50", "1.5"), ("100", "100"), ("1.50", "'1.50'")]),
@@ -76,6 +78,23 @@ DIFFERENT_CASES = [
         "datetime(6)",
         [("'2026-01-01 00:00:00.1'", "'2026-01-01 00:00:00.01'"), ("'infinity'", "null")],
     ),
+    (M, "decimal(12,0) unsigned", M, "decimal(12,0) unsigned", [("1000", "10")]),
+    (P, "jsonb", P, "jsonb", [("'true'", "'1'"), ("'[0]'", "'[false]'"), ("'null'", "null"), ("'1'", "'\"1\"'")]),
+    (
+        P,
+        "json",
+        P,
+        "json",
+        [("""'{"a": 1, "a": 2}'""", """'{"a": 2}'"""), ("'0.1'", "'0.10000000000000000000000000000001'")],
+    ),
+    (M, "geometry", M, "geometry", [("st_geomfromtext('POINT(1 1)', 3857)", "st_geomfromtext('POINT(1 1)')")]),
+    (P, "bigint", M, "double", [("9007199254740993", "9007199254740992")]),
+    (P, "bytea", M, "blob", [("sha256(repeat('x', 2000)::bytea)", "repeat('x', 2000)")]),
+    (P, "integer[]", M, "json", [("'[0:1]={1,2}'", "'[1, 2]'")]),
+    (P, "text[]", M, "set('a', 'b')", [("array['a,b']", "'a,b'"), ("array['']", "''")]),
+    (P, "text", S, "blob", [("'1'", "1"), ("'a'", "x'61'")]),
+    (P, "date", S, "date", [("'2026-01-01'", "'2026-01-01 00:00+05:00'")]),
+    (P, "timestamp", S, "text", [("'2026-01-01'", "'2026-01-01 00:00:00.0000001'")]),
     (P, "bytea", P, "bytea", [("null", "''"), ("'\\x00'", "'\\x0000'")]),
     (P, "jsonb", M, "json", [("""'{"a": 1}'""", """'{"a": 2}'"""), ("""'[1, 2]'""", """'[2, 1]'""")]),
     (S, "text", S, "text", [("'1'", "x'31'"), ("null", "''")]),
@@ -122,7 +141,14 @@ def test_different_values_are_detected(
 
 @pytest.mark.parametrize(
     ("first", "first_type", "second", "second_type"),
-    [(P, "timestamp", M, "int"), (P, "bytea", M, "varchar(9)"), (P, "date", P, "timestamp"), (P, "inet", M, "int")],
+    [
+        (P, "timestamp", M, "int"),
+        (P, "bytea", M, "varchar(9)"),
+        (P, "date", P, "timestamp"),
+        (P, "inet", M, "int"),
+        (P, "interval", S, "bigint"),
+        (P, "int4range", P, "point"),
+    ],
 )
 def test_incompatible_column_is_rejected_by_name(
     new_database: NewDatabase, first: str, first_type: str, second: str, second_type: str

@@ -214,7 +214,7 @@ class Postgresql(Server):
         """Execute a query, whose placeholders are ``$1``, ``$2`` and so on, and return its rows."""
         with self._open_cursor() as cursor:
             cursor.execute(query.encode(), parameters)
-            return cursor.fetchall() if cursor.description else []
+            return [] if cursor.description is None else cursor.fetchall()
 
     def execute_write(self, statement: str, parameters: Sequence[Any]) -> int:
         """Execute a statement and return the number of rows that it affected."""
