@@ -47,13 +47,16 @@ def run_static_checks() -> list[str]:
 
 
 def install_servers() -> None:
-    """Install PostgreSQL and MariaDB if apt-get is usable. The tests that need these servers are skipped otherwise."""
-    server_paths = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd")]
+    """Install PostgreSQL, MariaDB and PgBouncer if apt-get is usable. Tests that need them are skipped otherwise."""
+    server_paths = [
+        shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd", "pgbouncer")
+    ]
     if all(server_paths) or os.geteuid() != 0 or shutil.which("apt-get") is None:
         return
-    print("installing postgresql and mariadb-server for the tests", flush=True)
+    packages = ["postgresql", "mariadb-server", "pgbouncer"]
+    print(f"installing {', '.join(packages)} for the tests", flush=True)
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
-    for command in (["update"], ["install", "-y", "--no-install-recommends", "postgresql", "mariadb-server"]):
+    for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
         subprocess.run(["apt-get", "-qq", *command], check=False, env=environment, stdout=subprocess.DEVNULL)
 
 

@@ -5,6 +5,11 @@ Example::
     def test_something(postgresql: SqlServer) -> None:
         url = postgresql.new_database("create table t (id int primary key)")
         run_sql(url, "insert into t values (1)")
+
+To test other servers, name the directories of their programs. The ``mariadb`` fixture then starts MySQL if the
+directory contains no ``mariadbd``, and its ``is_mysql`` attribute is True::
+
+    TEST_POSTGRESQL_BIN=postgresql-18/bin TEST_MYSQL_BIN=mysql-9/bin pytest tests/antientropy/tables
 """
 
 from __future__ import annotations
@@ -35,24 +40,35 @@ _PROGRAM_DIRECTORIES: Final = (
     Path("/usr/bin"),
 )
 _DATABASE_NUMBERS: Final = count(1)
+#: The number of server connections that PgBouncer opens to each database.
+POOL_SIZE: Final = 4
 
 
-def find_program(name: str) -> str:
-    """Return the path of a program. If it is not installed, skip the test, or fail it in CI."""
+def find_program(name: str, directory_variable: str = "") -> str:
+    """Return the path of a program. If it is not installed, skip the test, or fail it in CI.
+
+    If the environment variable `directory_variable` is set, the program must be in the directory that it names.
+    """
+    if directory := os.environ.get(directory_variable):
+        path = shutil.which(name, path=Path(directory).resolve())
+        assert path is not None, f"{directory_variable} is {directory}, which does not contain {name}"
+        return path
     path = shutil.which(name) or shutil.which(name, path=os.pathsep.join(map(str, _PROGRAM_DIRECTORIES)))
     if path is not None:
         return path
-    message = f"{name} is not installed (Debian, Ubuntu: apt-get install postgresql mariadb-server)"
+    message = f"{name} is not installed (Debian, Ubuntu: apt-get install postgresql mariadb-server pgbouncer)"
     if os.environ.get("CI"):
         pytest.fail(message)
     pytest.skip(message)
 
 
 class SqlServer:
-    """A PostgreSQL or MariaDB server. If the tests run as root, it runs as the unprivileged `user`."""
+    """A database server or connection pooler. If the tests run as root, it runs as the unprivileged `user`."""
 
-    def __init__(self, scheme: str, user: str) -> None:
+    def __init__(self, scheme: str, user: str, *, is_mysql: bool = False) -> None:
         self.scheme: Final = scheme
+        #: True for MySQL, which lacks some features of MariaDB, such as the UUID and INET6 types.
+        self.is_mysql: Final = is_mysql
         self.directory: Final = Path(tempfile.mkdtemp(prefix="sql-"))
         self._user = user if os.geteuid() == 0 else None
         if self._user is not None:
@@ -140,7 +156,8 @@ class SqlServer:
 @contextmanager
 def running_postgresql(primary: SqlServer | None = None, settings: Sequence[str] = ()) -> Iterator[SqlServer]:
     """Run PostgreSQL with the superuser ``postgres``, as a hot standby of `primary` if one is given."""
-    postgres, initdb, basebackup = (find_program(name) for name in ("postgres", "initdb", "pg_basebackup"))
+    names = ("postgres", "initdb", "pg_basebackup")
+    postgres, initdb, basebackup = (find_program(name, "TEST_POSTGRESQL_BIN") for name in names)
     server = SqlServer("postgresql", "postgres")
     try:
         data = str(server.directory / "data")
@@ -160,16 +177,45 @@ def running_postgresql(primary: SqlServer | None = None, settings: Sequence[str]
 
 
 @contextmanager
+def running_pgbouncer(postgresql: SqlServer) -> Iterator[SqlServer]:
+    """Run PgBouncer in transaction mode in front of `postgresql`.
+
+    Each database has `POOL_SIZE` server connections, which clients use in turn. Consecutive transactions of one client
+    therefore run in different sessions, as they do under load.
+    """
+    pgbouncer = find_program("pgbouncer")
+    pooler = SqlServer("postgresql", "postgres")
+    try:
+        configuration = pooler.directory / "pgbouncer.ini"
+        configuration.write_text(
+            f"[databases]\n* = host={postgresql.directory} user=postgres\n"
+            f"[pgbouncer]\nunix_socket_dir = {pooler.directory}\nlisten_port = 5432\nauth_type = any\n"
+            f"pool_mode = transaction\ndefault_pool_size = {POOL_SIZE}\nserver_round_robin = 1\n"
+        )
+        pooler.start(pgbouncer, str(configuration), database="postgres")
+        yield pooler
+    finally:
+        pooler.stop()
+
+
+@contextmanager
 def running_mariadb(*options: str) -> Iterator[SqlServer]:
-    """Run MariaDB with the superuser ``root``."""
-    mariadbd, install = find_program("mariadbd"), find_program("mariadb-install-db")
-    server = SqlServer("mysql", "mysql")
+    """Run MariaDB with the superuser ``root``, or MySQL if ``TEST_MYSQL_BIN`` names its programs."""
+    directory = os.environ.get("TEST_MYSQL_BIN", "")
+    is_mysql = bool(directory) and not (Path(directory) / "mariadbd").exists()
+    program = find_program("mysqld" if is_mysql else "mariadbd", "TEST_MYSQL_BIN")
+    install = program if is_mysql else find_program("mariadb-install-db", "TEST_MYSQL_BIN")
+    server = SqlServer("mysql", "mysql", is_mysql=is_mysql)
     try:
         # Use a private tmpdir, because the temporary table names of several servers would collide in /tmp.
         data = (f"--datadir={server.directory / 'data'}", f"--tmpdir={server.directory}")
-        server.run(install, "--no-defaults", *data, "--auth-root-authentication-method=normal", "--skip-test-db")
+        if is_mysql:
+            server.run(install, "--no-defaults", *data, "--initialize-insecure")
+            options = ("--mysqlx=off", *options)
+        else:
+            server.run(install, "--no-defaults", *data, "--auth-root-authentication-method=normal", "--skip-test-db")
         server.start(
-            mariadbd,
+            program,
             "--no-defaults",
             *data,
             f"--socket={server.socket}",
