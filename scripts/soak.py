@@ -1,8 +1,9 @@
 """Searches for rare bugs with long randomized runs, for ``make soak``.
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
-sends a million random messages to a node's listeners. It then simulates N gossip clusters, N / 20 key-value stores and
-N / 20 clusters with TLS, and checks that the memory use of real nodes stays constant over 50 * N requests.
+sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
+simulates N gossip clusters, N / 20 key-value stores and N / 20 clusters with TLS, and checks that the memory use of
+real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -42,11 +43,13 @@ def main() -> int:
     commands = [
         [*pytest, *property_test_files],
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
+        [*pytest, "tests/antientropy/tables/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],
         *([*simulation, "--count", reduced_count, kind] for kind in ("--store", "--tls")),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}
+    environment |= {"TABLE_EXAMPLES": str(options.seeds), "TABLE_SEED": str(options.first)}
     try:
         return max(subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode for command in commands)
     except KeyboardInterrupt:

@@ -1,0 +1,286 @@
+"""Reads the databases with plain ``SELECT`` statements, and works out what a comparison and a repair must do."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from differential.column_types import COLLIDING_KEYS, MARIADB, POSTGRESQL, SQLITE, interpret
+from differential.databases import AUDIT_TABLE, CHECK_LIMIT, Database, Servers
+from differential.generator import SOURCE, TARGET, Column, Example, Table
+
+Key = tuple[Hashable, ...]
+
+
+@dataclass(frozen=True)
+class StoredRow:
+    """A row by column name. `values` are equal for equal values, and `stored` is what the driver returned."""
+
+    values: dict[str, Hashable]
+    stored: dict[str, Any]
+
+    def is_identical(self, other: StoredRow) -> bool:
+        """Return True if both rows also have the same spelling and storage classes."""
+        return repr(self.stored) == repr(other.stored)
+
+
+Rows = dict[Key, StoredRow]
+Snapshot = dict[Table, Rows]
+
+
+@dataclass(frozen=True)
+class Difference:
+    """The keys of the rows that differ between two versions of a table, with the columns that differ."""
+
+    only_first: set[Key]
+    only_second: set[Key]
+    changed: dict[Key, set[str]]
+
+    @property
+    def keys(self) -> set[Key]:
+        """The keys of all differing rows."""
+        return self.only_first | self.only_second | set(self.changed)
+
+    @property
+    def counts(self) -> tuple[int, int, int]:
+        """The sizes of `only_first`, `changed` and `only_second`."""
+        return len(self.only_first), len(self.changed), len(self.only_second)
+
+
+def diff_rows(first: Rows, second: Rows) -> Difference:
+    """Compare two versions of a table."""
+    changed = {
+        key: {name for name, value in row.values.items() if value != second[key].values[name]}
+        for key, row in first.items()
+        if key in second and row.values != second[key].values
+    }
+    return Difference(first.keys() - second.keys(), second.keys() - first.keys(), changed)
+
+
+def _interpret(example: Example, column: Column, side: int, stored: Any) -> Hashable:
+    value = interpret(column.family, column.types[side], stored)
+    if example.engines == (SQLITE, SQLITE) and isinstance(stored, str | bytes):
+        return value, stored  # No server's type makes two spellings equal.
+    return value
+
+
+def take_snapshot(database: Database) -> Snapshot:
+    """Read all rows of all tables."""
+    snapshot: Snapshot = {}
+    side = database.side
+    for table in database.example.tables:
+        expressions = (column.types[side].select.format(database.quote(column.name)) for column in table.columns)
+        rows = snapshot[table] = {}
+        for cells in database.session.run(f"select {', '.join(expressions)} from {database.quote(table.name)}"):
+            stored = {column.name: cell for column, cell in zip(table.columns, cells, strict=True)}
+            values = {each.name: _interpret(database.example, each, side, stored[each.name]) for each in table.columns}
+            key = tuple(interpret(column.family, column.types[side], stored[column.name]) for column in table.key)
+            assert key not in rows, f"{table.name} has two rows with the key {key}"
+            rows[key] = StoredRow(values, stored)
+    return snapshot
+
+
+def parse_key(table: Table, texts: Mapping[str, str | None]) -> Key:
+    """Return the key that a result names with text by column name."""
+    key = []
+    for column in table.key:
+        assert column.family.parse is not None
+        text = texts[column.name]
+        assert text is not None
+        is_blob = any(each.sql == "blob" for each in column.types)
+        key.append(column.family.parse(re.sub(r"^(\\x|0x)", "", text) if is_blob else text))
+    return tuple(key)
+
+
+def discard_rejected_rows(source: Snapshot) -> None:
+    """Remove the generated rows that the source did not accept, so that they do not enter the witness either."""
+    for table, rows in source.items():
+        table.rows[SOURCE][:] = [row for row in table.rows[SOURCE] if parse_key(table, row) in rows]
+
+
+def read_sequences(database: Database) -> dict[Table, int]:
+    """Return the next value of each PostgreSQL sequence, without consuming it."""
+    query = "select last_value + is_called::integer from {}"
+    return {
+        table: database.session.run(query.format(database.find_sequence(table)))[0][0]
+        for table in database.example.tables
+        if database.engine == POSTGRESQL and table.key[0].is_serial
+    }
+
+
+def count_fired_triggers(database: Database) -> int:
+    """Return the number of rows that triggers have written."""
+    if not any(table.has_triggers for table in database.example.tables):
+        return 0
+    return int(database.session.run(f"select count(*) from {AUDIT_TABLE}")[0][0])
+
+
+def assert_unchanged(before: Snapshot, after: Snapshot, description: str) -> None:
+    """Check that two snapshots of one database are identical."""
+    for table, rows in before.items():
+        keys = rows.keys() ^ after[table].keys() or {
+            key for key in rows if not rows[key].is_identical(after[table][key])
+        }
+        assert not keys, f"{description}: {table.name} {keys}"
+
+
+def assert_rows_are_old_or_copied(table: Table, source: Rows, before: Rows, after: Rows) -> None:
+    """Check that each row of the target is either untouched or an exact copy of the source's row."""
+    for key in before.keys() | after.keys():
+        old, new, wanted = before.get(key), after.get(key), source.get(key)
+        if new is None:
+            assert wanted is None, f"a row was lost: {table.name} {key}"
+            continue
+        if old is not None and new.is_identical(old):
+            continue
+        assert wanted is not None, f"a row was invented or altered: {table.name} {key} from {old} to {new}"
+        wrong = {
+            name: (value, wanted.values[name]) for name, value in new.values.items() if value != wanted.values[name]
+        }
+        assert not wrong, f"wrong values were written: {table.name} {key} (written, source): {wrong!r:.1000}"
+        assert old is None or old.values != wanted.values, f"an equal row was rewritten: {table.name} {key}"
+        for column in table.columns:
+            _assert_form_is_kept(column, before, new.stored[column.name])
+            is_written = old is None or old.values[column.name] != new.values[column.name]
+            if is_written and column.types[SOURCE] is column.types[TARGET]:
+                written, original = new.stored[column.name], wanted.stored[column.name]
+                assert repr(written) == repr(original), f"a value changed its form: {table.name} {key} {column.name}"
+
+
+def _assert_form_is_kept(column: Column, before: Rows, written: Any) -> None:
+    examples = [row.stored[column.name] for row in before.values() if row.stored[column.name] is not None]
+    if written is None or not examples or not column.family.name.startswith(("uuid", "timestamp")):
+        return
+    spelling = column.types[TARGET].spelling
+    is_kept = type(written) is type(examples[0]) and (spelling is None or re.fullmatch(spelling, written))
+    assert is_kept, f"the column's spelling was not used: {column.name} has {examples[0]!r} and received {written!r}"
+
+
+def assert_constraints_hold(database: Database) -> None:
+    """Check the target's constraints, which a session can switch off while it writes."""
+    orphans = [(table.name, keys) for table, keys in database.find_orphans()]
+    assert not orphans, f"rows refer to missing rows: {orphans}"
+    run = database.session.run
+    for table in database.example.tables:
+        name = database.quote(table.name)
+        if table.unique:
+            names = database.list_names(table.unique)
+            condition = " and ".join(f"{database.quote(column.name)} is not null" for column in table.unique)
+            duplicates = run(f"select {names} from {name} where {condition} group by {names} having count(*) > 1")
+            assert not duplicates, f"a unique constraint is violated: {table.name} {duplicates}"
+        if table.checked is not None:
+            violations = run(f"select 1 from {name} where {database.quote(table.checked.name)} >= {CHECK_LIMIT}")
+            assert not violations, f"a check constraint is violated: {table.name}"
+    if database.engine == SQLITE:
+        assert run("pragma foreign_key_check") == []
+        assert run("pragma quick_check") == [("ok",)]
+
+
+def is_rejected(example: Example, table: Table) -> bool:
+    """Return True if a repair must not write to `table`, because its triggers would fire."""
+    return table.has_triggers and not example.can_suspend_triggers and "triggers" not in example.allow
+
+
+def list_related_tables(example: Example, table: Table) -> set[Table]:
+    """Return `table` and all tables that a chain of foreign keys connects it with."""
+    related = {table}
+    for _ in example.tables:
+        for child in example.tables:
+            for reference in child.references:
+                if related & {child, reference.parent}:
+                    related |= {child, reference.parent}
+    return related
+
+
+def has_cycle(tables: set[Table]) -> bool:
+    """Return True if the foreign keys of `tables` form a cycle, which includes a table that refers to itself."""
+    for _ in range(len(tables)):
+        tables = {table for table in tables if any(reference.parent in tables for reference in table.references)}
+    return bool(tables)
+
+
+def list_unstorable_columns(servers: Servers, table: Table, row: StoredRow) -> list[str]:
+    """Return the names of the columns in which the target cannot hold the value of the source's `row`."""
+    names = []
+    for column in table.columns:
+        family = column.family
+        value = interpret(family, column.types[SOURCE], row.stored[column.name])
+        if value is None:
+            is_storable = not column.is_required[TARGET]
+        else:
+            storable = servers.find_storable_values(family, column.types[TARGET])
+            is_storable = family.parse is None or value in map(family.parse, storable)
+        if not is_storable:
+            names.append(column.name)
+    return names
+
+
+@dataclass(frozen=True)
+class Expectation:
+    """Decides which rows a repair must make equal.
+
+    Attributes:
+        example: The example.
+        source: The source's rows.
+        before: The target's rows before the repair.
+        witness: The target's rows after the test itself inserted the source's rows into the empty tables. A table that
+            equals the source there proves that the target can hold it.
+    """
+
+    example: Example
+    source: Snapshot
+    before: Snapshot
+    witness: Snapshot
+
+    def diff(self, table: Table) -> Difference:
+        """Return the difference between the source and the target before the repair."""
+        return diff_rows(self.source[table], self.before[table])
+
+    def must_complete(self, table: Table) -> bool:
+        """Return True if nothing prevents a complete repair of `table`."""
+        return not any(
+            diff_rows(self.source[each], self.witness[each]).keys or self._is_blocked(each)
+            for each in list_related_tables(self.example, table)
+        )
+
+    def has_independent_rows(self, table: Table) -> bool:
+        """Return True if only its own values can prevent the repair of a row of `table`."""
+        return not (
+            table.unique
+            or any(each.references for each in list_related_tables(self.example, table))
+            or any(column.family is COLLIDING_KEYS for column in table.key)
+            or self._is_blocked(table)
+        )
+
+    def find_required_keys(self, table: Table) -> set[Key]:
+        """Return the keys of the rows that must be equal after a repair."""
+        if self.must_complete(table):
+            return self.diff(table).keys
+        if self.has_independent_rows(table):
+            return self.diff(table).keys - diff_rows(self.source[table], self.witness[table]).keys
+        return set()
+
+    def _is_blocked(self, table: Table) -> bool:
+        example, difference = self.example, self.diff(table)
+        if is_rejected(example, table) and difference.keys:
+            return True
+        unique_names = {column.name for column in table.unique}
+        changes_unique = any(columns & unique_names for columns in difference.changed.values())
+        if example.is_restricted and example.engines[TARGET] == MARIADB and "hidden-references" not in example.allow:
+            return bool(difference.only_second) or changes_unique
+        # A row that others refer to cannot be deleted temporarily. It can release a unique value only through NULL.
+        is_referenced = any(reference.parent is table for each in example.tables for reference in each.references)
+        return is_referenced and all(each.is_required[TARGET] for each in table.unique) and self._has_conflict(table)
+
+    def _has_conflict(self, table: Table) -> bool:
+        """Return True if a source row needs unique values that another row of the target holds."""
+        if not table.unique:
+            return False
+        names = [column.name for column in table.unique]
+        holders = {tuple(row.values[name] for name in names): key for key, row in self.before[table].items()}
+        return any(
+            holders.get(tuple(row.values[name] for name in names), key) != key
+            for key, row in self.source[table].items()
+        )
