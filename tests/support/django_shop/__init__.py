@@ -1,0 +1,1 @@
+"""A small Django application. It runs in a process of its own, because Django changes global state."""
