@@ -21,7 +21,7 @@ SCHEMA: Final = (
     "create trigger guard before update on child for each row execute function reject()",
 )
 SESSION_STATE: Final = """
-    select 'setting', name || ' = ' || setting from pg_settings
+    select 'setting', name || ' = ' || setting from pg_settings where source <> 'default'
     union all select 'role', current_user
     union all select 'temporary relation', relname from pg_class where relpersistence = 't'
     union all select 'temporary function', proname from pg_proc where pronamespace = pg_my_temp_schema()
@@ -61,6 +61,7 @@ def urls(pgbouncer: SqlServer) -> tuple[str, str]:
 
 def read_session_states(url: str) -> set[Any]:
     """Return the state of all sessions in the pool. Each open transaction occupies a different session."""
+    url += "&application_name=shop"  # PgBouncer shows a client without a name under that of the previous client.
     with ExitStack() as stack:
         connections = [stack.enter_context(psycopg.connect(url, prepare_threshold=None)) for _ in range(POOL_SIZE)]
         return {row for connection in connections for row in connection.execute(SESSION_STATE)}

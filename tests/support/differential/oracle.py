@@ -175,7 +175,9 @@ def assert_constraints_hold(database: Database) -> None:
             assert not violations, f"a check constraint is violated: {table.name}"
     if database.engine == SQLITE:
         assert run("pragma foreign_key_check") == []
-        assert run("pragma quick_check") == [("ok",)]
+        # SQLite 3.40 reports NULL values that do not exist in some tables without a rowid.
+        if not any(table.is_unusual for table in database.example.tables):
+            assert run("pragma integrity_check") == [("ok",)]
 
 
 def is_rejected(example: Example, table: Table) -> bool:
