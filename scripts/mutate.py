@@ -44,6 +44,8 @@ TARGETS: Final = {
     ),
     "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
     "maintenance": ("antientropy/maintenance.py", "antientropy/test_maintenance.py antientropy/test_scrub.py"),
+    "table_values": ("antientropy/tables/values.py", "antientropy/tables/test_value_forms.py"),
+    "sequences": ("antientropy/tables/sequences.py", "antientropy/tables/test_sequence_plan.py"),
     "coordinator": (
         "gossiper_tools/kvstore/coordinator.py",
         "gossiper_tools/kvstore/test_coordinator_rules.py gossiper_tools/kvstore/test_coordinator.py",

@@ -54,7 +54,10 @@ logging.getLogger("asyncio").addFilter(_is_relevant)
 #: The slowest test files. They run first, because starting one last would keep a single worker busy while the others
 #: are idle.
 SLOW_FILES = (
+    "antientropy/tables/test_differential.py",
     "docs/test_examples.py",
+    "antientropy/tables/test_django.py",
+    "antientropy/tables/test_safety.py",
     "gossiper_tools/kvstore/test_processes.py",
     "simulation/test_planted_bugs.py",
     "gossiper_tools/kvstore/test_operations.py",

@@ -95,7 +95,7 @@ def plan_tables(
             spelling: request.label for request in requests for spelling in (request.label, *_list_names(request))
         }
         if (match := find_name(name, labels)) is None:
-            raise TablesError(f"cannot exclude the table {name}, because there is no such table")
+            raise TablesError(f"cannot exclude the table {name}, because it is not among the selected tables")
         requests = [request for request in requests if request.label != labels[match]]
     if not requests:
         raise TablesError("all tables are excluded")

@@ -295,4 +295,5 @@ def sort_parents_first(jobs: Sequence[TableJob], side: int) -> list[TableJob]:
         for job in ready or [next(iter(pending))]:
             ordered.append(job)
             del pending[job]
-    return ordered
+    # A table without foreign keys comes last, because a trigger that is allowed to fire may maintain it.
+    return sorted(ordered, key=lambda job: not (job.targets[side].outgoing or job.targets[side].incoming))

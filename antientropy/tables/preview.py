@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, TextIO
+from typing import Any, Final, TextIO
 
 import numpy as np
 
@@ -31,6 +31,8 @@ from antientropy.tables.writing import (
 
 #: A planned change, identified by its table and key.
 _Node = tuple[Target, int]
+_UNCHECKED: Final = Rejection("its foreign keys can be checked only after it is written, which --apply does")
+_NEEDS_REINSERT: Final = Rejection("it must be deleted and inserted again, which --apply does")
 
 
 def preview(jobs: Sequence[TableJob], side: int, script: TextIO | None) -> None:
@@ -83,7 +85,7 @@ def _render_changes(job: TableJob, side: int, keys: U64) -> Iterator[str]:
             yield target.render_row_statement(batch.action, *batch.build_statement_row(change), target.render_literal)
         yield from target.render_teardown()
         if batch.action is not Action.DELETE:
-            yield from target.render_sequence_updates(batch.load_rows())
+            yield from target.render_sequence_updates(batch.action, batch.load_rows())
 
 
 def _predict_rejections(jobs: Sequence[TableJob], side: int) -> set[_Node]:
@@ -94,9 +96,12 @@ def _predict_rejections(jobs: Sequence[TableJob], side: int) -> set[_Node]:
         for job in ordered:
             target = job.targets[side]
             with job.catch_errors():
-                has_references = target.incoming or target.outgoing or target.guarded_columns
-                for batch in job.build_batches(side, job.change_sets[side].keys) if has_references else ():
+                is_needed = any((target.incoming, target.outgoing, target.guarded_columns, target.sequence_positions))
+                for batch in job.build_batches(side, job.change_sets[side].keys) if is_needed else ():
                     forecast.add(batch)
+                    if batch.action is not Action.DELETE:  # A missing privilege must surface before the script starts.
+                        target.render_sequence_updates(batch.action, batch.load_rows())
+            target.sequence_positions = dict.fromkeys(target.sequence_positions)
         if not any(job.error for job in ordered):  # Otherwise the forecast relies on changes that will not be made.
             break
     job_by_target = {job.targets[side]: job for job in ordered}
@@ -130,9 +135,14 @@ class _Forecast:
         if batch.action is not Action.INSERT:
             rejections, changed_columns = inspect_rows(batch, "")
             self._rejections |= {(target, key): rejection for key, rejection in rejections.items()}
+            if batch.action is Action.UPDATE:
+                fixed = (key for key, columns in changed_columns.items() if columns & target.fixed_columns)
+                self._rejections |= {(target, key): _NEEDS_REINSERT for key in fixed}
             for foreign_key in target.incoming:
                 changes = [
-                    c for c in batch.changes if changed_columns.get(c.key, set()) & set(foreign_key.parent_columns)
+                    change
+                    for change in batch.changes
+                    if change.key in changed_columns and target.is_affected(foreign_key, changed_columns[change.key])
                 ]
                 if changes and (foreign_key.cascades or not target.is_enforcing(batch.action, is_joint=True)):
                     self._add_removals(replace(batch, changes=changes), foreign_key)
@@ -140,8 +150,14 @@ class _Forecast:
             indices = _find_indices(target, foreign_key.columns)
             if batch.action is Action.DELETE or (batch.action is Action.UPDATE and indices):
                 self._providers |= {(foreign_key, identify(c.locator)): (target, c.key) for c in batch.changes}
-            if batch.action is not Action.DELETE and indices:
+            if batch.action is Action.DELETE:
+                continue
+            # A reference is unknown if it involves a default, a generated column or the row's future partition.
+            is_unchanged = batch.action is Action.UPDATE and not indices and foreign_key.child == target.table.name
+            if len(indices) == len(foreign_key.columns):
                 self._add_references(batch, foreign_key, indices)
+            elif not is_unchanged or any(target.table.get_column(name).is_generated for name in foreign_key.columns):
+                self._rejections |= {(target, change.key): _UNCHECKED for change in batch.changes}
         for foreign_key in target.incoming if batch.action is not Action.DELETE else ():
             if len(indices := _find_indices(target, foreign_key.parent_columns)) == len(foreign_key.columns):
                 for change, row in zip(batch.changes, batch.load_rows(), strict=True):
@@ -154,6 +170,9 @@ class _Forecast:
             self._target_by_name.get(foreign_key.child),
             reject_referenced(foreign_key),
         )
+        is_key = [field.name for field in target.selection.key] == list(foreign_key.parent_columns)
+        if child or foreign_key.parent != target.table.name or not (is_key and target.selection.has_integer_key):
+            rejection = _qualify(rejection)  # Another row may take over the value, or the children may follow it.
         for change, locator in find_references(
             batch, batch.changes, foreign_key, child.locator_fields if child else ()
         ):
@@ -171,6 +190,10 @@ class _Forecast:
     def _add_references(self, batch: Batch, foreign_key: ForeignKey, indices: Sequence[int]) -> None:
         """Require that the parents of the written rows exist or are written too."""
         target, rejection = batch.target, reject_orphan(foreign_key)
+        if foreign_key.child != target.table.name:  # The row may belong to a partition without this foreign key.
+            rejection = _UNCHECKED
+        elif foreign_key.parent in self._target_by_name:
+            rejection = _qualify(rejection)
         keys_by_values: defaultdict[tuple[Hashable, ...], list[int]] = defaultdict(list)
         parameters_by_values = {}
         for change, row in zip(batch.changes, batch.load_rows(), strict=True):
@@ -178,9 +201,7 @@ class _Forecast:
             if None not in values or (foreign_key.is_match_full and set(values) != {None}):
                 keys_by_values[values].append(change.key)
                 parameters_by_values[values] = tuple(target.encode(row)[index] for index in indices)
-        # A reference that is only partly compared cannot be looked up.
-        is_complete = len(indices) == len(foreign_key.columns)
-        existing = _find_parents(target, foreign_key, parameters_by_values) if is_complete and keys_by_values else set()
+        existing = _find_parents(target, foreign_key, parameters_by_values) if keys_by_values else set()
         for values, keys in keys_by_values.items():
             self._referenced_values.add((foreign_key, values))
             if values not in existing:
@@ -191,7 +212,7 @@ class _Forecast:
         rejections = self._rejections
         for fact in self._referenced_values & self._removed_values.keys():
             node, foreign_key = self._removed_values[fact]
-            rejections.setdefault(node, reject_referenced(foreign_key))
+            rejections.setdefault(node, _qualify(reject_referenced(foreign_key)))
         dependents: defaultdict[_Node, list[tuple[_Node, Rejection]]] = defaultdict(list)
         for node, fact, rejection in self._requirements:
             if fact in self._providers:
@@ -204,6 +225,11 @@ class _Forecast:
                 rejections.setdefault(node, rejection)
                 pending.append(node)
         return rejections
+
+
+def _qualify(rejection: Rejection) -> Rejection:
+    """Return a rejection that does not claim to predict the outcome of a joint transaction."""
+    return Rejection(f"{rejection.reason.partition('; ')[0]}, but --apply may repair it together with other rows")
 
 
 def _find_indices(target: Target, names: Sequence[str]) -> list[int]:

@@ -245,7 +245,7 @@ def choose_time_format(kind: Kind, samples: Sequence[RawValue]) -> Converter:
     def format_time(value: str) -> str:
         text = value + _MIDNIGHT if kind is Kind.DATE else value
         if not pattern.fullmatch(text):
-            return value  # For example "infinity", which the verification then rejects.
+            raise ValueError("SQLite has no notation for it")
         if kind is not Kind.TIME and not separator and text.endswith(_MIDNIGHT):
             return text[:10]
         whole, _, fraction = text.partition(".")

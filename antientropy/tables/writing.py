@@ -129,10 +129,12 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
     """Lock the existing rows of ``batch``, and compare them with what was planned.
 
     Returns:
-        The rows that must not be written, and for every other row the referenced columns whose values will change.
+        The rows that must not be written, and for every other row the referenced or fixed columns whose values will change.
     """
     target, selection = batch.target, batch.target.selection
-    referenced = target.guarded_columns.union(*(foreign_key.parent_columns for foreign_key in target.incoming))
+    referenced = target.guarded_columns.union(
+        target.fixed_columns, *(foreign_key.parent_columns for foreign_key in target.incoming)
+    )
     indices = [
         index
         for index, field in enumerate(selection.fields)
@@ -272,6 +274,8 @@ class _Attempt:
     rejections: Rejections = field(default_factory=dict)
     _references: list[tuple[Batch, ForeignKey, list[tuple[Change, Row]]]] = field(default_factory=list)
     """The references that the changes break, and that other changes of this transaction may restore."""
+    _cascades: list[tuple[Batch, ForeignKey, Sequence[Change]]] = field(default_factory=list)
+    """The deletions whose children the database would change, unless this transaction deletes those too."""
     _kept_rows: dict[tuple[Target, int], RowSpool] = field(default_factory=dict)
     """The spool with the uncompared values of each row that is reinserted."""
     _lock_conflicts: int = 0
@@ -284,6 +288,8 @@ class _Attempt:
             replace(batch, changes=changes) for batch in self.batches if (changes := self._list_accepted(batch))
         ]
         skipped_count = len(self.rejections)
+        if not self._check_cascades():
+            return False
         self._apply(Action.DELETE, reversed(self.batches), (Action.DELETE, Action.REINSERT))
         self._apply(Action.UPDATE, iter(self.batches), (Action.UPDATE,))
         self._apply(Action.INSERT, iter(self.batches), (Action.INSERT, Action.REINSERT))
@@ -296,7 +302,7 @@ class _Attempt:
         if len(self.rejections) > skipped_count:
             return False
         for batch in written:  # Sequences come last, because a rollback does not restore them.
-            for statement in batch.target.render_sequence_updates(batch.load_rows()):
+            for statement in batch.target.render_sequence_updates(batch.action, batch.load_rows()):
                 batch.target.database.execute(statement)
         return True
 
@@ -324,10 +330,13 @@ class _Attempt:
             changes = [
                 change
                 for change in self._list_accepted(batch)
-                if changed_columns[change.key].intersection(foreign_key.parent_columns)
+                if target.is_affected(foreign_key, changed_columns[change.key])
                 or (is_enforcing and batch.action is Action.REINSERT)
             ]
             if not changes:
+                continue
+            if self.is_joint and is_enforcing and foreign_key.cascades and batch.action is Action.DELETE:
+                self._cascades.append((batch, foreign_key, changes))
                 continue
             fields = get_stored_fields(target.describe(foreign_key.child), foreign_key.columns)
             references = list(find_references(batch, changes, foreign_key, fields))
@@ -342,6 +351,19 @@ class _Attempt:
             rows = target.database.read_rows(target.selection, target.kept_fields, condition, parameters)
             spool = self.stack.enter_context(RowSpool(rows, [*map(target.database.make_parser, target.kept_fields)]))
             self._kept_rows |= {(target, change.key): spool for change in batch.changes}
+
+    def _check_cascades(self) -> bool:
+        """Reject the deletions that would cascade to a row that stays, and return True if there are none."""
+        deletions = [batch for batch in self.batches if batch.action is Action.DELETE]
+        targets = {batch.target.table.name: batch.target for batch in deletions}
+        deleted = {(batch.target, identify(change.locator)) for batch in deletions for change in batch.changes}
+        initial_count = len(self.rejections)
+        for batch, foreign_key, changes in self._cascades:
+            child = targets.get(foreign_key.child)
+            for change, locator in find_references(batch, changes, foreign_key, child.locator_fields if child else ()):
+                if (child, identify(locator)) not in deleted:
+                    self._reject(batch, change, reject_referenced(foreign_key))
+        return len(self.rejections) == initial_count
 
     # --- Writing ---
 
@@ -530,4 +552,4 @@ def _compare_stored_row(batch: Batch, row: Row, stored_rows: Sequence[Row]) -> R
     if column.is_generated:
         return Rejection(f"the generated column {column.name} is {values[0]} in the source, but would be {values[1]}")
     cause = Cause.UNIQUE if batch.action is Action.UPDATE and not batch.target.is_updatable(column) else Cause.PERMANENT
-    return Rejection(f"column {column.name} cannot hold {values[0]}, which it would store as {values[1]}", cause)
+    return Rejection(f"column {column.name} would store {values[1]} instead of {values[0]}", cause)

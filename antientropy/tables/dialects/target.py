@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cache, cached_property
@@ -79,6 +79,7 @@ class Target(ABC):
         incoming: The foreign keys that reference this table.
         guarded_columns: The columns that a table which this user cannot see may reference. If there are any, no row
             is deleted and none of these columns is changed.
+        sequence_positions: The value to which each sequence of the table was advanced, or None if it was not.
         notes: Side effects and omissions that the user must know about, by subject.
     """
 
@@ -115,6 +116,7 @@ class Target(ABC):
         self.outgoing: list[ForeignKey] = []
         self.incoming: list[ForeignKey] = []
         self.guarded_columns: frozenset[str] = frozenset()
+        self.sequence_positions: dict[str, int | None] = {}
         self.notes: Final[dict[str, str]] = {}
         self._check_table()
         self.inspect()
@@ -158,9 +160,9 @@ class Target(ABC):
     def wait_for_replication(self) -> None:  # noqa: B027 - Only some databases can be fed by replication.
         """Wait until replication has delivered everything that has been read from the source so far."""
 
-    def render_sequence_updates(self, rows: Iterable[Row]) -> list[str]:
+    def render_sequence_updates(self, action: Action, rows: Iterable[Row]) -> list[str]:
         """Return the statements that advance the table's sequences past the written ``rows``."""
-        del rows
+        del action, rows
         return []
 
     def is_updatable(self, column: Column) -> bool:
@@ -239,6 +241,21 @@ class Target(ABC):
     def updated_fields(self) -> list[Field]:
         """The compared fields that an UPDATE assigns."""
         return [self.selection.fields[index] for index in self.updated_indices]
+
+    @cached_property
+    def fixed_columns(self) -> frozenset[str]:
+        """The compared columns that can be changed only by reinserting the row."""
+        fields = self.selection.fields[self.selection.key_length :]
+        return frozenset(field.name for field in fields if field in self.fields and field not in self.updated_fields)
+
+    def is_affected(self, foreign_key: ForeignKey, changed_columns: Collection[str]) -> bool:
+        """Return True if changing these columns can remove a value that ``foreign_key`` references.
+
+        Any update can move a row out of a partition.
+        """
+        return foreign_key.parent != self.table.name or any(
+            name in changed_columns for name in foreign_key.parent_columns
+        )
 
     def select_written(self, row: Parameters) -> Parameters:
         """Return the parameters of ``row`` that belong to :attr:`fields`."""

@@ -27,7 +27,7 @@ QUERY_TRAP = "query_to_xml('select {schema}.trap(1)', true, true, '') is not nul
 HARMLESS = {
     "shadowed function": (
         TABLE.format("int"),
-        "create function hashtextextended(t text, n int) returns bigint language sql as 'select {schema}.trap(1)::bigint'",
+        "create function hashtextextended(text, int) returns int8 language sql as 'select {schema}.trap(1)::int8'",
         "create function int8send(n int) returns bytea language sql as 'select {schema}.trap(1)::text::bytea'",
     ),
     "suspended trigger": (

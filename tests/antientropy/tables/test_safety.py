@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import re
 import threading
 import tracemalloc
 from collections.abc import Callable
@@ -170,7 +172,8 @@ def test_full_text_index_is_maintained_and_other_triggers_are_named(new_database
         "create table t (id integer primary key, body text)",
         "create virtual table f using fts5(body, content='t', content_rowid='id')",
         "create trigger i after insert on t begin insert into f (rowid, body) values (new.id, new.body); end",
-        "create trigger d after delete on t begin insert into f (f, rowid, body) values ('delete', old.id, old.body); end",
+        """create trigger d after delete on t
+            begin insert into f (f, rowid, body) values ('delete', old.id, old.body); end""",
         "create table log (n)",
         "create trigger audit after delete on t begin insert into log values (1); end",
     )
@@ -306,3 +309,43 @@ def test_interrupted_repair_reports_what_it_wrote(
     assert expected in capsys.readouterr().out
     with pytest.raises((KeyboardInterrupt, DatabaseError), match=expected):
         apply_repair(a, create_table(new_database, S, "int"))
+
+
+@pytest.mark.parametrize("is_superuser", [False, True])
+def test_row_does_not_leave_a_partition_that_is_referenced(postgresql: SqlServer, *, is_superuser: bool) -> None:
+    schema = (
+        "create table t (id int, region int) partition by list (region)",
+        *(f"create table t{n} partition of t (primary key (id)) for values in ({n})" for n in (1, 2)),
+        "create table c (parent int references t1 on delete cascade)",
+    )
+    a = postgresql.new_database(*schema, "insert into t values (1, 2)")
+    b = postgresql.new_database(*schema, "insert into t values (1, 1)", "insert into c values (1)")
+    name = b.rpartition("%3D")[2]
+    run_sql(b, f"create role {name} login in role pg_read_all_data, pg_write_all_data")
+    for apply in (False, True):
+        (row,) = apply_repair(
+            a, b if is_superuser else b.replace("postgres@", f"{name}@"), key=["id"], apply=apply
+        ).unrepaired_rows
+        assert "rows in c reference it" in row.reason
+    assert run_sql(b, "select * from t1, c") == [(1, 1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("column", "excluded"),
+    [
+        ("int default 7 references p", ["v"]),
+        ("int generated always as (n + 1) stored references p", ["v"]),
+        ("int generated always as identity", []),
+    ],
+)
+def test_script_names_the_rows_that_it_cannot_write_safely(
+    postgresql: SqlServer, column: str, excluded: list[str]
+) -> None:
+    schema = ("create table p (id int primary key)", f"create table t (id int primary key, n int, v {column})")
+    a = postgresql.new_database(
+        *schema, "insert into p values (2), (7)", "insert into t values (2, 1), (1, 1)", "delete from t where id = 2"
+    )
+    b = postgresql.new_database(*schema, *([] if excluded else ["insert into t values (1, 0)"]))
+    apply_repair(a, b, exclude_columns=excluded, allow=["partial-rows"], apply=False, sql=(script := io.StringIO()))
+    assert "id 1 skipped" in script.getvalue()
+    assert not re.search("^(insert|update)", script.getvalue(), re.MULTILINE)

@@ -218,7 +218,7 @@ def _parse_temporal(text: str) -> str:
 def _is_accepted_by(parse: Callable[[str], object]) -> Callable[[Any], bool]:
     def is_accepted(value: Any) -> bool:
         try:
-            parse(value)
+            parse(re.sub(r"^\d{4}-00-00", "2000-01-01", value))  # SQLite can hold MySQL's zero dates as text.
         except (TypeError, ValueError):
             return False
         return not value.startswith("24:")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
@@ -45,7 +45,8 @@ SQL_MODE: Final = "NO_AUTO_VALUE_ON_ZERO,STRICT_ALL_TABLES"
 _SESSION_SETTINGS: Final = f"""set time_zone = '+00:00', sql_mode = '{SQL_MODE}', group_concat_max_len = 1073741824,
     /*M! max_recursive_iterations = 4194304, */ /*!80000 cte_max_recursion_depth = 4194304, */
     tmp_table_size = 67108864, max_heap_table_size = 67108864, sql_select_limit = 18446744073709551615,
-    sql_safe_updates = 0, sql_auto_is_null = 0, unique_checks = 1, innodb_lock_wait_timeout = 1"""
+    sql_quote_show_create = 1, sql_safe_updates = 0, sql_auto_is_null = 0, unique_checks = 1,
+    innodb_lock_wait_timeout = 1"""
 _INTEGER_TYPES: Final = ("tinyint", "smallint", "mediumint", "int", "bigint")
 _KIND_BY_TYPE: Final = {
     **dict.fromkeys((*_INTEGER_TYPES, "decimal", "bit", "year"), Kind.NUMBER),
@@ -348,7 +349,14 @@ class Mysql(Server):
             keys.setdefault(index, []).append(column)
         ((table_type,),) = self.query_catalog("table_type y", "tables", name)
         sql_name = f"{self.quote(name.schema)}.{self.quote(name.name)}"
-        columns = tuple(map(_create_column, rows))
+        definition = self._fetch_definition(sql_name, is_view=table_type == "VIEW")
+        # In MariaDB, JSON is an alias for LONGTEXT with this constraint.
+        columns = tuple(
+            replace(column, type="json", kind=Kind.JSON)
+            if column.type == "longtext" and f"CHECK (json_valid({self.quote(column.name)}))" in (definition or "")
+            else column
+            for column in map(_create_column, rows)
+        )
         return Table(
             name=name,
             engine=self.engine,
@@ -357,21 +365,20 @@ class Mysql(Server):
             keys=tuple(
                 tuple(map(str, key)) for key in keys.values() if {column.name for column in columns} >= set(key)
             ),
-            has_hidden_columns=not self._can_read_all_columns(sql_name, is_view=table_type == "VIEW"),
+            has_hidden_columns=definition is None,
             unwritable_reason="is a view" if table_type == "VIEW" else None,
         )
 
-    def _can_read_all_columns(self, table: str, *, is_view: bool) -> bool:
-        """Return False if this user has column privileges only, in which case the catalog omits the other columns."""
+    def _fetch_definition(self, table: str, *, is_view: bool) -> str | None:
+        """Return a table's CREATE statement, or None if this user has privileges for only some of its columns."""
         try:
             self.execute(f"select 1 from (select * from {table} limit 0) t")
-            if not is_view:  # The asterisk skips invisible columns. This statement needs a privilege on the table.
-                self.execute(f"show create table {table}")
+            # The asterisk skips invisible columns, but SHOW CREATE TABLE needs a privilege on the whole table.
+            return "" if is_view else str(self.execute(f"show create table {table}")[0][1])
         except DatabaseError as error:
             if getattr(error.__cause__, "args", ())[:1] not in ((1142,), (1143,)):
                 raise
-            return False
-        return True
+            return None
 
     def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
         """Return the row count and the digest XOR, and keep the segment digests in a session variable."""
@@ -492,7 +499,7 @@ class Mysql(Server):
             if _OVERFLOW_OPERAND in reason:
                 raise TableRejectedError(
                     f"{self.display_name}: a row cannot be hashed, because it is longer than max_allowed_packet or has"
-                    " text that is invalid in its character set; increase that setting, or use --exclude-columns"
+                    " text whose character set has no exact Unicode form for it; increase that setting, or use --exclude-columns"
                 ) from error
             if code in _READ_INTERRUPTED_CODES:
                 raise ReadInterruptedError(message) from error

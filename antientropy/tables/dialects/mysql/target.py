@@ -172,8 +172,12 @@ class _MysqlTarget(Target):
     def render_tuple_filter(
         self, fields: Sequence[Field], rows: Sequence[Parameters], qualifier: str, parameters: list[Any]
     ) -> str:
-        values = (", ".join(self.database.bind(value, parameters) for value in row) for row in rows)
-        return f"({self.render_columns(fields, qualifier)}) in (({'), ('.join(values)}))"
+        columns = self.render_columns(fields, qualifier)
+        tuples = [f"({', '.join(self.database.bind(value, parameters) for value in row)})" for row in rows]
+        charsets = {get_details(field.column).charset for field in fields} - {None, "utf8", "utf8mb3", "utf8mb4"}
+        if len(fields) > 1 and charsets:  # MariaDB does not convert the character set of the tuples in an IN list.
+            return f"({' or '.join(f'({columns}) = {values}' for values in tuples)})"
+        return f"({columns}) in ({', '.join(tuples)})"
 
     def render_preserving_assignments(self) -> list[str]:
         """Assign each uncompared column to itself, which disables ``ON UPDATE CURRENT_TIMESTAMP``."""

@@ -213,10 +213,9 @@ class _PostgresqlTarget(Target):
             for column, name, *definition in self._query(_SEQUENCES_QUERY)
             if (index := index_by_name.get(column)) is not None and self.selection.fields[index].kind is Kind.NUMBER
         ]
-        #: The value that each sequence was set to. A dry run does not set it, but later batches must build on it.
-        self._positions: dict[str, int] = {}
+        self.sequence_positions = {name: None for _, name, _, _ in self._sequences}
 
-    def render_sequence_updates(self, rows: Iterable[Row]) -> list[str]:
+    def render_sequence_updates(self, action: Action, rows: Iterable[Row]) -> list[str]:
         """Return the statements that advance the table's sequences past the written ``rows``.
 
         Raises:
@@ -226,10 +225,13 @@ class _PostgresqlTarget(Target):
         for index, name, (start, step, limit), source_start in self._sequences:
             numbers = [format_number(value) for row in rows if isinstance(value := row[index], int | float | Decimal)]
             values = [int(number) for number in numbers if number.lstrip("-").isdecimal()]
-            if not values:
+            if not values or (action is not Action.INSERT and index < self.selection.key_length):
                 continue
             state, can_update = self._fetch_sequence(name, start, step, limit)
-            if (position := self._positions.get(name)) is not None and (position - state.next_value) * step >= 0:
+            # A dry run does not advance the sequence, but its later batches must build on the earlier ones.
+            if (position := self.sequence_positions.get(name)) is not None and (
+                position - state.next_value
+            ) * step >= 0:
                 state = replace(state, next_value=position + step, is_used=True)
             position, obstacle = plan_advance(state, values, source_start=source_start, is_copy=self.request.is_copy)
             if obstacle is not None:
@@ -245,13 +247,18 @@ class _PostgresqlTarget(Target):
                     f"the sequence {name} would generate the repaired value {position} again, and this user may not"
                     f" advance it; grant the privilege with: grant update on sequence {name} to USER"
                 )
-            self._positions[name] = position
+            self.sequence_positions[name] = position
             self.notes[f"advance {name}"] = f"the sequence {name} is advanced to {position}"
             sequence, extreme = self.render_literal(name), "greatest" if step > 0 else "least"
             statements.append(f"select setval({sequence}, {extreme}({position}, pg_sequence_last_value({sequence})))")
         return statements
 
     def _fetch_sequence(self, name: str, start: int, step: int, limit: int) -> tuple[SequenceState, bool]:
+        if not self.database.execute("select has_sequence_privilege($1, 'select, usage')", (name,))[0][0]:
+            raise TableRejectedError(
+                f"this user may not read the sequence {name}, which could generate a repaired value again; grant the"
+                f" privileges with: grant usage, update on sequence {name} to USER"
+            )
         ((can_select, can_update, last_value),) = self.database.execute(
             """select has_sequence_privilege($1, 'select'), has_sequence_privilege($1, 'update'),
             pg_sequence_last_value($1::regclass)""",
@@ -306,7 +313,12 @@ class _PostgresqlTarget(Target):
         if details.has_own_operator:
             schema = self.database.quote(details.type_schema or "")
             return f"{operand} operator({schema}.=) ({other})::{self._render_type(column)}"
-        return f"{operand} = {other}"
+        # The type of a literal cannot be inferred from a composite type, for example.
+        return (
+            f"{operand} = ({other})::{self._render_type(column)}"
+            if column.kind is Kind.NATIVE
+            else f"{operand} = {other}"
+        )
 
     def _render_rows(
         self, fields: Sequence[Field], rows: Sequence[Parameters], parameters: list[Any]

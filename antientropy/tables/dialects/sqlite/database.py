@@ -403,15 +403,13 @@ class Sqlite(Database):
     ) -> str:
         """Return a query for the rows of ``left_table`` that have no identical row in ``right_table``."""
         pairs = [(self.quote(a.name), self.quote(b.name)) for a, b in zip(left.fields, right.fields, strict=True)]
-        # The unary plus removes the column's affinity, which would make '1' equal to 1. The limit on the depth of an
-        # expression rules out a chain of ANDs for wide tables.
-        is_identical = (
-            f"({', '.join(f'+a.{a} collate binary' for a, _ in pairs)}) is ({', '.join(f'+b.{b}' for _, b in pairs)})"
-        )
+        # The unary plus removes the column's affinity, which would make '1' equal to 1.
+        is_identical = _render_conjunction([f"+a.{a} is +b.{b} collate binary" for a, b in pairs])
         has_same_key = " and ".join(f"b.{b} = a.{a}" for a, b in pairs[: left.key_length])
         has_no_twin = f"not exists (select 1 from {right_table} b where {has_same_key} and {is_identical})"
         join = "b._rowid_ = a._rowid_" if use_rowid else f"{has_same_key} and {is_identical}"
-        is_unmatched = f"not {is_identical} and {has_no_twin}" if use_rowid else f"b.{pairs[0][1]} is null"
+        # The planner would evaluate the operands of an AND in the slower order.
+        is_unmatched = f"iif({is_identical}, 0, {has_no_twin})" if use_rowid else f"b.{pairs[0][1]} is null"
         columns = ", ".join(f"a.{a}" for a, _ in pairs)
         return f"select {columns} from {left_table} a left join {right_table} b on {join} where {is_unmatched}"
 
@@ -426,6 +424,14 @@ class Sqlite(Database):
                 raise RowsRejectedError(str(error), cause, database=self.display_name) from error
             error_type = ReadInterruptedError if name == "SQLITE_INTERRUPT" else DatabaseError
             raise error_type(f"{self.display_name}: {error}") from error
+
+
+def _render_conjunction(conditions: Sequence[str]) -> str:
+    """Join conditions with AND in a balanced tree, because SQLite limits the depth of an expression."""
+    if len(conditions) == 1:
+        return f"({conditions[0]})"
+    middle = len(conditions) // 2
+    return f"({_render_conjunction(conditions[:middle])} and {_render_conjunction(conditions[middle:])})"
 
 
 def _decode_text(data: bytes) -> str:
