@@ -111,8 +111,10 @@ def parse_timestamp_micros(text: str | None) -> int:
     Raises:
         TableRejectedError: ``text`` is not a valid timestamp.
     """
-    if text is None:
+    if text is None or text == "-infinity" or text.startswith("0000-00-00"):
         return 0
+    if text == "infinity":
+        return 2**63
     try:
         number = Decimal(text)
     except InvalidOperation:

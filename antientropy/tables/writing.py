@@ -129,7 +129,7 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
     """Lock the existing rows of ``batch``, and compare them with what was planned.
 
     Returns:
-        The rows that must not be written, and for every other row the referenced or fixed columns whose values will change.
+        The rows that must not be written, and for every other row the referenced or fixed columns that will change.
     """
     target, selection = batch.target, batch.target.selection
     referenced = target.guarded_columns.union(

@@ -24,7 +24,7 @@ SLOW_SCANS = {
     ),
     # Unlike sleep(), benchmark() does not notice that the client has gone.
     "mariadb": (
-        "benchmark(1000000000, md5(id)) = 0",
+        "benchmark(1000000000, sha2(id, 256)) = 0",
         "select 1 from information_schema.processlist where db = database() and info like '%bench' 'mark(%'",
     ),
 }

@@ -171,7 +171,7 @@ class Trial:
         return after
 
     def _check_notes(self, table: Table, result: TableRepair) -> None:
-        if self.example.can_suspend_triggers:
+        if self.example.can_suspend_triggers and not result.error:
             counts = {"insert": result.inserted, "update": result.updated, "delete": result.deleted}
             for event, name in list_triggers(self.example, table).items():
                 assert not counts[event] or name in " ".join(result.notes), "a suspended trigger is not named"

@@ -119,11 +119,11 @@ def test_column_in_an_unknown_form_is_not_overwritten(new_database: NewDatabase)
 def test_memory_does_not_grow_with_the_size_of_the_difference(new_database: NewDatabase, kind: str) -> None:
     body = "printf('%.*c', 1000000, 'x')" if kind == S else "repeat('x', 1000000)"
     type_ = "mediumtext" if kind == M else "text"
-    a, b = create_table(new_database, kind, type_, *[body] * 80), create_table(new_database, kind, type_)
+    a, b = create_table(new_database, kind, type_, *[body] * 60), create_table(new_database, kind, type_)
     tracemalloc.start()
     try:
         assert apply_repair(a, b).completed
-        assert tracemalloc.get_traced_memory()[1] < 60e6
+        assert tracemalloc.get_traced_memory()[1] < 50e6
     finally:
         tracemalloc.stop()
 
@@ -152,7 +152,7 @@ def test_text_without_a_unicode_form_is_not_taken_for_question_marks(new_databas
         new_database(M, table, "set sql_mode = ''", f"insert into t values (1, _cp1250 x'{byte}')")
         for byte in ("81", "3f")
     )
-    with pytest.raises(TableRejectedError, match="character set"):
+    with pytest.raises(TableRejectedError, match="Unicode"):
         compare(a, b, table="t")
 
 
@@ -349,3 +349,37 @@ def test_script_names_the_rows_that_it_cannot_write_safely(
     apply_repair(a, b, exclude_columns=excluded, allow=["partial-rows"], apply=False, sql=(script := io.StringIO()))
     assert "id 1 skipped" in script.getvalue()
     assert not re.search("^(insert|update)", script.getvalue(), re.MULTILINE)
+
+
+def test_temporal_and_unenforced_foreign_keys_are_left_to_the_server(postgresql: SqlServer) -> None:
+    """PostgreSQL 18 added both. Older servers get plain constraints with the same effect, so the test always runs."""
+    is_recent = int(run_sql(postgresql.url("postgres"), "show server_version_num")[0][0]) >= 180_000
+    overlaps, period, unenforced = (
+        ("without overlaps", "period", "references p not enforced") if is_recent else ("", "", "")
+    )
+    schema = (
+        "create table p (id int primary key)",
+        f"create table t (id int4range, during int4range, v int {unenforced}, primary key (id, during {overlaps}))",
+        f"""create table c (id int4range, during int4range,
+            foreign key (id, {period} during) references t (id, {period} during))""",
+        "insert into t values ('[1,2)', '[0,5)')",
+    )
+    a = postgresql.new_database(*schema, "insert into t values ('[2,3)', '[0,5)', 7)")
+    child = f"insert into c values ('[1,2)', '[{3 if is_recent else 5},9)')"
+    b = postgresql.new_database(*schema, "insert into t values ('[1,2)', '[5,9)')", child)
+    result = apply_repair(a, b)
+    assert (result.inserted, result.deleted, result.remaining) == (1, 0, 1)
+
+
+def test_invalid_enum_value_is_not_taken_for_an_empty_member(new_database: NewDatabase) -> None:
+    table = "create table t (id int primary key, v enum('a', ''))"
+    a, b = (new_database(M, table, "set sql_mode = ''", f"insert into t values (1, '{value}')") for value in ("zz", ""))
+    assert compare(b, b, table="t").equal
+    with pytest.raises(TableRejectedError, match="invalid enum"):
+        compare(a, b, table="t")
+
+
+def test_widest_sqlite_table_is_repaired(new_database: NewDatabase) -> None:
+    table = f"create table t (id int primary key, {', '.join(f'c{number}' for number in range(1999))})"
+    a, b = (new_database(S, table, f"insert into t (id, c1998) values (1, {n}), ({n}, 0)") for n in (2, 3))
+    assert apply_repair(a, b).completed

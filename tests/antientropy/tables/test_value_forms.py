@@ -49,7 +49,7 @@ def test_numbers_are_equal_exactly_if_their_fractions_are(first: Decimal, second
     ("kind", "first", "second", "expected"),
     [
         (Kind.NUMBER, 0.1, Decimal("0.10"), True),
-        (Kind.NUMBER, 0.1, Decimal.from_float(0.1), False),
+        (Kind.NUMBER, 0.1, Decimal("0.1000000000000000055511151231257827021181583404541015625"), False),
         (Kind.NUMBER, -0.0, 0, True),
         (Kind.NUMBER, float("nan"), Decimal("NaN"), True),
         (Kind.NUMBER, 1e22, 10**22, True),

@@ -218,10 +218,11 @@ def _parse_temporal(text: str) -> str:
 def _is_accepted_by(parse: Callable[[str], object]) -> Callable[[Any], bool]:
     def is_accepted(value: Any) -> bool:
         try:
-            parse(re.sub(r"^\d{4}-00-00", "2000-01-01", value))  # SQLite can hold MySQL's zero dates as text.
+            # SQLite can also hold MySQL's zero dates, and times from 24:00 on, as text.
+            parse(re.sub(r"^2[4-9]:", "23:", re.sub(r"^\d{4}-00-00", "2000-01-01", value)))
         except (TypeError, ValueError):
             return False
-        return not value.startswith("24:")
+        return True
 
     return is_accepted
 

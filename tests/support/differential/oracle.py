@@ -182,7 +182,9 @@ def assert_constraints_hold(database: Database) -> None:
 
 def is_rejected(example: Example, table: Table) -> bool:
     """Return True if a repair must not write to `table`, because its triggers would fire."""
-    return table.has_triggers and not example.can_suspend_triggers and "triggers" not in example.allow
+    has_deferrable_constraint = table.unique and table.is_unusual and example.engines[1] == "postgresql"
+    can_suspend = example.can_suspend_triggers and not has_deferrable_constraint
+    return table.has_triggers and not can_suspend and "triggers" not in example.allow
 
 
 def list_related_tables(example: Example, table: Table) -> set[Table]:

@@ -91,6 +91,8 @@ class MysqlColumn(Column):
     charset: str | None = None
     length: int | None = None
     """The maximum number of characters of a text column."""
+    has_empty_member: bool = False
+    """Whether an enum has the empty string as a member, which is also how its invalid value is printed."""
 
 
 def get_details(column: Column) -> MysqlColumn:
@@ -332,7 +334,8 @@ class Mysql(Server):
         """
         rows = self.query_catalog(
             """column_name c, data_type d, column_type like '%%unsigned%%' u, generation_expression <> '' g,
-            character_set_name s, character_maximum_length l""",
+            character_set_name s, character_maximum_length l,
+            data_type = 'enum' and column_type regexp '[(,]''''[,)]' e""",
             "columns",
             name,
             "order by ordinal_position",
@@ -431,7 +434,7 @@ class Mysql(Server):
 
     def render_is_null(self, field: Field) -> str:
         """Return a condition that is true for NULL. In a WHERE clause, IS NULL would also match a zero date."""
-        return f"{self.quote(field.name)} <=> null"
+        return f"{self.quote(field.name)} {'is' if self.is_binary(field) else '<=>'} null"
 
     def render_digest(self, selection: Selection, fields: Sequence[Field], *, is_numbered: bool = False) -> str:
         """Return SQL for a digest, which fails for a row without a text because aggregates would skip a NULL."""
@@ -482,6 +485,8 @@ class Mysql(Server):
             is_valid = f"octet_length({text}) in (32, 36) and {text} regexp '^({UUID_PATTERN})$'"
             spelled = f"lower(if(octet_length({text}) = 32, concat_ws('-', {', '.join(parts)}), {text}))"
             return f"if({is_valid}, {spelled}, concat('?', sha2({text}, 256)))"
+        if column.has_empty_member:
+            text = f"if({name} + 0 = 0, null, {text})"
         if column.charset in _LOSSLESS_CHARSETS:
             return text
         round_trip = f"convert(convert({name} using utf8mb4) using {self.quote(column.charset or '')})"
@@ -499,7 +504,8 @@ class Mysql(Server):
             if _OVERFLOW_OPERAND in reason:
                 raise TableRejectedError(
                     f"{self.display_name}: a row cannot be hashed, because it is longer than max_allowed_packet or has"
-                    " text whose character set has no exact Unicode form for it; increase that setting, or use --exclude-columns"
+                    " an invalid enum or text without an exact Unicode form; increase that setting, or"
+                    " use --exclude-columns"
                 ) from error
             if code in _READ_INTERRUPTED_CODES:
                 raise ReadInterruptedError(message) from error
@@ -513,7 +519,7 @@ def _format_error(error: Exception) -> str:
 
 
 def _create_column(row: Sequence[Any]) -> MysqlColumn:
-    name, type_, is_unsigned, is_generated, charset, length = row
+    name, type_, is_unsigned, is_generated, charset, length, has_empty_member = row
     return MysqlColumn(
         name=name,
         type="geometry" if re.search("geom|point|linestring|polygon", type_) else type_,
@@ -522,6 +528,7 @@ def _create_column(row: Sequence[Any]) -> MysqlColumn:
         is_generated=bool(is_generated),
         charset=charset,
         length=length,
+        has_empty_member=bool(has_empty_member),
     )
 
 

@@ -1,7 +1,8 @@
 """Writes to PostgreSQL tables.
 
 If the user may set ``session_replication_role``, rows are written in the replica role, in which neither triggers nor
-cascades run. That role also skips the checks of deferrable unique constraints, so it is not used for their tables.
+cascades run. That role also skips deferrable unique constraints and temporal foreign keys, so it is not used for their
+tables.
 """
 
 from __future__ import annotations
@@ -32,6 +33,12 @@ _TRIGGERS_QUERY: Final = f"""select tgname::text, tgenabled::text, tgconstraint 
         where not tgisinternal and tgrelid in {_TREE} and tgtype & 28 <> 0
     union select rulename::text, ev_enabled::text, false from pg_rewrite
         where ev_type <> '1' and ev_class = $1::regclass order by 1"""
+#: Whether the constraint ``c`` compares periods, which only the server can check. Older servers lack the column.
+_IS_TEMPORAL: Final = "(to_jsonb(c) ->> 'conperiod' is not distinct from 'true')"
+#: The constraints that the replica role suspends, and that the writer cannot check in their place.
+_IRREPLACEABLE_CONSTRAINTS_QUERY: Final = f"""select conname::text from pg_constraint c
+    where conrelid in {_TREE} and contype in ('p', 'u', 'x') and condeferrable
+        or contype = 'f' and (conrelid in {_TREE} or confrelid in {_TREE}) and {_IS_TEMPORAL} order by 1"""
 #: The foreign keys that have the table or one of its partitions in the column ``{side}``. The copies of a constraint
 #: that partitions inherit are skipped.
 _FOREIGN_KEYS_QUERY: Final = f"""select
@@ -43,7 +50,8 @@ _FOREIGN_KEYS_QUERY: Final = f"""select
             join pg_attribute using (attnum) where attrelid = confrelid order by place),
         confdeltype not in ('a', 'r') or confupdtype not in ('a', 'r'), confmatchtype = 'f',
         case when condeferrable then format('%s.%I', connamespace::regnamespace, conname) end
-    from pg_constraint c where contype = 'f' and {{side}} in {_TREE}
+    from pg_constraint c where contype = 'f' and {{side}} in {_TREE} and not {_IS_TEMPORAL}
+        and to_jsonb(c) ->> 'conenforced' is distinct from 'false'
         and not exists (select from pg_constraint p where p.oid = c.conparentid and p.{{side}} in {_TREE})
     order by oid"""
 _SEQUENCES_QUERY: Final = """select distinct a.attname::text, seqrelid::regclass::text, seqstart, seqincrement,
@@ -117,10 +125,8 @@ class _PostgresqlTarget(Target):
         else:
             obstacle = ""
         self.database.refresh()
-        if not obstacle and self._query(
-            f"select from pg_constraint where conrelid in {_TREE} and contype in ('p', 'u', 'x') and condeferrable"
-        ):
-            obstacle = "suspending triggers would also suspend the table's deferrable unique constraints"
+        if not obstacle and (constraints := self._query(_IRREPLACEABLE_CONSTRAINTS_QUERY)):
+            obstacle = f"suspending them would also suspend the constraint {constraints[0][0]}"
         ((session_role,),) = self.database.execute("show session_replication_role")
         self._uses_replica_role = not obstacle
         self._normal_role = "origin" if session_role == "replica" else None
@@ -130,7 +136,9 @@ class _PostgresqlTarget(Target):
         self._fires_triggers = bool(firing)
         if firing:
             obstacle = obstacle or "they are enabled even in the replica role (see alter table ... disable trigger)"
-            self.require(Risk.TRIGGERS, f"the triggers {', '.join(firing)} fire for repaired rows, because {obstacle}")
+            self.require(
+                Risk.TRIGGERS, f"the triggers or rules {', '.join(firing)} fire for repaired rows, because {obstacle}"
+            )
         suspended = [trigger for trigger in triggers if self._uses_replica_role and trigger[1] == "O"]
         if constraints := sorted({name for name, _, is_constraint in suspended if is_constraint}):
             self.require(Risk.TRIGGERS, f"the constraint triggers {', '.join(constraints)} do not check repaired rows")

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote as url_quote
@@ -271,8 +272,12 @@ class Sqlite(Database):
     ) -> Iterator[Sequence[Any]]:
         # An unqualified name of a column that was dropped meanwhile would be taken for a string.
         table = selection.table.sql_name
-        columns = ", ".join(self.render_value(field, f"{table}.") for field in (*selection.fields, *fields))
-        return self.stream(f"select {columns} from {table}{self.render_where(selection, condition)}", parameters)
+        names = [self.render_value(field, f"{table}.") for field in (*selection.fields, *fields)]
+        # A result can have only as many columns as a table, so each column is selected once.
+        index_by_name = {name: index for index, name in enumerate(dict.fromkeys(names))}
+        query = f"select {', '.join(index_by_name)} from {table}{self.render_where(selection, condition)}"
+        rows = self.stream(query, parameters)
+        return rows if len(index_by_name) == len(names) else map(itemgetter(*map(index_by_name.get, names)), rows)
 
     def _hash_rows(
         self, selection: Selection, rows: Iterable[Sequence[Any]], is_wanted: Callable[[int], bool] | None = None
