@@ -224,7 +224,9 @@ class TableJob:
                 for action, change in self._list_changes(side, chunk, rows):
                     changes_by_action[action].append(change)
                 for action, changes in changes_by_action.items():
-                    yield from _split_batch(Batch(target, action, changes, rows))
+                    for batch in map(self._encode_rows, _split_batch(Batch(target, action, changes, rows))):
+                        if batch.changes:  # Batches that are used together must not all be in memory.
+                            yield batch if stack is None else replace(batch, encoded_rows={})
 
     def _list_changes(self, side: int, keys: U64, rows: RowSpool) -> Iterator[tuple[Action, Change]]:
         target = self.targets[side]
@@ -243,13 +245,20 @@ class TableJob:
             elif action is Action.INSERT and partial_row:
                 self.rejections[key] = partial_row
             else:
-                try:
-                    if action is not Action.DELETE:
-                        target.encode(rows.load(key))
-                except RowsRejectedError as error:
-                    self.rejections[key] = error.rejection
-                else:
-                    yield action, Change(key, digests.get(key), locators.get(key, ()))
+                yield action, Change(key, digests.get(key), locators.get(key, ()))
+
+    def _encode_rows(self, batch: Batch) -> Batch:
+        """Return ``batch`` with the parameters of its rows, and without the rows that the target cannot hold."""
+        if batch.action is Action.DELETE:
+            return batch
+        encoded_rows = {}
+        for change in batch.changes:
+            try:
+                encoded_rows[change.key] = batch.encode(change)
+            except RowsRejectedError as error:
+                self.rejections[change.key] = error.rejection
+        changes = [change for change in batch.changes if change.key in encoded_rows]
+        return replace(batch, changes=changes, encoded_rows=encoded_rows)
 
     def _fetch_locators(self, side: int, keys: U64) -> dict[int, Row]:
         """Return the key values of existing rows exactly as the table ``side`` stores them."""

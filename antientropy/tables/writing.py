@@ -15,7 +15,7 @@ rows that swap a unique value or reference each other in a cycle, and checks the
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
@@ -76,6 +76,12 @@ class Batch:
     changes: Sequence[Change]
     rows: RowSpool
     """The source rows, by key."""
+    encoded_rows: Mapping[int, Parameters] = field(default_factory=dict)
+    """The parameters of the source rows, by key, if they are kept in memory."""
+
+    def encode(self, change: Change) -> Parameters:
+        """Return the source row of ``change`` as parameters for the target."""
+        return self.encoded_rows.get(change.key) or self.target.encode(self.rows.load(change.key))
 
     def load_rows(self) -> Iterator[Row]:
         """Return the source rows, which are loaded only when they are iterated."""
@@ -85,7 +91,7 @@ class Batch:
         """Return a condition that matches the target's rows for ``changes``."""
         target = self.target
         if self.action is Action.INSERT:
-            keys = [target.encode(self.rows.load(change.key))[: target.selection.key_length] for change in changes]
+            keys = [self.encode(change)[: target.selection.key_length] for change in changes]
         else:
             keys = [target.encode_locator(change.locator) for change in changes]
         return target.render_in(target.locator_fields, keys, qualifier, parameters)
@@ -95,7 +101,7 @@ class Batch:
         target = self.target
         if self.action is Action.DELETE:
             return (), target.encode_locator(change.locator)
-        row = target.encode(self.rows.load(change.key))
+        row = self.encode(change)
         if self.action is Action.INSERT:
             return target.fields, target.select_written(row)
         values = [row[index] for index in target.updated_indices]
@@ -418,7 +424,7 @@ class _Attempt:
                 [],
             )
             for change in changes:
-                row = (*target.encode_locator(change.locator), *target.encode(batch.rows.load(change.key))[key_length:])
+                row = (*target.encode_locator(change.locator), *batch.encode(change)[key_length:])
                 kept = self._kept_rows[target, change.key].load(change.key)
                 rows.append((*target.select_written(row), *convert_row(encoders, kept)))
             return (*target.fields, *target.kept_fields), rows

@@ -89,7 +89,7 @@ class SqlServer:
             return f"postgresql://postgres@/{database}?host={self.directory}"
         return f"mysql://root@localhost/{database}?unix_socket={self.socket}"
 
-    def new_database(self, *statements: str) -> str:
+    def new_database(self, *statements: str | tuple[str, Sequence[Any]]) -> str:
         """Create an isolated database, run `statements` in it, and return its URL."""
         name = f"test{next(_DATABASE_NUMBERS)}"
         if self.scheme == "postgresql":  # A schema is enough, and a database would create a thousand files.

@@ -19,6 +19,9 @@ from antientropy.tables.conflicts import parse_timestamp_micros
         ("1767261600250000", 1767261600_250000),
         ("1767261600250000999", 1767261600_250000),
         ("1901-01-01", 0),
+        ("-infinity", 0),
+        ("0000-00-00 00:00:00", 0),
+        ("infinity", 2**63),
     ],
 )
 def test_supported_timestamp_formats_are_parsed(text: str | None, version: int) -> None:

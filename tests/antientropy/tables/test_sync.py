@@ -485,7 +485,8 @@ async def test_cancelled_repair_stops_writing(new_database: NewDatabase, monkeyp
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert run_sql(b, "select count(*) from t") == [(ROWS_PER_BATCH,)]
+    # The cancellation either interrupts the first batch or arrives between two of its statements.
+    assert run_sql(b, "select count(*) from t") in ([(0,)], [(ROWS_PER_BATCH,)])
 
 
 TYPES = {

@@ -333,8 +333,7 @@ class _PostgresqlTarget(Target):
     ) -> tuple[str, list[str]]:
         """Return a FROM item that produces ``rows``, and the SQL for each of its values."""
         arrays = [
-            f"unnest({self.database.bind([None if value is None else str(value) for value in column], parameters)}"
-            "::pg_catalog.text[])"
+            f"unnest({self.database.bind(_format_array(column), parameters)}::pg_catalog.text[])"
             for column in zip(*rows, strict=True)
         ]
         names = [f"antientropy_{index}" for index in range(len(fields))]
@@ -390,6 +389,15 @@ class _PostgresqlTarget(Target):
     def render_script_frame(self) -> tuple[list[str], list[str]]:
         settings = ("client_encoding = 'UTF8'", *FORMAT_SETTINGS)
         return ["begin", "; ".join(f"set local {setting}" for setting in settings)], ["commit"]
+
+
+def _format_array(values: Sequence[Any]) -> str:
+    """Return the text form of an array parameter. psycopg's own conversion of a list takes ten times as long."""
+    items = [
+        "NULL" if value is None else '"' + str(value).replace("\\", "\\\\").replace('"', '\\"') + '"'
+        for value in values
+    ]
+    return f"{{{','.join(items)}}}"
 
 
 def _encode_integer(value: Any) -> int:
