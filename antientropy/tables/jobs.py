@@ -131,11 +131,24 @@ class TableJob:
         """Compare the tables, and forget the rejections of the rows that have changed since the last comparison."""
         # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
         difference, unsettled = self.pair.settle(self._filtered_pair.find_difference(), self._policy.lag_seconds)
+        if len(difference.keys) or self.counts.total():
+            self._check_columns()
         if self.rejections:
             unchanged = set(self.difference.split_by_stability(difference)[0].keys.tolist())
             self.rejections = {key: rejection for key, rejection in self.rejections.items() if key in unchanged}
         self.difference = TableDifference(difference.first.sort_by_key(), difference.second.sort_by_key())
         self._unsettled_count, self._written_before_comparison = len(unsettled), self.counts.total()
+
+    def _check_columns(self) -> None:
+        """Check that the result of the comparison still applies to the whole table.
+
+        Raises:
+            TableRejectedError: A column was added, dropped or converted since the schema was read.
+        """
+        for database, selection in zip(self.pair.databases, self.pair.selections, strict=True):
+            tables = (selection.table, database.describe(selection.table.name))
+            if len({tuple((column.name, column.type) for column in table.columns) for table in tables}) > 1:
+                raise TableRejectedError(f"{selection.table.name} was altered during the repair; run it again")
 
     def has_fresh_differences(self) -> bool:
         """Return True if some rows differ for no reason other than concurrent writes."""
@@ -235,14 +248,15 @@ class TableJob:
         partial_row = None
         if target.kept_fields and Risk.PARTIAL_ROWS not in target.database.allowed_risks:
             partial_row = Rejection(
-                f"inserting it would invent values for {', '.join(field.name for field in target.kept_fields)}; compare"
-                f" all columns, or use --allow {Risk.PARTIAL_ROWS} to insert their defaults"
+                f"it would be written without {', '.join(field.name for field in target.kept_fields)}; compare all"
+                f" columns, or use --allow {Risk.PARTIAL_ROWS}"
             )
         for key in keys.tolist():
             action = Action.INSERT if key not in digests else Action.UPDATE if key in source_digests else Action.DELETE
             if rows.get_digest(key) != source_digests.get(key) or (key in digests and key not in locators):
                 self.rejections[key] = MODIFIED
-            elif action is Action.INSERT and partial_row:
+            elif partial_row and (action is Action.INSERT or self._policy.newest):
+                # With the newer timestamp, the row would look current although its other columns are stale.
                 self.rejections[key] = partial_row
             else:
                 yield action, Change(key, digests.get(key), locators.get(key, ()))

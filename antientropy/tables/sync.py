@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, TextIO
@@ -306,6 +307,7 @@ class RepairRun:
                     with job.catch_errors():
                         job.open()
                         job.compare()
+                self._check_distinct_targets(sides)
                 if self._apply:
                     self._write(sides, fires_triggers=Risk.TRIGGERS in allow)
                 else:
@@ -316,6 +318,17 @@ class RepairRun:
         except BaseException as error:
             self._add_notes(error)
             raise
+
+    def _check_distinct_targets(self, sides: Sequence[int]) -> None:
+        """Check that no table is written twice, in which case each source would undo the repair from the other.
+
+        Raises:
+            TablesError: Two pairs have the same target.
+        """
+        for side in sides:
+            counts = Counter(job.pair.selections[side].table.name for job in self._list_active_jobs())
+            if repeated := [name for name, count in counts.items() if count > 1]:
+                raise TablesError(f"{repeated[0]} is named more than once as a table to write; nothing was written")
 
     def _plan(self) -> None:
         for job in self._list_active_jobs():

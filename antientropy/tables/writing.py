@@ -233,6 +233,12 @@ class Writer:
                 rejections |= attempt.rejections
                 if not batches:
                     return rejections
+                if not is_joint and MODIFIED in attempt.rejections.values() and len(batches[0].changes) > 1:
+                    # Some row of a large batch would change again during every attempt.
+                    (batch,), middle = batches, len(batches[0].changes) // 2
+                    for changes in (batch.changes[:middle], batch.changes[middle:]):
+                        rejections |= self.write([replace(batch, changes=changes)])
+                    return rejections
             rejection = UNRESOLVED
         except RowsRejectedError as error:  # The failure cannot be attributed to a row, as with a deadlock.
             rejection = error.rejection
@@ -303,10 +309,18 @@ class _Attempt:
         for batch in written:
             self._verify_values(batch)
             self._verify_parents(batch)
+            self._verify_source(batch)
         for batch, foreign_key, references in self._references:
             self._verify_children(batch, foreign_key, references)
         if len(self.rejections) > skipped_count:
             return False
+        for batch, foreign_key, references in self._references:
+            if references and batch.action is not Action.DELETE:
+                child, columns = foreign_key.child.name, ", ".join(foreign_key.parent_columns)
+                batch.target.notes[f"moved {child}"] = (
+                    f"values of {columns} that rows in {child} referenced were changed; unless {child} equals its"
+                    " source, those rows may now reference other rows"
+                )
         for batch in written:  # Sequences come last, because a rollback does not restore them.
             for statement in batch.target.render_sequence_updates(batch.action, batch.load_rows()):
                 batch.target.database.execute(statement)
@@ -504,6 +518,13 @@ class _Attempt:
         for change in changes:
             if rejection := _compare_stored_row(batch, batch.rows.load(change.key), stored_rows[change.key]):
                 self._reject(batch, change, rejection)
+
+    def _verify_source(self, batch: Batch) -> None:
+        """Reject the written rows for which replication has missed a change, or is about to deliver one."""
+        digests = batch.target.fetch_replicated_digests([change.key for change in batch.changes])
+        for change in batch.changes:
+            if digests is not None and digests.get(change.key) != batch.rows.get_digest(change.key):
+                self._reject(batch, change, MODIFIED)
 
     def _verify_parents(self, batch: Batch) -> None:
         """Reject the written rows whose parent is missing, and lock the other parents."""

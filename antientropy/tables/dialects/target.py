@@ -160,6 +160,14 @@ class Target(ABC):
     def wait_for_replication(self) -> None:  # noqa: B027 - Only some databases can be fed by replication.
         """Wait until replication has delivered everything that has been read from the source so far."""
 
+    def fetch_replicated_digests(self, keys: Sequence[int]) -> dict[int, int] | None:
+        """Return the digests of the source rows that are fully replicated, or None if there is no replication.
+
+        This is called after the rows were written and before they are committed.
+        """
+        del keys
+        return None
+
     def render_sequence_updates(self, action: Action, rows: Iterable[Row]) -> list[str]:
         """Return the statements that advance the table's sequences past the written ``rows``."""
         del action, rows

@@ -11,6 +11,7 @@ from sql_servers import NewDatabase, SqlServer, run_sql
 
 from antientropy.cli.main import main
 from antientropy.tables import TableRejectedError, TablesError, compare, repair, repair_schema
+from antientropy.tables.connections import DatabasePair
 from antientropy.tables.names import match_names
 
 KINDS = ("postgresql", "mariadb", "sqlite")
@@ -180,3 +181,41 @@ def test_invalid_argument_changes_nothing(new_database: NewDatabase, options: di
 def test_empty_option_does_not_select_everything(new_database: NewDatabase, option: str) -> None:
     url = new_database("sqlite", "create table t (id integer primary key)")
     assert main(["repair", url, url, "--source", "A", "--apply", option, ""]) == 2
+
+
+def test_table_is_not_repaired_from_two_sources(new_database: NewDatabase) -> None:
+    a = new_database("sqlite", *(f"create table {name} (id integer primary key)" for name in "xy"))
+    b = new_database("sqlite", "create table t (id integer primary key)", "insert into t values (1)")
+    with pytest.raises(TablesError, match="more than once"):
+        repair_schema(a, b, tables=[("x", "t"), ("y", "T")], **APPLY)
+    assert run_sql(b, "select * from t") == [(1,)]
+
+
+def test_column_that_is_added_during_a_repair_is_noticed(
+    new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schema = "create table t (id integer primary key)"
+    a, b = new_database("postgresql", schema, "insert into t values (1)"), new_database("postgresql", schema)
+
+    def alter_table(connections: DatabasePair, _seconds: float) -> None:
+        connections.refresh()
+        run_sql(b, "alter table t add note text")
+
+    monkeypatch.setattr(DatabasePair, "pause", alter_table)
+    with pytest.raises(TableRejectedError, match="altered"):
+        repair(a, b, table="t", **APPLY)
+
+
+def test_newer_timestamp_is_not_copied_without_the_other_columns(new_database: NewDatabase) -> None:
+    schema = "create table t (id text primary key, v text, w text, at text)"
+    a, b = (new_database("sqlite", schema, f"insert into t values ('k', {n}, {n}, '202{n}-01-01')") for n in (1, 0))
+    result = repair(a, b, table="t", newest="at", columns=["v"], apply=True, lag_seconds=0)
+    assert (result.updated, "partial-rows" in result.unrepaired_rows[0].reason) == (0, True)
+
+
+def test_referenced_value_that_moves_to_another_row_is_noted(new_database: NewDatabase) -> None:
+    schema = ("create table t (id integer primary key, email text unique not null)", "create table c (t references t)")
+    a = new_database("sqlite", *schema, "insert into t values (1, 'x'), (2, 'y')")
+    b = new_database("sqlite", *schema, "insert into t values (2, 'x'), (1, 'y')", "insert into c values (2)")
+    (note,) = repair(a, b, table="t", key=["email"], **APPLY).notes
+    assert "rows in c" in note

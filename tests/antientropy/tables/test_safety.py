@@ -19,6 +19,7 @@ from antientropy.tables import DatabaseError, TableRejectedError, TableRepair, c
 from antientropy.tables.dialects.mysql.database import parse_connection_options
 from antientropy.tables.dialects.sqlite.database import Sqlite
 from antientropy.tables.errors import ConnectionLostError
+from antientropy.tables.writing import Writer
 
 P, M, S = "postgresql", "mariadb", "sqlite"
 UUID = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"
@@ -196,7 +197,9 @@ def test_row_that_a_permitted_trigger_alters_is_rolled_back(new_database: NewDat
     assert run_sql(b, "select * from t") == [(0, 1)]
 
 
-def test_logical_replication_survives_a_repair(eventually: Callable[..., None]) -> None:
+def test_logical_replication_survives_a_repair(
+    eventually: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     with running_postgresql(settings=("wal_level=logical", "wal_retrieve_retry_interval=100ms")) as server:
         run_sql(server.url("postgres"), "create database a", "create database b")
         a, b, table = server.url("a"), server.url("b"), "create table t (id int primary key)"
@@ -212,7 +215,21 @@ def test_logical_replication_survives_a_repair(eventually: Callable[..., None]) 
         run_sql(b, "insert into t values (4)")
         with pytest.raises(TableRejectedError, match="repair the subscriber"):
             apply_repair(a, b, source="B")
-        run_sql(a, "insert into t values (3)")
+        run_sql(b, "create view v as select * from t")
+        with pytest.raises(TableRejectedError, match="repair the subscriber"):
+            apply_repair(a, b, table=("t", "v"), source="B")
+        # The source deletes a row just before it is copied, and inserts it again afterwards.
+        run_sql(b, "delete from t where id in (1, 4)")
+        write = Writer.write
+
+        def write_after_replicated_deletion(writer: Writer, *arguments: Any, **options: Any) -> Any:
+            run_sql(a, "delete from t where id = 1", "insert into t values (5) on conflict do nothing")
+            eventually(lambda: run_sql(b, "select 1 from t where id = 5"))
+            return write(writer, *arguments, **options)
+
+        monkeypatch.setattr(Writer, "write", write_after_replicated_deletion)
+        assert apply_repair(a, b).inserted == 0
+        run_sql(a, "insert into t values (1), (3)")
         eventually(lambda: len(run_sql(b, "select * from t")) == 4)
 
 

@@ -14,6 +14,8 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import Any, Final
 
+import numpy as np
+
 from antientropy.tables.dialects.postgresql.database import FORMAT_SETTINGS, Postgresql, get_details
 from antientropy.tables.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest, is_uuid_in_text
 from antientropy.tables.errors import ConnectionLostError, DatabaseError, Risk, TableRejectedError
@@ -63,7 +65,8 @@ _SEQUENCES_QUERY: Final = """select distinct a.attname::text, seqrelid::regclass
     join pg_sequence on seqrelid = case classid when 'pg_class'::regclass then objid else refobjid end
     where a.attrelid = $1::regclass and a.attnum > 0"""
 _SUBSCRIPTIONS_QUERY: Final = f"""select distinct subname::text, subslotname::text, subenabled and srsubstate = 'r'
-    from pg_subscription_rel join pg_subscription s on s.oid = srsubid where srrelid in {_FAMILY}"""
+    from pg_subscription_rel join pg_subscription s on s.oid = srsubid
+    where $1::regclass is null or srrelid in {_FAMILY}"""
 _SLOT_QUERY: Final = """select confirmed_flush_lsn >= $2::pg_lsn from pg_replication_slots
     where slot_name = $1 and database = current_database()"""
 _needs_escapes: Final = re.compile(r"[\\\x00-\x1f\x7f]").search
@@ -172,7 +175,11 @@ class _PostgresqlTarget(Target):
         self._subscriptions = self._query(_SUBSCRIPTIONS_QUERY)
         source = self.request.source
         if source.engine == self.database.engine:
-            for name, slot, _ in source.execute(_SUBSCRIPTIONS_QUERY, (self.request.source_selection.table.sql_name,)):
+            # A view can show the rows of any subscribed table.
+            table = self.request.source_selection.table
+            for name, slot, _ in source.execute(
+                _SUBSCRIPTIONS_QUERY, (None if table.unwritable_reason else table.sql_name,)
+            ):
                 if self._query(
                     "select from pg_publication_tables"
                     f" where to_regclass(format('%I.%I', schemaname, tablename))::oid in {_FAMILY}"
@@ -186,15 +193,38 @@ class _PostgresqlTarget(Target):
 
     def wait_for_replication(self) -> None:
         """Wait until every subscription has applied what the source has committed, which includes what we read."""
-        source = self.request.source
+        source, table = self.request.source, self.request.source_selection.table
+        is_published_table = (table.engine, table.name, table.unwritable_reason) == (
+            self.table.engine,
+            self.table.name,
+            None,
+        )
+        if self._subscriptions and is_published_table:
+            source.refresh()
+            ((self._replicated_xid,),) = source.execute("select pg_snapshot_xmin(pg_current_snapshot())::xid::text")
         for name, slot, is_running in self._subscriptions:
-            if not (is_running and source.engine == self.database.engine and self._wait_for_slot(slot)):
+            if not (is_running and is_published_table and self._wait_for_slot(slot)):
                 self.require(
                     Risk.REPLICATION,
                     f"it is fed by the subscription {name}, which is not known to have caught up with"
                     f" {source.display_name}, and which stops if it delivers a row that was already repaired",
                 )
                 self._subscriptions = []
+
+    def fetch_replicated_digests(self, keys: Sequence[int]) -> dict[int, int] | None:
+        """Return the digests of the source rows that have not been written since the subscriptions caught up.
+
+        The subscriber ignores a change to a row that it lacks, so a row that changed before we wrote it would be stale
+        and could conflict with a later insert. A change that arrives after we wrote the row waits for our commit.
+        """
+        if not self._subscriptions:
+            return None
+        source, sorted_keys = self.request.source, np.array(sorted(keys), np.uint64)
+        is_old = f"age(xmin) not between 0 and age('{int(self._replicated_xid)}'::xid)"
+        source.refresh()
+        elements = source.fetch_elements_by_key(replace(self.request.source_selection, where=is_old), sorted_keys)
+        source.refresh()
+        return elements.sort_by_key().get_digests(sorted_keys)
 
     def _wait_for_slot(self, slot: str | None) -> bool:
         source, deadline = self.request.source, time.monotonic() + _CATCH_UP_SECONDS_MAX
