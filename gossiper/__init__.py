@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         EndpointView,
         Event,
         EventsMissed,
+        Leader,
+        LeaderChanged,
         LocalStopped,
         StateChanged,
     )
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
     from gossiper.explain.explanation import Explanation
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
+    from gossiper.member.jobs import Tenure
     from gossiper.member.subscriptions import Answers
 
 __all__ = [
@@ -72,6 +75,8 @@ __all__ = [
     "GossipError",
     "Gossiper",
     "JoinError",
+    "Leader",
+    "LeaderChanged",
     "LifecycleError",
     "Liveness",
     "LocalStateError",
@@ -85,6 +90,7 @@ __all__ = [
     "QueryAnswer",
     "StateChanged",
     "Status",
+    "Tenure",
     "TransportError",
     "UserEvent",
     "VersionedValue",
@@ -92,7 +98,7 @@ __all__ = [
 ]
 
 _PUBLIC_NAME_MODULES = (
-    *("errors", "config", "member.gossiper", "member.subscriptions", "explain.text"),
+    *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs", "explain.text"),
     *("core.application_states", "core.events", "core.messages", "core.owners"),
 )
 

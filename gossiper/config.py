@@ -13,7 +13,7 @@ from gossiper.core.application_states import is_valid_key
 from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PARTNERS_MIN
 from gossiper.errors import ConfigError
-from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
+from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
 from gossiper.version import __version__
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
@@ -46,6 +46,7 @@ _SETTING_RANGES: Final = {
     "forget_seconds": (0, 3650 * _DAY_SECONDS),
     "phi_threshold": (0.1, 1000),
     "monitors": (1, 32),
+    "min_members": (1, ENDPOINTS_MAX),
     "push_fanout": (0, 64),
 }
 
@@ -105,6 +106,8 @@ class GossipConfig:
             it, during which no peer is suspected. Default: 5, but at most 10 gossip intervals with "heartbeats".
         forget_seconds: How long a node must be DOWN before it is dropped from the cluster view. 0 means never.
             Default: 86400 (one day).
+        min_members: The number of live members, including this one, below which this node does not lead. Set it to a
+            majority of a fixed cluster, so that the smaller side of a partition has no leader. Default: 1.
         rpc_timeout_seconds: The deadline for one request. Default: one gossip interval, but at least 2 seconds.
         shutdown_grace_seconds: How long to wait for peers to acknowledge the shutdown announcement. Default: 2.
         allowed_networks: The networks (such as ``10.0.0.0/8``), host names and domains that members may belong to.
@@ -167,6 +170,9 @@ class GossipConfig:
     acceptable_pause_seconds: float = 3.0
     local_pause_seconds: float | None = None
     forget_seconds: float = 86_400.0
+
+    # Leadership
+    min_members: int = 1
 
     # Timeouts
     rpc_timeout_seconds: float | None = None

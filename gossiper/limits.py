@@ -49,6 +49,14 @@ ENDPOINT_STATES_BYTES_MAX: Final = 256 * 1024
 #: any value, and the other keys take about 2 kB together.
 MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 4 * 1024
 
+# -- leadership --------------------------------------------------------------------------------------------------------
+
+ROLE_BYTES_MAX: Final = 64
+#: The maximum number of roles for which a member has jobs. Their claims and runs take at most 3 kB.
+ROLES_PER_MEMBER_MAX: Final = 16
+#: The largest fencing token, which is the largest integer that JSON parsers and Redis scripts represent exactly.
+TOKEN_MAX: Final = 2**53 - 1
+
 # -- user events and queries -------------------------------------------------------------------------------------------
 
 USER_EVENT_NAME_BYTES_MAX: Final = 256

@@ -26,6 +26,8 @@ TEXTS: Final = MappingProxyType(
         "gossiper_exchanges_ended_plain_total": "Compact exchanges that fell back to the plain encoding. They count as "
         "both kinds in gossiper_exchanges_total.",
         "gossiper_states_deferred_total": "States that did not fit in a reply and were deferred to the next exchange.",
+        "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
+        "gossiper_job_failures_total": "Exceptions raised by the application's leader jobs and event callbacks.",
         "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "

@@ -52,6 +52,8 @@ class ApplicationState(StrEnum):
     REMOVED_BY = "REMOVED_BY"
     REPLACES = "REPLACES"
     HEALTH = "HEALTH"
+    LEADERSHIP = "LEADERSHIP"
+    JOB_RUNS = "JOB_RUNS"
     CERTIFICATE = "CERTIFICATE"
     SIGNATURE = "SIGNATURE"
     ORDER = "ORDER"
@@ -73,6 +75,8 @@ MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
         ApplicationState.REMOVED_BY,
         ApplicationState.REPLACES,
         ApplicationState.HEALTH,
+        ApplicationState.LEADERSHIP,
+        ApplicationState.JOB_RUNS,
     }
 )
 

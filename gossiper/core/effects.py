@@ -106,6 +106,29 @@ class HealthChangeRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class CandidacyRequested:
+    """A request to become a candidate for a role, because the application has a job for it."""
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class HigherTokenReported:
+    """A report that the application's store holds ``token`` for ``role``, and rejects lower ones."""
+
+    role: str
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class JobCompleted:
+    """A report that the periodic job of ``role`` has finished the run that started at the Unix time ``wall_ms``."""
+
+    role: str
+    wall_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class LeaveRequested:
     """A request to leave the cluster permanently."""
 
@@ -181,6 +204,9 @@ EngineEvent = (
     | Publish
     | StatusChangeRequested
     | HealthChangeRequested
+    | CandidacyRequested
+    | HigherTokenReported
+    | JobCompleted
     | LeaveRequested
     | ShutdownRequested
     | EnableRequested

@@ -11,6 +11,7 @@ The engine delegates to these modules:
 * ``liveness`` detects failures.
 * ``dissemination`` pushes changes to all nodes immediately.
 * ``identity`` manages the local generation and the removal of nodes.
+* ``leadership`` and ``owners`` decide which member leads a role and which owns a key.
 * ``diagnostics`` warns about network and configuration problems between running nodes.
 """
 
@@ -41,6 +42,7 @@ from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
     AssassinateRequested,
     Broadcast,
+    CandidacyRequested,
     ConnectionLost,
     Count,
     Effect,
@@ -49,6 +51,8 @@ from gossiper.core.effects import (
     GenerationNotPersisted,
     GenerationPersisted,
     HealthChangeRequested,
+    HigherTokenReported,
+    JobCompleted,
     LeaveRequested,
     Notify,
     Publish,
@@ -74,6 +78,7 @@ from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PeerSelector
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
+from gossiper.core.leadership import Leadership
 from gossiper.core.liveness.monitors import MonitorPolicy, Monitors
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -93,6 +98,7 @@ from gossiper.core.messages import (
     VersionedValue,
 )
 from gossiper.core.owners import Owners
+from gossiper.core.participation import Participation
 from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
@@ -131,6 +137,11 @@ class EngineConfig:
     """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
     saved_peers: tuple[SavedPeer, ...] = ()
     """The peers whose details, such as host id and generation, were saved on disk by an earlier run."""
+    found_members: bool = False
+    """Whether a member replied during the shadow round."""
+    has_other_seeds: bool = False
+    """Whether the configuration names a seed other than this node, or a source of seeds."""
+    min_members: int = 1
     forget_seconds: float = math.inf
     push_fanout: int = FANOUT_DEFAULT
     quiet_keys: tuple[str, ...] = ()
@@ -181,7 +192,12 @@ class GossipEngine:
         self._diagnostics = Diagnostics(self.state, interval_seconds)
         self.user_events = UserEvents(self.state, self._rumours, rng, self.monitors)
         supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
-        self.owners = Owners(self.state, config.monitor_policy.fresh_seconds)
+        self._participation = Participation(
+            self.state, interval_seconds, found_members=config.found_members, has_other_seeds=config.has_other_seeds
+        )
+        self._participation.update()
+        self.owners = Owners(self.state, self._participation)
+        self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
         self._digests = DigestExchange(self.state, compact=supports_compact)
         self._peer_selector = PeerSelector(config.partners, rng)
         self._rng = rng
@@ -236,6 +252,11 @@ class GossipEngine:
         if not isinstance(event, SendFailed):  # Otherwise each Send rejected as busy would trigger another one.
             effects += self._send_probes()
         changes = self.state.drain_events()
+        self._participation.update()
+        self.leadership.handle_events(changes)
+        leader_changes, leadership_effects = self.leadership.step()
+        effects += leadership_effects
+        changes += self.state.drain_events()
         self.owners.handle_events(changes)
         effects += self._diagnostics.handle_events(changes) if changes else []
         if changes and not self.stopped and not isinstance(event, LeaveRequested):
@@ -244,7 +265,7 @@ class GossipEngine:
         effects += self._send_rumours()
         effects += self._report_rejections(event)
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
-        return [*(Notify(change) for change in changes), *map(self._address_to_receiver, effects)]
+        return [*map(Notify, (*changes, *leader_changes)), *map(self._address_to_receiver, effects)]
 
     def _report_rejections(self, event: EngineEvent) -> list[Effect]:
         """Return the metrics for rejected message entries, and a warning if any were forged."""
@@ -259,7 +280,7 @@ class GossipEngine:
             )
         return effects
 
-    def _dispatch(self, event: EngineEvent) -> list[Effect]:
+    def _dispatch(self, event: EngineEvent) -> list[Effect]:  # noqa: PLR0912 - One case per event.
         match event:
             case RoundDue():
                 return [] if self.stopped else self._run_round()
@@ -289,6 +310,9 @@ class GossipEngine:
             case SeedsChanged(seeds):
                 self._set_seeds(seeds)
                 return []
+            case CandidacyRequested() | HigherTokenReported() | JobCompleted():
+                self.leadership.handle_command(event)
+                return []
             case ShutdownRequested():
                 return [] if self.stopped else [*self._shut_down(), *self.user_events.close()]
         if self.stopped:
@@ -317,7 +341,7 @@ class GossipEngine:
         # With failure_detection='heartbeats' no monitor timer runs, but peers still send suspicions to evaluate.
         self._rumours.queue_suspicions(self.monitors.decide())
         state.remove_expired()
-        self.owners.start_round()
+        self.leadership.start_round()
         effects += self._diagnostics.check()
         effects += self.local.persist_if_due()
         state.table.probed_this_round[:] = False
@@ -368,7 +392,7 @@ class GossipEngine:
         if self._rumours.dropped_count:
             effects.append(Count("gossiper_rumours_dropped_total", "", self._rumours.dropped_count))
             self._rumours.dropped_count = 0
-        due = min(self.monitors.due, self._rumours.due, self.user_events.due)
+        due = min(self.monitors.due, self._rumours.due, self.user_events.due, self.leadership.due)
         if due < self._wake_at:
             self._wake_at = due
             effects.append(WakeAt(due))
@@ -419,6 +443,8 @@ class GossipEngine:
                     self.monitors.handle_incoming_probe(slot)
                 self._diagnostics.was_probed |= generation == self.generation
                 self.local.record_probe(generation)
+                if generation == self.generation:
+                    self._participation.record_probe()
                 return [SendReply(EchoReply(state.sender, self.heartbeat, self.local.heartbeat_age_ms()))]
             case IndirectEchoRequest():
                 return [SendReply(IndirectEchoReply(state.sender)), *self.monitors.handle_indirect_probe(request)]
@@ -516,6 +542,7 @@ class GossipEngine:
         if isinstance(request, GossipDigestSyn) and isinstance(reply, GossipDigestAck):
             if self.stopped or reply.sender.generation == SHADOW_GENERATION:
                 return []
+            self._participation.record_exchange()
             # A seed name may resolve to many nodes, so continue with the node that replied.
             return self._digests.handle_ack(reply.sender.endpoint, request, reply)
         if isinstance(request, EchoRequest) and isinstance(reply, EchoReply):
@@ -533,6 +560,7 @@ class GossipEngine:
             return []
         if reply.sender.endpoint != peer:
             self.state.handle_probe_failure(slot, request.generation)
+            self.owners.handle_probe_failure(slot)
             mismatch = f"{reply.sender.endpoint} replied instead"
             return [Count("gossiper_echo_mismatches_total"), *self._diagnostics.record_failure(peer, request, mismatch)]
         self.state.handle_probe_reply(slot, reply.sender.generation, reply.heartbeat, reply.heartbeat_age_ms / 1000)
@@ -546,6 +574,8 @@ class GossipEngine:
         slot = self.state.table.find_slot(event.peer)
         if slot is not None and isinstance(event.request, EchoRequest):
             self.state.handle_probe_failure(slot, event.request.generation)
+            if event.reason != "busy":
+                self.owners.handle_probe_failure(slot)
             if event.reason == CONNECTION_REFUSED and not self.stopped:
                 effects += self.monitors.handle_connection_refused(slot)
                 self._rumours.queue_suspicions(self.monitors.decide())
@@ -609,6 +639,7 @@ class GossipEngine:
     def _shut_down(self) -> list[Effect]:
         effects: list[Effect] = []
         if self.local.status not in SILENT_STATUSES:
+            self.leadership.publish_job_runs()
             effects += self.local.change_status(f"{Status.SHUTDOWN},true", {})
             effects += self._announce()
         self.local.stopped = True
@@ -634,7 +665,7 @@ class GossipEngine:
         self.monitors.health.record_gossip_disabled(self._last_round_at, now)
         self._last_round_at, self._round_due = now, math.inf
         self._no_conviction_until = now + self.config.local_pause_seconds
-        self.owners = Owners(self.state, self.config.monitor_policy.fresh_seconds)
+        self._participation.rejoin()
 
     def _set_seeds(self, seeds: Iterable[str]) -> None:
         self._seeds = tuple(dict.fromkeys(seeds))

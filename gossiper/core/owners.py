@@ -5,9 +5,8 @@ the next in rank, a new member takes only the buckets in which it ranks first, a
 the same members compute the same owners without coordination. The source is Thaler and Ravishankar, "Using name-based
 mappings to increase hit rates" (1998).
 
-Each result carries an ``epoch``, which is normally the current time. The epoch stops advancing shortly after this node
-loses contact with a majority of members, and peers wait longer than that before taking over its keys. If the clocks
-agree, a new owner's epoch is therefore higher than any that the old owner can still issue.
+Ownership is for routing and caches. Two nodes whose views differ name different owners, so work that must not be done
+twice belongs on a leader (see ``gossiper.core.leadership``).
 """
 
 from __future__ import annotations
@@ -23,17 +22,14 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.events import EndpointView, Event, StateChanged
+from gossiper.core.messages import Liveness
+from gossiper.core.participation import Participation
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
 #: The number of buckets that are ranked at a time. With numpy, a small block is as cheap to rank as one bucket.
 BUCKETS_PER_BLOCK: Final = 64
-#: The number of rounds without a change after which the cluster has settled. This is Cassandra's default.
-STABLE_ROUNDS_MIN: Final = 3
-#: The number of rounds after which the cluster counts as settled anyway, so a flapping member cannot block a new one.
-SETTLING_ROUNDS_MAX: Final = 30
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
 
@@ -55,13 +51,10 @@ class Owner:
 
     Attributes:
         member: A snapshot of the member.
-        epoch: A fencing token, in microseconds since the Unix epoch. A store that remembers the highest epoch can
-            reject writes from earlier owners.
         is_local: Whether the member is the local node.
     """
 
     member: EndpointView
-    epoch: int
     is_local: bool
 
     @property
@@ -93,17 +86,11 @@ class Candidates:
 class Owners:
     """One node's view of key ownership. ``find_owners`` is thread-safe, and only the engine calls the other methods."""
 
-    def __init__(self, state: ClusterState, silence_seconds_min: float) -> None:
-        """Create the view. ``silence_seconds_min`` is the shortest silence after which a member can be marked down."""
+    def __init__(self, state: ClusterState, participation: Participation) -> None:
         self._state = state
-        self._silence_seconds_min = silence_seconds_min
-        self._is_settled = False
-        self._rounds = self._stable_rounds = 0
-        self._snapshot: tuple[int, bytes] = (0, b"")
-        self._epoch_max = 0.0
-        """The highest epoch that this node may issue, in seconds since the Unix epoch."""
-        self._epoch_suffix = xxh3_64_intdigest(state.endpoint.encode()) % 1000
-        """The last three digits of every epoch from this node, so that two nodes rarely issue the same epoch."""
+        self._participation = participation
+        self._unreachable: dict[str, int] = {}
+        """The generation of each endpoint whose liveness is unknown and that has failed to reply to a probe."""
         self._candidates: dict[tuple[Where | None, bool], Candidates] = {}
         """The cached candidates by filter. A membership change replaces the whole dict."""
 
@@ -116,14 +103,13 @@ class Owners:
         serving: bool,
         members: Callable[[], Iterable[EndpointView]],
         member: Callable[[str], EndpointView | None],
-        wall_seconds: float,
     ) -> tuple[Owner, ...]:
-        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until the cluster has settled.
+        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until this node has joined.
 
         Only members that match ``where`` are eligible. If ``serving`` is True, they must also be serving. ``members``
-        lists all members, ``member`` looks one up by endpoint, and ``wall_seconds`` is the current Unix time.
+        lists all members, and ``member`` looks one up by endpoint.
         """
-        if not self._is_settled:
+        if not self._participation.has_joined:
             return ()
         # Read the cache before ``members``, so that an outdated result is stored in the dict that was discarded.
         cache = self._candidates
@@ -131,15 +117,20 @@ class Owners:
         if candidates is None:
             if len(cache) >= FILTERS_MAX:
                 cache.clear()
-            candidates = Candidates(view.endpoint for view in members() if _is_candidate(view, where, serving=serving))
+            candidates = Candidates(
+                view.endpoint
+                for view in members()
+                if self._is_available(view) and _is_candidate(view, where, serving=serving)
+            )
             cache[where, serving] = candidates
-        epoch = round(min(wall_seconds, self._epoch_max) * 1000) * 1000 + self._epoch_suffix
         local_endpoint = self._state.endpoint
         views = map(member, candidates.find_owners(key, count))
-        return tuple([Owner(view, epoch, view.endpoint == local_endpoint) for view in views if view is not None])
+        return tuple([Owner(view, view.endpoint == local_endpoint) for view in views if view is not None])
 
     def handle_events(self, events: Iterable[Event]) -> None:
         """Invalidate the cached candidates if any of ``events`` can affect them."""
+        if self._participation.has_changed:
+            self._candidates = {}
         for event in events:
             filter_keys = {where[0] for where, _ in tuple(self._candidates) if where is not None}
             keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *filter_keys}
@@ -147,27 +138,31 @@ class Owners:
                 self._candidates = {}
                 return
 
-    def start_round(self) -> None:
-        """Check whether the cluster has settled, and update the epoch cap. The engine calls this once per round."""
-        table, now = self._state.table, self._state.now
-        if not self._is_settled:
-            snapshot = (table.membership_version, table.liveness.tobytes())
-            is_unknown = table.in_use & (table.generation > 0) & (table.liveness == LivenessCode.UNKNOWN)
-            self._rounds += 1
-            self._stable_rounds = self._stable_rounds + 1 if snapshot == self._snapshot and not is_unknown.any() else 1
-            self._snapshot = snapshot
-            self._is_settled = self._stable_rounds >= STABLE_ROUNDS_MIN or self._rounds >= SETTLING_ROUNDS_MAX
-        is_member = table.in_use & (table.generation > 0) & ~(table.is_guest | table.is_stopped | table.has_dead_status)
-        is_member[self._state.local_slot] = False
-        last_contacts = np.sort(np.maximum(table.generated_at, table.replied_at)[is_member])[::-1]
-        # Together with this node, these members form a majority.
-        quorum_peer_count = (len(last_contacts) + 1) // 2
-        silence_seconds = now.monotonic - float(last_contacts[quorum_peer_count - 1]) if quorum_peer_count else 0.0
-        self._epoch_max = max(0.0, now.wall - silence_seconds + self._silence_seconds_min)
+    def handle_probe_failure(self, slot: int) -> None:
+        """Stop counting on a member that has never replied to this node in its current generation."""
+        view = self._state.get_view(slot)
+        if view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation:
+            known = {
+                endpoint: generation
+                for endpoint, generation in self._unreachable.items()
+                if endpoint in self._state.table
+            }
+            self._unreachable, self._candidates = known | {view.endpoint: view.generation}, {}
+
+    def _is_available(self, view: EndpointView) -> bool:
+        """Return True if the other members presumably consider this member alive.
+
+        A node that has just joined has not probed its peers yet. It counts on each until a probe fails, so that it
+        names the same owners as everybody else from the start.
+        """
+        if view.endpoint == self._state.endpoint:
+            return self._participation.is_visible
+        is_unjudged = view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation
+        return view.alive or (is_unjudged and view.confirmed)
 
 
 def _is_candidate(view: EndpointView, where: Where | None, *, serving: bool) -> bool:
-    is_member = view.alive and view.status == Status.NORMAL
+    is_member = view.status == Status.NORMAL
     return is_member and (where is None or view.get(where[0]) == where[1]) and (view.serving or not serving)
 
 

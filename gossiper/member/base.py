@@ -4,15 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
-from gossiper.core.effects import AssassinateRequested, HealthChangeRequested, RemoveRequested, StatusChangeRequested
+from gossiper.core.effects import (
+    AssassinateRequested,
+    HealthChangeRequested,
+    HigherTokenReported,
+    RemoveRequested,
+    StatusChangeRequested,
+)
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.engine import GossipEngine
-from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event
+from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged
+from gossiper.core.leadership import TERM_STEP_MAX
 from gossiper.core.messages import Query
 from gossiper.core.owners import Owner, Where
 from gossiper.errors import NotRunningError
+from gossiper.limits import TOKEN_MAX
+from gossiper.member.jobs import check_role
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import (
     FailureDetectorReport,
@@ -197,8 +207,8 @@ class GossiperBase:
             serving: If True, only members that are serving are considered. See :meth:`set_health`.
 
         Returns:
-            The owner, or None if no member matches, gossip is disabled, or the cluster view has not settled since this
-            node started.
+            The owner, or None if no member matches, gossip is disabled, or this node has just started and has not yet
+            received the states of the other members.
 
         Raises:
             NotRunningError: The gossiper has not been started.
@@ -231,24 +241,53 @@ class GossiperBase:
             serving=serving,
             members=self.members,
             member=self.member,
-            wall_seconds=runner.clock().wall,
         )
 
-    def leader(self, role: str) -> Owner | None:
-        """Choose a leader among the serving members that have a given role.
+    def leader(self, role: str) -> Leader | None:
+        """Find the member that leads ``role``.
 
-        This is a shortcut for :meth:`owner` and has the same guarantees. In particular, it is not a lock.
+        The candidates are the serving members that publish ``{"role": role}`` or have a job for the role. A leader
+        stays until it stops, fails or stops serving. This is not a lock: each side of a partition has its own leader.
+        Pass ``token`` to every write, and let the store reject all but the highest. See ``docs/leadership.md``.
 
         Args:
-            role: The value that candidates publish under the key "role".
+            role: The name of the role, at most 64 bytes.
 
         Returns:
-            The leader, or None in the same cases as :meth:`owner`.
+            The leader with its fencing token, or None if nobody has claimed the role or gossip is disabled.
 
         Raises:
+            TypeError: ``role`` is not a string.
+            ValueError: ``role`` is empty, too long or not printable.
             NotRunningError: The gossiper has not been started.
         """
-        return self.owner(role, where=("role", role), serving=True)
+        check_role(role)
+        with self._lock_engine() as engine:
+            leader = engine.leadership.leaders.get(role) if self._runner.running else None
+            return leader and replace(leader, member=self.member(leader.endpoint) or leader.member)
+
+    def report_higher_token(self, role: str, token: int) -> None:
+        """Report that the store rejected a write because it holds a higher fencing token.
+
+        The token may come from a leader that was isolated and has died, or whose clock was ahead. If this member still
+        leads, it starts a new tenure with a higher token after one gossip interval. The delay doubles with each further
+        rejection, up to 64 intervals. If the other leader turns out to be running, this member steps down instead.
+
+        Args:
+            role: The name of the role.
+            token: The token that the store holds.
+
+        Raises:
+            TypeError: ``role`` is not a string, or ``token`` is not an integer.
+            ValueError: ``role`` is invalid, or ``token`` is negative or too large to be exceeded.
+            NotRunningError: The gossiper has not been started or is stopping.
+        """
+        check_role(role)
+        if isinstance(token, bool) or not isinstance(token, int):
+            raise TypeError(f"token must be an int, got {type(token).__name__}")
+        if not 0 <= token <= TOKEN_MAX - TERM_STEP_MAX:
+            raise ValueError(f"token must be between 0 and {TOKEN_MAX - TERM_STEP_MAX}, got {token}")
+        self._loop.call(self._runner.execute, HigherTokenReported(role, token))
 
     def events(self) -> Subscription:
         """Subscribe to cluster events.
@@ -271,6 +310,7 @@ class GossiperBase:
                     snapshot.append(EndpointJoined(view.endpoint, view))
                     if view.alive:
                         snapshot.append(EndpointAlive(view.endpoint, view, view))
+            snapshot += [LeaderChanged(*item) for item in sorted(self._runner.engine.leadership.leaders.items())]
             subscription = Subscription(snapshot)
             self._runner.subscribe(subscription)
             return subscription

@@ -10,7 +10,7 @@ import atexit
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
 from gossiper.config import GossipConfig
@@ -19,6 +19,7 @@ from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, decode_view
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, QueryResponseRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
+from gossiper.core.events import Event
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoReply,
@@ -34,7 +35,8 @@ from gossiper.errors import LifecycleError, PublishError, TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
 from gossiper.member.base import GossiperBase, to_milliseconds
-from gossiper.member.protocol_loop import ProtocolLoop
+from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
+from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
 from gossiper.member.watchdog import ApplicationWatchdog
@@ -122,6 +124,7 @@ class AsyncGossiper(GossiperBase):
         if own_thread:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         super().__init__(runner, ProtocolLoop(own_thread=own_thread))
+        self._jobs = TaskJobs(runner, self._loop, self.events)
 
     async def __aenter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -151,6 +154,7 @@ class AsyncGossiper(GossiperBase):
         except asyncio.CancelledError:
             await self.stop()  # wait until all resources are released
             raise
+        self._jobs.start()
 
     def _register_service(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
         from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
@@ -160,10 +164,20 @@ class AsyncGossiper(GossiperBase):
     async def stop(self) -> None:
         """Announce the shutdown to live peers and release all resources.
 
-        This method waits up to ``shutdown_grace_seconds`` for peers to acknowledge the announcement, and is idempotent.
+        This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
+        announcement, and for event callbacks. It is idempotent.
         If startup is still in progress, :meth:`start` raises ``NotRunningError`` and no announcement is sent.
         """
-        await self._loop.run(self._runner.stop)
+        # A job that stops its own member is cancelled, which must not interrupt the shutdown.
+        stopping = asyncio.ensure_future(self._stop_after_jobs(asyncio.current_task()))
+        await asyncio.shield(stopping)
+
+    async def _stop_after_jobs(self, caller: asyncio.Task[Any] | None) -> None:
+        await self._jobs.end_leader_jobs()
+        try:
+            await self._loop.run(self._runner.stop)
+        finally:
+            await self._jobs.finish_callbacks(caller)
 
     async def abort(self) -> None:
         """Stop immediately to simulate a crash in tests.
@@ -181,6 +195,63 @@ class AsyncGossiper(GossiperBase):
         """
         await self._loop.run(self._runner.wait_stopped)
         return self.failure
+
+    def run_periodically(
+        self, role: str, function: Callable[[int], Awaitable[object]], *, interval_seconds: float
+    ) -> None:
+        """Run ``function(token)`` once per period, on the one member that leads ``role``.
+
+        This makes the member a candidate for the role, and may be called before the start. The job runs in a task on
+        the event loop on which the gossiper was started. Periods are aligned to the Unix epoch, and a new leader runs
+        the job at once unless it knows that a predecessor finished it in the current period. A run can be repeated
+        after a crash, and missed periods are not made up for. An exception is logged, and counts as a run.
+
+        Args:
+            role: The name of the job, at most 64 bytes. It must be the same on all members.
+            function: A coroutine function that receives the fencing token. It is cancelled when the tenure ends.
+            interval_seconds: The length of a period, from 0.01 seconds to 366 days.
+
+        Raises:
+            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
+            ValueError: ``role`` or ``interval_seconds`` is invalid.
+            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_leader_job(role, function, check_period(interval_seconds))
+
+    def run_while_leader(self, role: str, function: Callable[[Tenure], Awaitable[object]]) -> None:
+        """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
+
+        This makes the member a candidate for the role, and may be called before the start. The function runs in a task
+        on the event loop on which the gossiper was started. If it raises an exception, that is logged and it is called
+        again after a second. If it returns, it is not called again until the next tenure.
+
+        Args:
+            role: The name of the role, at most 64 bytes.
+            function: A coroutine function that receives the :class:`Tenure`. It is cancelled when that ends.
+
+        Raises:
+            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
+            ValueError: ``role`` is invalid.
+            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_leader_job(role, function)
+
+    def on_event(self, callback: Callable[[Event], object]) -> None:
+        """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
+
+        This may be called before the start. The callback runs in a task on the event loop on which the gossiper was
+        started, so it cannot delay gossip. An exception is logged.
+
+        Args:
+            callback: A function or coroutine function that receives the event.
+
+        Raises:
+            TypeError: ``callback`` cannot be called with one argument.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_callback(callback)
 
     @_in_protocol_loop
     async def wait_settled(self, *, timeout_seconds: float = 60.0) -> bool:
@@ -504,6 +575,7 @@ class Gossiper(GossiperBase):
     def __init__(self, config: GossipConfig, *, metrics: GossipMetrics | None = None) -> None:
         self._member = AsyncGossiper(config, metrics=metrics)
         super().__init__(self._member._runner, self._member._loop)  # noqa: SLF001 - the same member
+        self._jobs = ThreadJobs(self._runner, self._loop, self.events)
 
     def __enter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -537,18 +609,80 @@ class Gossiper(GossiperBase):
         """
         self._start()
         atexit.register(self._stop_at_exit, os.getpid())
+        self._jobs.start()
 
     def stop(self) -> None:
         """Announce the shutdown to live peers and release all resources.
 
-        This method waits up to ``shutdown_grace_seconds`` for peers to acknowledge the announcement, and is idempotent.
+        This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
+        announcement, and for event callbacks. It is idempotent.
         """
-        self._stop()
+        check_not_forked()
         atexit.unregister(self._stop_at_exit)
+        try:
+            self._jobs.end_leader_jobs()
+        finally:
+            self._stop()
+        self._jobs.finish_callbacks()
+
+    def run_periodically(self, role: str, function: Callable[[int], object], *, interval_seconds: float) -> None:
+        """Run ``function(token)`` once per period, on the one member that leads ``role``.
+
+        This makes the member a candidate for the role, and may be called before the start. The job runs in a thread of
+        its own. Periods are aligned to the Unix epoch, and a new leader runs the job at once unless it knows that a
+        predecessor finished it in the current period. A run can be repeated after a crash, and missed periods are not
+        made up for. An exception is logged, and counts as a run.
+
+        Args:
+            role: The name of the job, at most 64 bytes. It must be the same on all members.
+            function: A function that receives the fencing token. A run that has started is never interrupted.
+            interval_seconds: The length of a period, from 0.01 seconds to 366 days.
+
+        Raises:
+            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
+            ValueError: ``role`` or ``interval_seconds`` is invalid.
+            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_leader_job(role, function, check_period(interval_seconds))
+
+    def run_while_leader(self, role: str, function: Callable[[Tenure], object]) -> None:
+        """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
+
+        This makes the member a candidate for the role, and may be called before the start. The function runs in a
+        thread of its own. If it raises an exception, that is logged and it is called again after a second. If it
+        returns, it is not called again until the next tenure.
+
+        Args:
+            role: The name of the role, at most 64 bytes.
+            function: A function that receives the :class:`Tenure`. It must return once ``tenure.is_active`` is False.
+
+        Raises:
+            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
+            ValueError: ``role`` is invalid.
+            LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_leader_job(role, function)
+
+    def on_event(self, callback: Callable[[Event], object]) -> None:
+        """Call ``callback(event)`` for everything that :meth:`events` would yield, in order.
+
+        This may be called before the start. The callback runs in a thread of its own, so it cannot delay gossip. An
+        exception is logged.
+
+        Args:
+            callback: A function that receives the event.
+
+        Raises:
+            TypeError: ``callback`` cannot be called with one argument.
+            NotRunningError: The gossiper has stopped.
+        """
+        self._jobs.add_callback(callback)
 
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
-            self._stop()
+            self.stop()
 
     _start = _make_blocking(AsyncGossiper.start)
     _stop = _make_blocking(AsyncGossiper.stop)

@@ -17,6 +17,7 @@ from gossiper.core.events import (
     EndpointRestarted,
     Event,
     EventsMissed,
+    LeaderChanged,
     LocalStopped,
     StateChanged,
 )
@@ -155,6 +156,12 @@ def log_event(event: Event) -> None:
     if isinstance(event, StateChanged | UserEvent | Query | EventsMissed):
         logger.debug("%s", event)
         return
+    if isinstance(event, LeaderChanged):
+        leader = event.leader
+        logger.info(
+            "leader role=%s %s", event.role, f"endpoint={leader.endpoint} token={leader.token}" if leader else "none"
+        )
+        return
     if isinstance(event, LocalStopped):
         logger.error("stopped endpoint=%s reason=%s", event.endpoint, event.reason)
         return
@@ -176,6 +183,7 @@ def log_event(event: Event) -> None:
 #: Event names that differ from the default, which is derived from the class name (EndpointJoined becomes "joined").
 _EVENT_NAMES: Final = {
     "StateChanged": "changed",
+    "LeaderChanged": "leader",
     "LocalStopped": "stopped",
     "EventsMissed": "missed",
     "UserEvent": "user_event",
@@ -187,6 +195,9 @@ def event_to_dict(event: Event) -> dict[str, Any]:
     kind = type(event).__name__
     fields: dict[str, Any] = {"event": _EVENT_NAMES.get(kind, kind.removeprefix("Endpoint").lower())}
     fields["endpoint"] = getattr(event, "endpoint", None)
+    if isinstance(event, LeaderChanged):
+        leader = event.leader
+        return {**fields, "endpoint": leader and leader.endpoint, "role": event.role, "token": leader and leader.token}
     if isinstance(event, StateChanged):
         return {**fields, "values": {key: event.new.get(key) for key in event.keys}}
     view = getattr(event, "new", None)

@@ -71,7 +71,7 @@ from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.persistence import MemberFiles, affects_saved_peers, collect_peer_states
 from gossiper.member.reports import log_event
 from gossiper.member.startup import Startup, StartupResult
-from gossiper.member.subscriptions import Answers, Subscription
+from gossiper.member.subscriptions import Answers, Subscriber
 from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
@@ -140,7 +140,7 @@ class ProtocolRunner:
         """True while the engine accepts events: from the end of startup until the shutdown has been announced."""
         self.failure: str | None = None
         """The reason why the runner stopped unexpectedly, or None if it has not."""
-        self.subscriptions: WeakValueDictionary[int, Subscription] = WeakValueDictionary()
+        self.subscriptions: WeakValueDictionary[int, Subscriber] = WeakValueDictionary()
         """The active subscriptions. They are numbered so that events are delivered in a deterministic order."""
         self.watchdog: ApplicationWatchdog | None = None
         """The application watchdog. It is set before startup if the protocol runs in a dedicated thread."""
@@ -404,7 +404,7 @@ class ProtocolRunner:
             raise
         return answers
 
-    def subscribe(self, subscription: Subscription) -> None:
+    def subscribe(self, subscription: Subscriber) -> None:
         """Deliver all future events to ``subscription`` until it is closed or garbage collected."""
         self.subscriptions[max(self.subscriptions, default=0) + 1] = subscription
         if not self.running:

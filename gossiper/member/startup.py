@@ -121,6 +121,9 @@ class Startup:
                 known_peers={**shadow.config.known_peers, **verdict.peers},
                 saved_peers=saved_peers,
                 signatures=signatures,
+                found_members=not verdict.is_alone,
+                has_other_seeds=bool(shadow.config.seeds or shadow.config.seed_errors or known_peers)
+                or any(seed.startswith(("dns:", "srv:", "file:")) for seed in self._config.seeds),
             ),
             generation=generation,
             values=_build_initial_values(self._config, identity.host_id, endpoint, verdict),
@@ -369,6 +372,7 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
             fresh_seconds=max(config.acceptable_pause_seconds, config.interval_seconds),
         ),
         forget_seconds=config.forget_seconds or math.inf,
+        min_members=config.min_members,
         push_fanout=config.push_fanout,
         quiet_keys=config.quiet_keys,
         partners=config.partners,

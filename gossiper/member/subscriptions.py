@@ -13,16 +13,34 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.events import EndpointForgotten, EndpointReplaced, EndpointView, Event, EventsMissed, LocalStopped
+from gossiper.core.events import (
+    EndpointForgotten,
+    EndpointReplaced,
+    EndpointView,
+    Event,
+    EventsMissed,
+    LeaderChanged,
+    LocalStopped,
+)
 from gossiper.core.messages import Query, QueryAnswer, UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
 from gossiper.member.protocol_loop import get_running_loop_or_none, wait_for_result
 
 T = TypeVar("T")
+
+
+class Subscriber(Protocol):
+    """A recipient of events. Both methods are called on the protocol thread, and must not block."""
+
+    def put(self, event: Event) -> None:
+        """Accept an event."""
+
+    def close(self) -> None:
+        """Accept no further events."""
 
 
 class _Queue(Generic[T]):
@@ -81,6 +99,11 @@ class _Queue(Generic[T]):
         while (item := self._pop()) is not None:
             items.append(item)
         return None if self._closed and not items else items
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the iterator accepts no further items."""
+        return self._closed
 
     def close(self) -> None:
         """Stop accepting items. Items that are already queued can still be read. This method is idempotent."""
@@ -218,7 +241,7 @@ class Watch:
             self._queue_changes(event.endpoint, event.new)
         elif isinstance(event, EndpointForgotten):
             self._queue_changes(event.endpoint, None)
-        elif not isinstance(event, LocalStopped | UserEvent | Query):
+        elif not isinstance(event, LeaderChanged | LocalStopped | UserEvent | Query):
             self._queue_changes(event.endpoint, event.new)
 
     def _resync(self) -> None:

@@ -41,6 +41,7 @@ from gossiper import (
     Event,
     EventsMissed,
     GossipConfig,
+    LeaderChanged,
     LocalStopped,
     Query,
     StateChanged,
@@ -238,7 +239,7 @@ class Members(MemoryCluster):
 
     def get_events(self, observer: AsyncGossiper, subject: Subject) -> list[str]:
         """Return the events that ``observer`` received about ``subject``, such as ["joined", "dead: convicted"]."""
-        ignored_types = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped
+        ignored_types = StateChanged | EndpointSuspected | EndpointTrusted | EventsMissed | LocalStopped | LeaderChanged
         return [
             type(event).__name__.removeprefix("Endpoint").lower()
             + (f": {event.reason}" if isinstance(event, EndpointDead | EndpointForgotten) else "")
@@ -269,7 +270,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
     alive: set[str] = set()
     departed_endpoints: set[str] = set()
     for event in events:
-        if isinstance(event, LocalStopped | EventsMissed | UserEvent | Query):
+        if isinstance(event, LeaderChanged | LocalStopped | EventsMissed | UserEvent | Query):
             continue
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:

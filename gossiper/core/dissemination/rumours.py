@@ -63,9 +63,15 @@ USER_EVENT_BACKPRESSURE_THRESHOLD: Final = 64
 TIMER_TOLERANCE_SECONDS: Final = 1e-6
 #: Changes of ``URGENT_KEYS`` are always pushed immediately. Changes of ``QUIET_KEYS`` never start a rumour.
 URGENT_KEYS: Final = frozenset(
-    {ApplicationState.STATUS, ApplicationState.REMOVED_BY, ApplicationState.REPLACES, ApplicationState.HEALTH}
+    {
+        ApplicationState.STATUS,
+        ApplicationState.REMOVED_BY,
+        ApplicationState.REPLACES,
+        ApplicationState.HEALTH,
+        ApplicationState.LEADERSHIP,
+    }
 )
-QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
+QUIET_KEYS: Final = frozenset({ApplicationState.LOAD, ApplicationState.JOB_RUNS})
 
 Update = str | Suspicion | UserEvent | Query
 """The subject of a rumour: an endpoint whose application states changed, a suspicion, a user event or a query."""
@@ -125,9 +131,9 @@ class Rumours:
             from_version, is_urgent = 0, True
             match event:
                 case StateChanged(endpoint, old, _, keys):
-                    # A new STATUS is only accepted without a gap, so send the full state with it.
-                    from_version = 0 if ApplicationState.STATUS in keys else old.states_version
+                    # An urgent key is only accepted without a gap, so send the full state with it.
                     is_urgent = not URGENT_KEYS.isdisjoint(keys)
+                    from_version = 0 if is_urgent else old.states_version
                     is_local_change = endpoint == self._state.endpoint and not self._quiet_keys.issuperset(keys)
                     if not is_urgent and not ((hops or is_local_change) and self._acquire_non_urgent_token()):
                         continue

@@ -1,36 +1,12 @@
-"""Key ownership and leadership while members start, crash, stop serving and are partitioned."""
+"""Key ownership while members start, crash, stop serving and are partitioned."""
 
 from __future__ import annotations
 
 import asyncio
 
-import pytest
 from members import Members, cluster_of
 
-from gossiper import Owner
-
 WORKERS = (("role", "worker"),)
-
-
-def get_local_leaders(cluster: Members) -> list[Owner]:
-    """Return the leader results of the members that consider themselves the leader."""
-    leaders = [member.leader("worker") for member in cluster.nodes]
-    return [result for result in leaders if result is not None and result.is_local]
-
-
-@pytest.mark.parametrize("seed_count", [1, 5])
-@cluster_of(0, states=WORKERS)
-async def test_cold_start_never_has_two_leaders(cluster: Members, seed_count: int) -> None:
-    endpoints = [f"10.0.0.{number}:7000" for number in range(1, 6)]
-    seeds = tuple(endpoints[:seed_count])
-    async with asyncio.TaskGroup() as tasks:
-        for endpoint in endpoints:
-            tasks.create_task(cluster.start_node(endpoint, seeds=seeds))
-        while len(cluster.nodes) < 5 or not all(member.leader("worker") for member in cluster.nodes):
-            assert len(get_local_leaders(cluster)) <= 1
-            await asyncio.sleep(0.05)
-    leaders = {leader.endpoint for member in cluster.nodes if (leader := member.leader("worker"))}
-    assert len(leaders) == 1
 
 
 @cluster_of(5, states=WORKERS)
@@ -45,7 +21,6 @@ async def test_keys_of_killed_owner_move_to_next_owner(cluster: Members) -> None
         assert [result.endpoint for result in member.owners("job", 2)] == [second.endpoint, third.endpoint]
     await cluster.restart(killed)
     await cluster.converged()
-    assert cluster.node(owner.endpoint).owner("job") is None, "a node that has just started should report no owner"
     await cluster.assert_stays_converged(5)
     assert {result.endpoint for member in cluster.nodes if (result := member.owner("job"))} == {owner.endpoint}
 
@@ -56,7 +31,7 @@ async def test_filters_follow_published_state(cluster: Members) -> None:
     a, b, _ = cluster.nodes
     assert a.leader("scheduler") is None
     await b.publish({"role": "scheduler"})
-    await cluster.converged()
+    await asyncio.sleep(1.5)
     assert [(leader := member.leader("scheduler")) and leader.endpoint for member in cluster.nodes] == [b.endpoint] * 3
     b.set_health(serving=False, reason="full")
     await cluster.converged()
@@ -66,28 +41,25 @@ async def test_filters_follow_published_state(cluster: Members) -> None:
     assert b.owners("x", 3) == ()
 
 
-@pytest.mark.parametrize("size", [2, 5])
-@cluster_of(0, states=WORKERS)
-async def test_epoch_fences_off_partitioned_leader(cluster: Members, size: int) -> None:
-    """A store that tracks the highest epoch rejects the old leader's writes once the new leader has written."""
-    for _ in range(size):
-        await cluster.start_node()
-    await cluster.converged()
-    await cluster.assert_stays_converged(5)
-    (old,) = get_local_leaders(cluster)
-    cluster.split([cluster.node(old.endpoint)], [node for node in cluster.nodes if node.endpoint != old.endpoint])
-    epoch, writers = 0, [old.endpoint]
-    for _ in range(200):
-        for leader in get_local_leaders(cluster):
-            if leader.epoch >= epoch:
-                epoch = leader.epoch
-                writers += [leader.endpoint] if writers[-1] != leader.endpoint else []
-        await asyncio.sleep(0.1)
-    assert len(get_local_leaders(cluster)) == 2
-    assert len(writers) <= 2
-    assert size == 2 or len(writers) == 2, "the new leader on the majority side should take over"
-    await cluster.heal()
-    await asyncio.sleep(3)
-    (leader,) = get_local_leaders(cluster)
-    assert leader.endpoint == old.endpoint
-    assert leader.epoch > epoch
+@cluster_of(4)
+async def test_new_member_names_the_same_owners_as_the_others_at_once(cluster: Members) -> None:
+    old, *_, dead = cluster.nodes
+    await cluster.crash(dead)
+    new = await cluster.start_node()
+    await asyncio.sleep(0.3)
+    for key in map(str, range(100)):
+        owners = [member.owner(key) for member in (old, new)]
+        assert len({owner.endpoint for owner in owners if owner}) == 1
+        assert None not in owners
+
+
+@cluster_of(3)
+async def test_member_that_nobody_can_reach_owns_nothing(cluster: Members) -> None:
+    for node in cluster.nodes:
+        cluster.network.cut(node.endpoint, "10.0.0.9:7000")
+    new = await cluster.start_node("10.0.0.9:7000")
+    await asyncio.sleep(5)
+    assert {owner.endpoint for node in cluster.nodes for owner in node.owners("key", 9)} == {
+        node.endpoint for node in cluster.nodes if node is not new
+    }
+    await cluster.stop(new)

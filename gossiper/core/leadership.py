@@ -1,0 +1,363 @@
+"""Leadership: at most one claim per role prevails, and its term is a fencing token.
+
+A member is a candidate for a role if it publishes that role under the key "role", or has registered a job for it. A
+leader publishes a claim, which is its role and a term, under the key LEADERSHIP. All transitions of the local claims
+are made in this module, and these invariants hold:
+
+1. The leader of a role is the running claimant with the highest term. A member that has not claimed is never named.
+2. A term is constant for its whole tenure, and is higher than every term that its claimant has seen for the role. A
+   store that keeps the highest term therefore never returns to a tenure after it has accepted a higher one.
+3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody.
+4. A member holds a claim only while it is eligible (see ``_is_eligible``) and no running claimant has a higher term.
+
+This is fencing, not mutual exclusion: each side of a partition has a leader unless ``min_members`` prevents it.
+
+Sources: Kleppmann, "How to do distributed locking" (2016) for fencing tokens, and rendezvous hashing (Thaler and
+Ravishankar, 1998) for the order in which candidates claim.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from gossiper.core.application_states import ApplicationState, Status
+from gossiper.core.effects import CandidacyRequested, Count, Effect, HigherTokenReported, JobCompleted, Warn
+from gossiper.core.events import (
+    EndpointDead,
+    EndpointReplaced,
+    EndpointView,
+    Event,
+    Leader,
+    LeaderChanged,
+    StateChanged,
+)
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.participation import Participation
+from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
+from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
+
+#: The application state whose value makes a member a candidate for that role.
+ROLE_KEY: Final = "role"
+#: The largest random step that is added to a term. Without it, both sides of a partition would choose the same term
+#: whenever the highest known term is ahead of their clocks.
+TERM_STEP_MAX: Final = 2**20
+#: The delay per rank before a candidate claims, so that a candidate that never claims blocks nobody.
+RANK_DELAY_INTERVALS: Final = 2
+#: The further delay of the first claim for a role, in which members that start together learn of each other.
+FIRST_CLAIM_DELAY_INTERVALS: Final = 1
+#: How long a claimant counts as running after it was discovered, if it does not reply to this node.
+DISCOVERY_INTERVALS: Final = 3
+#: How long each new heartbeat shows that a claimant is running, although this node cannot reach it.
+HEARTBEAT_FRESH_INTERVALS: Final = 8
+#: The longest delay before an outbid leader claims again. The delay doubles, because two leaders on the two sides of a
+#: partition would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
+RECLAIM_DELAY_INTERVALS_MAX: Final = 64
+#: How far ahead of the local clock a published run of a job may be. A later one comes from a wrong clock.
+RUN_AHEAD_MS_MAX: Final = 60_000
+#: The keys whose changes can affect who leads.
+_RELEVANT_KEYS: Final = frozenset(
+    {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.JOB_RUNS, ApplicationState.STATUS, ApplicationState.HEALTH}
+)
+
+
+def parse_role_numbers(value: str | None) -> dict[str, int]:
+    """Return the number of each role in a LEADERSHIP or JOB_RUNS value. Malformed entries are ignored."""
+    try:
+        content = json.loads(value) if value else {}
+    except (RecursionError, ValueError):
+        return {}
+    items = content.items() if isinstance(content, dict) and len(content) <= ROLES_PER_MEMBER_MAX + 1 else ()
+    return {
+        role: number
+        for role, number in items
+        if is_valid_role(role) and type(number) is int and 0 <= number <= TOKEN_MAX
+    }
+
+
+def is_valid_role(role: str) -> bool:
+    """Return True if ``role`` can be the name of a role."""
+    return role.isprintable() and 0 < len(role.encode()) <= ROLE_BYTES_MAX
+
+
+def _format_role_numbers(numbers: Mapping[str, int]) -> str | None:
+    return json.dumps(numbers, ensure_ascii=False, separators=(",", ":"), sort_keys=True) if numbers else None
+
+
+@dataclass(slots=True)
+class _Candidacy:
+    """The local node's state for one role."""
+
+    term: int = 0
+    """The term of the local claim, or 0 if there is none."""
+    highest_term: int = 0
+    """The highest term that was seen in a claim or reported by the application."""
+    vacant_since: float = math.inf
+    """The time since which this node has been eligible and has known of no running claimant."""
+    claimed_at: float = -math.inf
+    reclaim_at: float = math.inf
+    """The time at which this node claims again, because ``highest_term`` is above its own."""
+    reclaim_delay_intervals: int = 1
+
+
+class Leadership:
+    """Tracks the claims of all members, and makes and withdraws the local ones.
+
+    Attributes:
+        leaders: The current leader of each role that has one.
+        job_runs: For each registered role, the Unix time in milliseconds at which its job is known to have last run.
+        due: The monotonic time at which :meth:`step` must be called, even if nothing else happens.
+    """
+
+    def __init__(
+        self, state: ClusterState, local: LocalEndpoint, participation: Participation, rng: Random, *, min_members: int
+    ) -> None:
+        self._state, self._local, self._participation, self._rng = state, local, participation, rng
+        self._min_members = min_members
+        self._interval_seconds = local.interval_ms / 1000
+        self.leaders: dict[str, Leader] = {}
+        self.job_runs: dict[str, int] = {}
+        self.due = math.inf
+        self._candidacies: dict[str, _Candidacy] = {}
+        self._claims: dict[str, dict[str, int]] = {}
+        """The non-zero terms that each peer publishes, by endpoint and role."""
+        self._marked_down_at: dict[str, float] = {}
+        """The time at which each claimant that was alive was marked down."""
+        self._needs_step = True
+
+    # -- input -------------------------------------------------------------------------------------------------------
+
+    def handle_command(self, command: CandidacyRequested | HigherTokenReported | JobCompleted) -> None:
+        """Apply a request or a report from the application."""
+        match command:
+            case CandidacyRequested(role):
+                views = map(self._state.get_view, self._state.table.used_slots().tolist())
+                self.job_runs[role] = max(self._get_job_runs(view).get(role, 0) for view in views)
+            case HigherTokenReported(role, token):
+                self._record_term(role, token)
+            case JobCompleted(role, wall_ms):
+                self.job_runs[role] = wall_ms  # It is published in the next round, or at the shutdown.
+                return
+        self._needs_step = True
+
+    def _record_term(self, role: str, term: int) -> None:
+        if (candidacy := self._candidacies.get(role)) is not None:
+            candidacy.highest_term = max(candidacy.highest_term, term)
+
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Update the known claims from changes to the cluster view."""
+        for event in events:
+            if isinstance(event, StateChanged) and _RELEVANT_KEYS.isdisjoint(event.keys):
+                continue
+            endpoints = [getattr(event, "endpoint", self._state.endpoint)]
+            endpoints += [event.old.endpoint] if isinstance(event, EndpointReplaced) else []
+            for endpoint in endpoints:
+                if endpoint != self._state.endpoint:
+                    self._read_claims(endpoint)
+            if isinstance(event, EndpointDead) and event.endpoint in self._claims:
+                self._marked_down_at[event.endpoint] = self._state.now.monotonic
+            self._needs_step = True
+
+    def _read_claims(self, endpoint: str) -> None:
+        slot = self._state.table.find_slot(endpoint)
+        view = None if slot is None else self._state.get_view(slot)
+        terms = {} if view is None else parse_role_numbers(view.get(ApplicationState.LEADERSHIP))
+        self._claims.pop(endpoint, None)
+        if any(terms.values()):
+            self._claims[endpoint] = {role: term for role, term in terms.items() if term}
+        else:
+            self._marked_down_at.pop(endpoint, None)
+        for role, term in terms.items():
+            self._record_term(role, term)
+        for role, wall_ms in ({} if view is None or not self.job_runs else self._get_job_runs(view)).items():
+            if role in self.job_runs:
+                self.job_runs[role] = max(self.job_runs[role], wall_ms)
+
+    def _get_job_runs(self, view: EndpointView) -> dict[str, int]:
+        """Return the runs that ``view`` publishes. A clock that is ahead must not postpone a job for long."""
+        runs = parse_role_numbers(view.get(ApplicationState.JOB_RUNS))
+        return {
+            role: wall_ms for role, wall_ms in runs.items() if wall_ms <= self._state.now.wall_ms + RUN_AHEAD_MS_MAX
+        }
+
+    # -- decisions ---------------------------------------------------------------------------------------------------
+
+    def start_round(self) -> None:
+        """Publish the runs of the jobs that this node leads, and schedule a check of what depends on time."""
+        self._needs_step = True
+        if not self._state.table.is_stopped[self._state.local_slot]:
+            self.publish_job_runs()
+
+    def publish_job_runs(self) -> None:
+        """Publish the runs that a successor must know of."""
+        published = (
+            self._state.get_view(self._state.local_slot).get(ApplicationState.JOB_RUNS) if self.job_runs else None
+        )
+        led_roles = {role for role, candidacy in self._candidacies.items() if candidacy.claimed_at > -math.inf}
+        value = _format_role_numbers({role: run for role, run in self.job_runs.items() if run and role in led_roles})
+        if value and value != published:
+            self._local.publish_managed({ApplicationState.JOB_RUNS: value})
+
+    def step(self) -> tuple[list[LeaderChanged], list[Effect]]:
+        """Make or withdraw the local claims that are due, and return the changes of leaders and other effects."""
+        state = self._state
+        is_stopping = self._local.stopped and bool(self.leaders)
+        if not (
+            self._needs_step or is_stopping or self._participation.has_changed or self.due <= state.now.monotonic + 1e-6
+        ):
+            return [], []
+        self._needs_step, self.due = False, math.inf
+        local_view = state.get_view(state.local_slot)
+        self._update_candidacies(local_view)
+        if not (self._candidacies or self._claims or self.leaders or local_view.get(ApplicationState.LEADERSHIP)):
+            return [], []
+        rivals = self._find_best_peer_claims()
+        is_eligible = bool(self._candidacies) and self._is_eligible(local_view)
+        effects: list[Effect] = []
+        for role, candidacy in self._candidacies.items():
+            effects += self._decide(role, candidacy, rivals.get(role), is_eligible=is_eligible)
+        terms = {
+            role: candidacy.term
+            for role, candidacy in self._candidacies.items()
+            if candidacy.term or role in self.job_runs
+        }
+        value = _format_role_numbers(terms)
+        is_final = self._local.stopped or state.table.is_stopped[state.local_slot]
+        if value != local_view.get(ApplicationState.LEADERSHIP) and not is_final:
+            self._local.publish_managed({ApplicationState.LEADERSHIP: value})
+        claims = rivals | {role: (term, state.endpoint) for role, term in terms.items() if term}
+        return self._name_leaders(claims), effects
+
+    def _update_candidacies(self, local_view: EndpointView) -> None:
+        published_role = local_view.get(ROLE_KEY) or ""
+        roles = sorted({*self.job_runs, *([published_role] if is_valid_role(published_role) else [])})
+        self._candidacies = {
+            role: self._candidacies.get(role)
+            or _Candidacy(highest_term=max((terms.get(role, 0) for terms in self._claims.values()), default=0))
+            for role in roles
+        }
+
+    def _is_eligible(self, local_view: EndpointView) -> bool:
+        """Return True if this node may lead: it is a serving member that takes part in a large enough cluster."""
+        if self._local.stopped or local_view.status != Status.NORMAL or not local_view.serving:
+            return False
+        self.due = min(self.due, self._participation.due)
+        return self._participation.may_lead and (
+            self._min_members == 1 or self._participation.count_live_members() >= self._min_members
+        )
+
+    def _find_best_peer_claims(self) -> dict[str, tuple[int, str]]:
+        """Return the highest ``(term, endpoint)`` among the running peers' claims for each role."""
+        best: dict[str, tuple[int, str]] = {}
+        for endpoint, terms in self._claims.items() if not self._local.stopped else ():
+            if self._is_running(endpoint):
+                best |= {role: max(best.get(role, (0, "")), (term, endpoint)) for role, term in terms.items()}
+        return best
+
+    def _is_running(self, endpoint: str) -> bool:
+        """Return True if a claimant is alive, or is known to be running although this node cannot reach it.
+
+        A claimant that nobody can reach withdraws its claim by itself. One that only this node cannot reach remains
+        the leader, because two members that kept displacing each other would both be useless.
+        """
+        table, now = self._state.table, self._state.now.monotonic
+        slot = table.find_slot(endpoint)
+        if slot is None or table.is_stopped[slot] or table.has_dead_status[slot]:
+            return False
+        if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
+            return True
+        known_since, received_at = float(table.known_since[slot]), float(table.received_at[slot])
+        marked_down_at = self._marked_down_at.get(endpoint, -math.inf)
+        if marked_down_at >= known_since:  # Heartbeats from before a crash may still be spreading.
+            has_new_heartbeat = table.generated_at[slot] > marked_down_at + self._interval_seconds
+            running_until = -math.inf
+        else:
+            has_new_heartbeat = received_at > known_since
+            running_until = known_since + DISCOVERY_INTERVALS * self._interval_seconds
+        if has_new_heartbeat:
+            running_until = received_at + HEARTBEAT_FRESH_INTERVALS * self._interval_seconds
+        if now >= running_until - 1e-6:
+            return False
+        self.due = min(self.due, running_until)
+        return True
+
+    def _decide(
+        self, role: str, candidacy: _Candidacy, rival: tuple[int, str] | None, *, is_eligible: bool
+    ) -> list[Effect]:
+        """Apply the invariants to one role."""
+        now = self._state.now.monotonic
+        if not is_eligible or (rival is not None and rival > (candidacy.term, self._state.endpoint)):
+            candidacy.term, candidacy.vacant_since, candidacy.reclaim_at = 0, math.inf, math.inf
+            return []
+        if not candidacy.term:
+            candidacy.vacant_since = min(candidacy.vacant_since, now)
+            delay = RANK_DELAY_INTERVALS * self._find_rank(role) + FIRST_CLAIM_DELAY_INTERVALS * (
+                not candidacy.highest_term
+            )
+            claim_at = candidacy.vacant_since + delay * self._interval_seconds
+        elif candidacy.highest_term > candidacy.term:
+            # A claimant that is no longer running had a higher term, so a store may be rejecting ours.
+            if candidacy.reclaim_at == math.inf:
+                if now - candidacy.claimed_at > 2 * RECLAIM_DELAY_INTERVALS_MAX * self._interval_seconds:
+                    candidacy.reclaim_delay_intervals = 1
+                candidacy.reclaim_at = now + candidacy.reclaim_delay_intervals * self._interval_seconds
+                candidacy.reclaim_delay_intervals = min(
+                    2 * candidacy.reclaim_delay_intervals, RECLAIM_DELAY_INTERVALS_MAX
+                )
+            claim_at = candidacy.reclaim_at
+        else:
+            return []
+        if now < claim_at - 1e-6:
+            self.due = min(self.due, claim_at)
+            return []
+        return self._claim(role, candidacy)
+
+    def _claim(self, role: str, candidacy: _Candidacy) -> list[Effect]:
+        now = self._state.now
+        term = max(candidacy.highest_term, round(now.wall * 1e6)) + self._rng.randint(1, TERM_STEP_MAX)
+        if term > TOKEN_MAX:
+            return [
+                Warn(f"term {role}", f"cannot lead the role {role!r}: its next token {term} would exceed {TOKEN_MAX}")
+            ]
+        candidacy.term = candidacy.highest_term = term
+        candidacy.claimed_at, candidacy.vacant_since, candidacy.reclaim_at = now.monotonic, math.inf, math.inf
+        return [Count("gossiper_leadership_claims_total")]
+
+    def _find_rank(self, role: str) -> int:
+        """Return the number of eligible peers that claim ``role`` before this node."""
+
+        def compute_score(endpoint: str) -> int:
+            return xxh3_64_intdigest(f"{role} {endpoint}".encode())
+
+        state, local_score = self._state, compute_score(self._state.endpoint)
+        slots = [
+            slot for slot in state.live_slots().tolist() if compute_score(state.table.get_endpoint(slot)) > local_score
+        ]
+        return sum(
+            view.status == Status.NORMAL
+            and view.serving
+            and (view.get(ROLE_KEY) == role or role in parse_role_numbers(view.get(ApplicationState.LEADERSHIP)))
+            for view in map(state.get_view, slots)
+        )
+
+    def _name_leaders(self, claims: Mapping[str, tuple[int, str]]) -> list[LeaderChanged]:
+        """Replace ``leaders`` with the prevailing ``claims``, and return an event for each role that changed."""
+        state, changes = self._state, []
+        for role in sorted(claims.keys() | self.leaders.keys()):
+            old, claim = self.leaders.get(role), claims.get(role)
+            if claim == (old and (old.token, old.endpoint)):
+                continue
+            slot = claim and state.table.find_slot(claim[1])
+            if claim is None or slot is None:
+                del self.leaders[role]
+            else:
+                self.leaders[role] = Leader(state.get_view(slot), claim[0], slot == state.local_slot)
+            changes.append(LeaderChanged(role, self.leaders.get(role)))
+        return changes

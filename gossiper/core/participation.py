@@ -1,0 +1,96 @@
+"""Decides whether the local node takes part in its cluster well enough to own keys and to lead.
+
+A node that has just started does not know the other members' states yet. A node behind a firewall can call its peers,
+although they cannot reach it. A node that finds nobody may be alone, or may just have started before its seeds.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import numpy as np
+
+from gossiper.core.application_states import Status
+from gossiper.core.state import ClusterState
+
+#: How long a node that has other seeds searches for members before it leads alone.
+ALONE_INTERVALS: Final = 10
+#: How long a node waits for the states of the peers that it knows only by address, after its first exchange.
+SYNC_INTERVALS: Final = 5
+#: How long a node that led alone keeps leading after it finds peers, although none of them has reached it.
+UNREACHED_INTERVALS: Final = 5
+
+
+class Participation:
+    """The local node's progress in joining the cluster. The engine calls :meth:`update` after every event.
+
+    Attributes:
+        has_joined: Whether this node knows the states of the other members, or has found no other member.
+        is_visible: Whether a peer has reached this node, or there is no live peer that could.
+        may_lead: Whether this node may claim leadership, or keep it.
+        has_changed: Whether the last update changed one of the above.
+        due: The monotonic time at which one of the above may change by itself.
+    """
+
+    def __init__(
+        self, state: ClusterState, interval_seconds: float, *, found_members: bool, has_other_seeds: bool
+    ) -> None:
+        """Start joining. ``found_members`` is True if a member replied during the shadow round."""
+        self._state = state
+        self._interval_seconds = interval_seconds
+        self._found_members = found_members
+        self._alone_at = state.now.monotonic + ALONE_INTERVALS * interval_seconds * (has_other_seeds or found_members)
+        """The time from which this node gives up waiting for other members."""
+        self._synced_at = math.inf
+        """The time from which this node gives up waiting for the remaining states."""
+        self._has_peers_since = math.inf
+        self._was_reached = False
+        self._is_complete = False
+        self.has_joined = self.is_visible = self.may_lead = self.has_changed = False
+        self.due = math.inf
+
+    def rejoin(self) -> None:
+        """Require a new exchange before this node leads, because it has missed the claims made while it was silent."""
+        self._alone_at = self._state.now.monotonic + ALONE_INTERVALS * self._interval_seconds * (
+            len(self._state.table) > 1
+        )
+        self._synced_at, self._is_complete, self.may_lead = math.inf, False, False
+
+    def record_exchange(self) -> None:
+        """Record that a peer has replied to a SYN with the states that this node lacked."""
+        self._synced_at = min(self._synced_at, self._state.now.monotonic + SYNC_INTERVALS * self._interval_seconds)
+
+    def record_probe(self) -> None:
+        """Record that a peer has reached this node at its advertised endpoint."""
+        self._was_reached = True
+
+    def count_live_members(self) -> int:
+        """Return the number of members that are considered alive, including this node."""
+        table = self._state.table
+        views = map(
+            self._state.get_view, np.flatnonzero(table.in_use & table.is_confirmed & ~table.is_stopped).tolist()
+        )
+        return sum(view.alive and view.status in (Status.NORMAL, Status.LEAVING) for view in views)
+
+    def update(self) -> None:
+        """Recompute the attributes."""
+        self.has_changed = False
+        if self._is_complete:
+            return
+        state, table, now = self._state, self._state.table, self._state.now.monotonic + 1e-6
+        before = (self.has_joined, self.is_visible, self.may_lead)
+        has_peers = bool(len(state.live_slots()))
+        self._has_peers_since = min(self._has_peers_since, now) if has_peers else math.inf
+        has_exchanged = self._synced_at < math.inf
+        is_synced = has_exchanged and (now >= self._synced_at or not np.any(table.in_use & (table.states_version == 0)))
+        is_alone = not has_peers and now >= self._alone_at
+        unreached_at = self._has_peers_since + UNREACHED_INTERVALS * self._interval_seconds
+        self.has_joined = self.has_joined or is_synced or is_alone or not self._found_members
+        self.is_visible = self._was_reached or not has_peers
+        is_in_grace = self.may_lead and has_peers and (self._was_reached or now < unreached_at)
+        self.may_lead = is_alone or is_in_grace or (self._was_reached and (is_synced or self.may_lead))
+        self._is_complete = self._was_reached and self.may_lead
+        self.has_changed = before != (self.has_joined, self.is_visible, self.may_lead)
+        deadlines = () if self._is_complete else (self._alone_at, self._synced_at, unreached_at)
+        self.due = min((deadline for deadline in deadlines if deadline > now), default=math.inf)
