@@ -34,6 +34,7 @@ TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector_rules.py"),
     "monitors": ("gossiper/core/liveness/monitors.py", "gossiper/core/test_monitors_rules.py"),
+    "leadership": ("gossiper/core/leadership.py", "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py"),
     "state_signatures": ("gossiper/wire/signatures.py", "gossiper/wire/test_signatures.py"),
     "signatures": ("peerkit/tls/signatures.py", "peerkit/test_signatures.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),

@@ -164,6 +164,12 @@ class Members(MemoryCluster):
             for a, b in itertools.product(near, far):
                 self.network.cut(a.endpoint, b.endpoint)
 
+    def block_calls_to(self, endpoint: str) -> None:
+        """Drop all requests to ``endpoint``, as a firewall does. Its own calls still work."""
+        self.network.faults = lambda message: (
+            DROP_FAULT if message.is_request and message.destination == endpoint else None
+        )
+
     async def heal(self) -> None:
         """Heal all links, and wait until the cluster has converged."""
         self.network.faults = None

@@ -55,8 +55,7 @@ async def test_new_member_names_the_same_owners_as_the_others_at_once(cluster: M
 
 @cluster_of(3)
 async def test_member_that_nobody_can_reach_owns_nothing(cluster: Members) -> None:
-    for node in cluster.nodes:
-        cluster.network.cut(node.endpoint, "10.0.0.9:7000")
+    cluster.block_calls_to("10.0.0.9:7000")
     new = await cluster.start_node("10.0.0.9:7000")
     await asyncio.sleep(5)
     assert {owner.endpoint for node in cluster.nodes for owner in node.owners("key", 9)} == {

@@ -1,0 +1,213 @@
+"""Tests for the jobs that run on a leader, and for event callbacks."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+from members import Members, cluster_of
+
+from gossiper import (
+    AsyncGossiper,
+    Event,
+    GossipConfig,
+    Gossiper,
+    LeaderChanged,
+    LifecycleError,
+    NotRunningError,
+    Tenure,
+    UserEvent,
+)
+
+WAIT_SECONDS = 30
+
+
+def get_leader(cluster: Members, role: str = "job") -> AsyncGossiper:
+    (member,) = (node for node in cluster.nodes if (leader := node.leader(role)) and leader.is_local)
+    return member
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+@cluster_of(3)
+async def test_periodic_job_runs_once_per_period_while_leaders_change(cluster: Members, *, is_clean: bool) -> None:
+    runs: list[tuple[int, int]] = []
+
+    async def run(member: AsyncGossiper, token: int) -> None:
+        runs.append((int(cluster.clocks[member.endpoint].now().wall // 20), token))
+
+    for member in cluster.nodes:
+        member.run_periodically("job", partial(run, member), interval_seconds=20)
+    for _ in range(16):
+        await asyncio.sleep(7)
+        leader = get_leader(cluster)
+        await (cluster.stop if is_clean else cluster.kill)(leader)
+        member = await cluster.start_node(seeds=(cluster.nodes[0].endpoint,))
+        member.run_periodically("job", partial(run, member), interval_seconds=20)
+    periods, tokens = (list(column) for column in zip(*runs, strict=True))
+    assert (periods if is_clean else sorted(set(periods))) == list(range(periods[0], periods[-1] + 1))
+    assert 6 <= len(periods) <= 10
+    assert tokens == sorted(tokens)
+
+
+@cluster_of(2)
+async def test_stop_lets_a_run_finish_before_the_successor_takes_over(cluster: Members) -> None:
+    steps: list[str] = []
+
+    async def run(_token: int) -> None:
+        steps.append("started")
+        await asyncio.sleep(1.5)
+        steps.append("finished")
+
+    for member in cluster.nodes:
+        member.run_periodically("job", run, interval_seconds=86_400)
+    await cluster.wait_until(lambda: bool(steps))
+    await cluster.stop(get_leader(cluster))
+    await asyncio.sleep(10)
+    assert steps == ["started", "finished"]
+
+
+@cluster_of(1)
+async def test_job_survives_its_exceptions_and_a_clock_that_is_set_back(cluster: Members) -> None:
+    (member,), runs = cluster.nodes, []
+
+    async def fail(token: int) -> None:
+        runs.append(token)
+        raise asyncio.CancelledError if len(runs) % 2 else RuntimeError
+
+    member.run_periodically("job", fail, interval_seconds=10)
+    await asyncio.sleep(30)
+    count = len(runs)
+    assert count == member.metrics.value("gossiper_job_failures_total") >= 3
+    cluster.clocks[member.endpoint].offset_seconds -= 3600
+    await asyncio.sleep(30)
+    assert len(runs) >= count + 3
+
+
+@cluster_of(2)
+async def test_coroutine_runs_for_exactly_as_long_as_its_tenure(cluster: Members) -> None:
+    active: list[Tenure] = []
+    calls = []
+
+    async def lead(tenure: Tenure) -> None:
+        calls.append(tenure.token)
+        if len(calls) == 1:
+            raise RuntimeError
+        active.append(tenure)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            assert not tenure.is_active
+            active.remove(tenure)
+
+    for member in cluster.nodes:
+        member.run_while_leader("job", lead)
+    await asyncio.sleep(6)
+    leader = get_leader(cluster)
+    assert calls == [active[0].token] * 2, "it should be called again after an exception"
+    for change in (partial(leader.report_higher_token, "job", calls[0] + 1), partial(leader.set_health, serving=False)):
+        change()
+        await asyncio.sleep(3)
+        assert [tenure.token for tenure in active] == [max(calls)]
+    assert len(set(calls)) == 3
+    await cluster.kill(get_leader(cluster))
+    await asyncio.sleep(0.1)
+    assert active == []
+
+
+@cluster_of(1)
+async def test_callbacks_receive_events_in_order_and_may_stop_the_member(cluster: Members) -> None:
+    (member,), names = cluster.nodes, []
+
+    async def handle(event: Event) -> None:
+        if isinstance(event, UserEvent):
+            names.append(event.name)
+            if event.name == "stop":
+                await member.stop()
+                names.append("stopped")
+        raise RuntimeError
+
+    member.on_event(handle)
+    for name in ("first", "stop"):
+        await member.broadcast(name)
+    await asyncio.sleep(1)
+    assert names == ["first", "stop", "stopped"]
+    with pytest.raises(NotRunningError):
+        member.on_event(handle)
+
+
+def test_threads_run_jobs_and_callbacks_that_were_added_before_the_start() -> None:
+    member = Gossiper(GossipConfig.local())
+    tokens, tenures, events = SimpleQueue[int](), SimpleQueue[tuple[Tenure, bool]](), SimpleQueue[Event]()
+    ended = threading.Event()
+
+    def run(token: int) -> None:
+        tokens.put(token)
+        sys.exit()
+
+    def lead(tenure: Tenure) -> None:
+        tenures.put((tenure, tenure.sleep(0)))
+        if not tenure.sleep(float("inf")) and member.info().gossip_active:
+            ended.set()
+
+    member.run_periodically("periodic", run, interval_seconds=0.02)
+    member.run_while_leader("continuous", lead)
+    member.on_event(events.put)
+    with member:
+        assert len({tokens.get(timeout=WAIT_SECONDS) for _ in range(3)}) == 1
+        tenure, was_active = tenures.get(timeout=WAIT_SECONDS)
+        leader = member.leader("continuous")
+        assert (was_active, leader and leader.token) == (True, tenure.token)
+    assert ended.is_set(), "the job should end before the member announces its shutdown"
+    received = [events.get() for _ in range(events.qsize())]
+    assert [
+        event.leader is None for event in received if isinstance(event, LeaderChanged) and event.role == "periodic"
+    ] == [False, True]
+    assert not [
+        thread for thread in threading.enumerate() if thread.name.startswith(("gossiper job", "gossiper event"))
+    ]
+
+
+async def accept_token(_token: int) -> None:
+    """Do nothing, as a coroutine function."""
+
+
+def generate(token: int) -> Any:
+    yield token
+
+
+@pytest.mark.parametrize(
+    ("member_type", "arguments", "error", "word"),
+    [
+        (Gossiper, {"role": 1}, TypeError, "role"),
+        (Gossiper, {"role": "x" * 65}, ValueError, "role"),
+        (Gossiper, {"function": None}, TypeError, "callable"),
+        (Gossiper, {"function": lambda: None}, TypeError, "one argument"),
+        (Gossiper, {"function": accept_token}, TypeError, "AsyncGossiper"),
+        (Gossiper, {"function": generate}, TypeError, "generator"),
+        (AsyncGossiper, {}, TypeError, "coroutine"),
+        (Gossiper, {"interval_seconds": "1"}, TypeError, "interval_seconds"),
+        (Gossiper, {"interval_seconds": float("nan")}, ValueError, "interval_seconds"),
+    ],
+)
+def test_job_that_could_never_run_is_rejected(
+    member_type: Callable[[GossipConfig], Any], arguments: dict[str, Any], error: type[Exception], word: str
+) -> None:
+    with pytest.raises(error, match=word):
+        member_type(GossipConfig.local()).run_periodically(
+            **{"role": "job", "function": print, "interval_seconds": 1} | arguments
+        )
+
+
+def test_roles_are_distinct_and_limited() -> None:
+    member = Gossiper(GossipConfig.local())
+    for number in range(16):
+        member.run_while_leader(f"role {number}", print)
+    for role, word in (("role 0", "already"), ("another", "at most")):
+        with pytest.raises(LifecycleError, match=word):
+            member.run_while_leader(role, print)

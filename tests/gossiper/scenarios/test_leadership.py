@@ -1,0 +1,251 @@
+"""Leadership while members join, stop, crash, stop serving and are partitioned."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from members import Members, cluster_of
+
+from gossiper import AsyncGossiper, Leader, LeaderChanged
+from gossiper.core.leadership import parse_role_numbers
+from gossiper.limits import TOKEN_MAX
+
+ROLE = "worker"
+WORKERS = (("role", ROLE),)
+YEAR_MICROS = 365 * 86_400 * 10**6
+
+
+def list_claims(cluster: Members) -> list[Leader]:
+    """Return the results of the members that consider themselves the leader."""
+    return [leader for member in cluster.nodes if (leader := member.leader(ROLE)) and leader.is_local]
+
+
+def list_named(cluster: Members) -> set[tuple[str, int] | None]:
+    return {(leader := member.leader(ROLE)) and (leader.endpoint, leader.token) for member in cluster.nodes}
+
+
+async def elect(cluster: Members) -> tuple[AsyncGossiper, int]:
+    """Wait until all members name the same leader, and return it and its token."""
+    await cluster.wait_until(lambda: len(list_named(cluster)) == len(list_claims(cluster)) == 1)
+    (leader,) = list_claims(cluster)
+    return cluster.node(leader.endpoint), leader.token
+
+
+async def assert_leader_stays(cluster: Members, leader: AsyncGossiper, token: int, seconds: int) -> None:
+    for _ in range(20 * seconds):
+        assert [(claim.endpoint, claim.token) for claim in list_claims(cluster)] == [(leader.endpoint, token)]
+        await asyncio.sleep(0.05)
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("seed_count", [1, 5])
+@cluster_of(0, states=WORKERS)
+async def test_cold_start_never_has_two_leaders(cluster: Members, seed_count: int) -> None:
+    endpoints = [f"10.0.0.{number}:7000" for number in range(1, 6)]
+    async with asyncio.TaskGroup() as tasks:
+        for endpoint in endpoints:
+            tasks.create_task(cluster.start_node(endpoint, seeds=tuple(endpoints[:seed_count])))
+        while len(cluster.nodes) < 5 or None in list_named(cluster):
+            assert len(list_claims(cluster)) <= 1
+            await asyncio.sleep(0.05)
+    assert len(list_named(cluster)) == 1
+
+
+@cluster_of(1, states=WORKERS)
+async def test_leader_stays_when_others_join(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    for _ in range(6):
+        await cluster.start_node()
+        await assert_leader_stays(cluster, leader, token, 2)
+    assert list_named(cluster) == {(leader.endpoint, token)}
+
+
+@cluster_of(5, states=WORKERS)
+async def test_clean_stop_hands_over_at_once_with_a_higher_token(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    for _ in range(4):
+        await cluster.stop(leader)
+        await asyncio.sleep(0.3)
+        (claim,) = list_claims(cluster)
+        assert list_named(cluster) == {(claim.endpoint, claim.token)}
+        assert claim.token > token
+        leader, token = cluster.node(claim.endpoint), claim.token
+
+
+@cluster_of(5, states=WORKERS)
+async def test_crash_is_followed_by_a_leader_as_soon_as_it_is_detected(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    await cluster.crash(leader)
+    await asyncio.sleep(0.3)
+    (claim,) = list_claims(cluster)
+    assert claim.token > token
+
+
+@cluster_of(1, states=WORKERS)
+async def test_new_member_does_not_wait_long_for_a_dead_leader(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    observer = await cluster.start_node(states=())
+    await cluster.converged()
+    await cluster.crash(leader)
+    await cluster.start_node(seeds=(observer.endpoint,))
+    await asyncio.sleep(4)
+    assert [claim.token > token for claim in list_claims(cluster)] == [True]
+
+
+@cluster_of(4, states=WORKERS)
+async def test_candidate_that_never_claims_delays_the_others_by_two_intervals(cluster: Members) -> None:
+    leader, _ = await elect(cluster)
+    successor = min(
+        (node for node in cluster.nodes if node is not leader),
+        key=lambda node: node._runner.engine.leadership._find_rank(ROLE),
+    )
+    successor._runner.engine.leadership._min_members = 99
+    await cluster.stop(leader)
+    await asyncio.sleep(1.9)
+    assert list_claims(cluster) == []
+    await asyncio.sleep(0.3)
+    assert len(list_claims(cluster)) == 1
+
+
+@cluster_of(3, states=WORKERS)
+async def test_leader_resigns_when_it_is_no_longer_eligible(cluster: Members) -> None:
+    first, _ = await elect(cluster)
+    first.set_health(serving=False)
+    assert first.leader(ROLE) is None
+    second, _ = await elect(cluster)
+    await second.publish({"role": "other"})
+    third, token = await elect(cluster)
+    assert len({first, second, third}) == 3
+    first.set_health(serving=True)
+    await assert_leader_stays(cluster, third, token, 5)
+    await third.disable_gossip()
+    assert third.leader(ROLE) is None
+    _, token = await elect(cluster)
+    await third.enable_gossip()
+    await assert_leader_stays(cluster, first, token, 15)
+
+
+@cluster_of(5, states=WORKERS)
+async def test_each_side_of_a_partition_leads_until_the_lower_claim_meets_the_higher(cluster: Members) -> None:
+    old, old_token = await elect(cluster)
+    cluster.split([old], [node for node in cluster.nodes if node is not old])
+    await asyncio.sleep(20)
+    assert min(claim.token for claim in list_claims(cluster)) == old_token
+    highest = max(claim.token for claim in list_claims(cluster))
+    await cluster.heal()
+    new, token = await elect(cluster)
+    assert (new is not old, token) == (True, highest)
+
+
+@cluster_of(5, states=WORKERS, min_members=3)
+async def test_minority_does_not_lead(cluster: Members) -> None:
+    old, _ = await elect(cluster)
+    other, *majority = (node for node in cluster.nodes if node is not old)
+    cluster.split([old, other], majority)
+    await asyncio.sleep(60)
+    assert (old.leader(ROLE), other.leader(ROLE), len(list_claims(cluster))) == (None, None, 1)
+    await cluster.heal()
+
+
+@cluster_of(0, states=WORKERS)
+async def test_member_with_other_seeds_searches_before_it_leads_alone(cluster: Members) -> None:
+    member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", "10.0.0.2:7000"))
+    await asyncio.sleep(10.9)
+    assert member.leader(ROLE) is None
+    await asyncio.sleep(0.2)
+    assert list_claims(cluster)
+
+
+@pytest.mark.parametrize("has_led_alone", [False, True])
+@cluster_of(3, states=WORKERS)
+async def test_member_that_nobody_can_reach_does_not_lead(cluster: Members, *, has_led_alone: bool) -> None:
+    old, _ = await elect(cluster)
+    endpoint, others = "10.0.0.9:7000", cluster.nodes
+    cluster.block_calls_to(endpoint)
+    for node in others if has_led_alone else ():
+        cluster.network.cut(node.endpoint, endpoint)
+    hidden = await cluster.start_node(endpoint, seeds=(endpoint, *(node.endpoint for node in others)))
+    await asyncio.sleep(15)
+    assert any(claim.endpoint == endpoint for claim in list_claims(cluster)) == has_led_alone
+    cluster.network.heal_all()
+    await asyncio.sleep(30)
+    await cluster.stop(cluster.node(list_claims(cluster)[0].endpoint) if has_led_alone else old)
+    await asyncio.sleep(10)
+    assert (await elect(cluster))[0] is not hidden
+    await cluster.stop(hidden)
+
+
+@cluster_of(3, states=WORKERS)
+async def test_leader_is_not_displaced_by_a_member_that_cannot_reach_it(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    seed = next(node for node in cluster.nodes if node is not leader)
+    cluster.network.cut(leader.endpoint, "10.0.0.9:7000")
+    new = await cluster.start_node("10.0.0.9:7000", seeds=(seed.endpoint,))
+    await assert_leader_stays(cluster, leader, token, 60)
+    assert list_named(cluster) == {(leader.endpoint, token)}
+    await cluster.stop(new)
+
+
+@cluster_of(1, states=WORKERS)
+async def test_rejected_leader_claims_again_with_a_growing_delay(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    leader.report_higher_token(ROLE, token)
+    leader.report_higher_token("another role", TOKEN_MAX // 2)
+    await assert_leader_stays(cluster, leader, token, 2)
+    delays = []
+    for pause in (*[0] * 8, 129):
+        await asyncio.sleep(pause)
+        stored, reported_at = list_claims(cluster)[0].token + YEAR_MICROS, now()
+        while list_claims(cluster)[0].token <= stored:
+            leader.report_higher_token(ROLE, stored)
+            await asyncio.sleep(0.25)
+        delays.append(int(now() - reported_at + 0.01))
+    assert delays == [1, 2, 4, 8, 16, 32, 64, 64, 1]
+
+
+@cluster_of(3, states=WORKERS)
+async def test_leader_outbids_a_higher_claimant_that_has_stopped(cluster: Members) -> None:
+    old, _ = await elect(cluster)
+    cluster.split([old], [node for node in cluster.nodes if node is not old])
+    await asyncio.sleep(20)
+    isolated = max(list_claims(cluster), key=lambda claim: claim.token)
+    (witness,) = (node for node in cluster.nodes if node.endpoint not in (old.endpoint, isolated.endpoint))
+    witness.set_health(serving=False)
+    await cluster.stop(cluster.node(isolated.endpoint))
+    await cluster.heal()
+    await asyncio.sleep(2)
+    assert [(claim.endpoint, claim.token > isolated.token) for claim in list_claims(cluster)] == [(old.endpoint, True)]
+
+
+@cluster_of(2, states=WORKERS)
+async def test_events_name_the_current_leader_and_every_change(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    (follower,) = (node for node in cluster.nodes if node is not leader)
+    events = follower.events()
+    await cluster.stop(leader)
+    await asyncio.sleep(1)
+    await cluster.stop(follower)
+    changes = [event.leader async for event in events if isinstance(event, LeaderChanged)]
+    assert [change and (change.is_local, change.token > token) for change in changes] == [
+        (False, False),
+        (True, True),
+        None,
+    ]
+
+
+@pytest.mark.parametrize(
+    "value", ["", "[", "[1]", "[" * 9999, '{"a": true}', '{"a": -1}', '{"": 1}', f'{{"a": {2**53}}}', '{"\\ud800": 1}']
+)
+def test_malformed_claim_is_ignored(value: str) -> None:
+    assert parse_role_numbers(value) == {}
+
+
+def test_claims_are_limited_in_number_and_size() -> None:
+    def format_claims(count: int) -> str:
+        return "{" + ",".join(f'"{number:064}": {2**53 - 1}' for number in range(count)) + "}"
+
+    assert [len(parse_role_numbers(format_claims(count))) for count in (17, 18)] == [17, 0]
