@@ -88,7 +88,8 @@ class AsyncGossiper(GossiperBase):
             server before it starts. The services run on the event loop on which the gossiper was started.
         own_thread: If True, the protocol runs in a dedicated thread. If False, it shares the caller's event loop, so
             calls to ``services`` use less CPU, but other nodes consider this node down while that loop is blocked.
-        transport: A replacement for the gRPC transport, for tests. It runs on the caller's event loop.
+            The default is True unless ``transport`` is given.
+        transport: A replacement for the gRPC transport, for tests.
         clock: A function that returns the monotonic time and the wall-clock time, for tests.
         metrics: The object that collects this node's metrics. A custom ``transport`` should use the same one.
 
@@ -110,13 +111,13 @@ class AsyncGossiper(GossiperBase):
         config: GossipConfig,
         *,
         services: Services = (),
-        own_thread: bool = True,
+        own_thread: bool | None = None,
         transport: Transport | None = None,
         clock: Clock = system_clock,
         metrics: GossipMetrics | None = None,
     ) -> None:
         metrics = GossipMetrics() if metrics is None else metrics
-        own_thread = own_thread and transport is None
+        own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
         if own_thread:
             services = [functools.partial(self._register_service, service) for service in services]
@@ -561,6 +562,7 @@ class Gossiper(GossiperBase):
     Args:
         config: The settings of the node.
         metrics: The object that collects this node's metrics. By default, a new one is created.
+        transport: A replacement for the gRPC transport, for tests.
 
     Example:
         >>> from gossiper import GossipConfig, Gossiper
@@ -572,8 +574,10 @@ class Gossiper(GossiperBase):
         True db
     """
 
-    def __init__(self, config: GossipConfig, *, metrics: GossipMetrics | None = None) -> None:
-        self._member = AsyncGossiper(config, metrics=metrics)
+    def __init__(
+        self, config: GossipConfig, *, metrics: GossipMetrics | None = None, transport: Transport | None = None
+    ) -> None:
+        self._member = AsyncGossiper(config, own_thread=True, transport=transport, metrics=metrics)
         super().__init__(self._member._runner, self._member._loop)  # noqa: SLF001 - the same member
         self._jobs = ThreadJobs(self._runner, self._loop, self.events)
 

@@ -10,16 +10,17 @@ import asyncio
 import random
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Generic, Self, TypeVar
 
 from gossiper.config import GossipConfig
 from gossiper.core.endpoints import canonical_endpoint, expand_port_range
 from gossiper.core.events import EndpointView
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError
+from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.runner import system_clock
 from gossiper.metrics import GossipMetrics
@@ -34,14 +35,217 @@ _POLLS_PER_INTERVAL: Final = 5
 #: The maximum number of differences listed in an error message, to keep it readable.
 _LISTED_DIFFERENCES_MAX: Final = 20
 
+G = TypeVar("G", bound=GossiperBase)
 Clock = Callable[[], Now]
+Side = GossiperBase | str | Iterable[GossiperBase | str]
+"""One side of a partition: a node, an endpoint, or several of them."""
 
 
-class MemoryCluster:
+class ClusterBase(Generic[G]):
+    """The parts of a test cluster that are the same for asynchronous and blocking nodes."""
+
+    def __init__(self, seed: int, interval_seconds: float, cluster_name: str, config: dict[str, Any]) -> None:
+        self._network = MemoryNetwork()
+        self._config: dict[str, Any] = {
+            "cluster_name": cluster_name,
+            "interval_seconds": interval_seconds,
+            **config,
+        }
+        self._seed = seed
+        self._rng = random.Random(f"{seed}/memory cluster")  # noqa: S311 - must be reproducible, not secure
+        self._interval_seconds = interval_seconds
+        self._directory: tempfile.TemporaryDirectory[str] | None = None
+        self._nodes: dict[str, G] = {}
+        self._data_dirs: dict[str, Path] = {}
+        self._seed_endpoint = ""
+        self._starting_endpoints: list[str] = []
+        self._endpoints_with_own_seeds: set[str] = set()
+        self._closed = False
+
+    @property
+    def nodes(self) -> tuple[G, ...]:
+        """The running nodes that have gossip enabled, in the order in which they were started."""
+        return tuple(node for node in tuple(self._nodes.values()) if node.info().gossip_active)
+
+    def node(self, endpoint: str) -> G:
+        """Look up a running node by its endpoint.
+
+        Args:
+            endpoint: The ``host:port`` of the node.
+
+        Returns:
+            The node's gossiper.
+
+        Raises:
+            KeyError: No node is running at ``endpoint``.
+            ValueError: ``endpoint`` is not a valid ``host:port``.
+        """
+        return self._nodes[canonical_endpoint(endpoint)]
+
+    def partition(self, left: Side, right: Side) -> None:
+        """Drop all messages between two groups of nodes until :meth:`heal` is called.
+
+        Nodes that are in neither group, including those that start later at other endpoints, still reach both.
+
+        Args:
+            left: A node, an endpoint, or several of them.
+            right: The other side, in the same form.
+
+        Raises:
+            TypeError: A side contains something other than nodes and endpoints.
+            ValueError: A side is empty, an endpoint is invalid, or a node is on both sides. No link was cut.
+        """
+        sources, targets = _list_endpoints("left", left), _list_endpoints("right", right)
+        if shared := sources & targets:
+            raise ValueError(f"left and right must not share a node, but both contain {min(shared)}")
+        for source in sources:
+            for target in targets:
+                self._network.cut(source, target)
+
+    def heal(self) -> None:
+        """Restore all links that were cut or delayed."""
+        self._network.heal_all()
+
+    def differences(self, *gossipers: G) -> list[str]:
+        """Compare the nodes' views of the cluster.
+
+        Args:
+            *gossipers: The nodes to compare. The default is all running nodes that have gossip enabled.
+
+        Returns:
+            A human-readable line for each difference. The list is empty if the nodes have converged.
+        """
+        group = gossipers or self.nodes
+        endpoints = {node.endpoint for node in group}
+        lines: list[str] = []
+        for observer in group:
+            alive_endpoints = {view.endpoint for view in observer.members() if view.alive}
+            lines += [
+                f"{observer.endpoint} does not consider {missing} alive"
+                for missing in sorted(endpoints - alive_endpoints)
+            ]
+            lines += [
+                f"{observer.endpoint} considers {unexpected_endpoint} alive"
+                for unexpected_endpoint in sorted(alive_endpoints - endpoints)
+            ]
+            for owner in group:
+                expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
+                if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):
+                    lines.append(
+                        f"{observer.endpoint} has {owner.endpoint} at {_format_version(actual)}, "
+                        f"expected {_format_version(expected)}"
+                    )
+        return lines
+
+    def _configure_node(self, endpoint: str | None, config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
+        self._check_open()
+        endpoint = self._find_free_endpoint() if endpoint is None else canonical_endpoint(endpoint)
+        settings = {
+            "listen": endpoint,
+            "seeds": self._choose_seeds(endpoint),
+            "data_dir": self._get_data_dir(endpoint),
+            "host_id": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{self._seed}/{endpoint}")),
+            **self._config,
+            **config_changes,
+        }
+        config = GossipConfig(**settings)
+        self._seed_endpoint = self._seed_endpoint or endpoint
+        if "seeds" in self._config | config_changes:
+            self._endpoints_with_own_seeds.add(endpoint)
+        else:
+            self._endpoints_with_own_seeds.discard(endpoint)
+        return config, endpoint
+
+    def _choose_seeds(self, endpoint: str) -> tuple[str, ...]:
+        """Return the seeds with which a node at ``endpoint`` joins the running nodes, or starts alone."""
+        first = self._seed_endpoint or endpoint
+        running = [*(node.endpoint for node in self.nodes), *self._starting_endpoints]
+        if first in running:
+            return (first,)
+        return tuple(dict.fromkeys((first, running[0] if running else endpoint)))
+
+    def _configure_restart(self, gossiper: GossiperBase, config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
+        self._check_open()
+        config = replace(gossiper.config, **{"random_seed": None, **config_changes})
+        endpoint = expand_port_range(config.listen)[0]
+        if "seeds" in config_changes or gossiper.endpoint in self._endpoints_with_own_seeds:
+            self._endpoints_with_own_seeds.add(endpoint)
+            return config, endpoint
+        return replace(config, seeds=self._choose_seeds(endpoint)), endpoint
+
+    def _prepare_start(self, config: GossipConfig, endpoint: str) -> tuple[GossipConfig, dict[str, Any]]:
+        if config.random_seed is None:
+            config = replace(config, random_seed=self._rng.getrandbits(63))
+        metrics = GossipMetrics()
+        self._starting_endpoints.append(endpoint)
+        return config, {"transport": MemoryTransport(self._network, endpoint, metrics=metrics), "metrics": metrics}
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise LifecycleError("the cluster has been closed and its files deleted; create a new MemoryCluster")
+
+    def _untrack(self, gossiper: G) -> None:
+        """Stop tracking ``gossiper``, unless a newer node has already taken over its endpoint."""
+        if self._nodes.get(gossiper.endpoint) is gossiper:
+            del self._nodes[gossiper.endpoint]
+
+    def _finish_closing(self, errors: list[Exception]) -> None:
+        if self._directory is not None:
+            self._directory.cleanup()
+            self._directory = None
+        if errors:
+            raise ExceptionGroup("some nodes did not stop cleanly", errors)
+
+    def _find_free_endpoint(self) -> str:
+        number = 1
+        while (endpoint := f"10.0.{number // 250}.{number % 250}:7000") in self._data_dirs:
+            number += 1
+        return endpoint
+
+    def _get_data_dir(self, endpoint: str) -> Path:
+        if self._directory is None:
+            self._directory = tempfile.TemporaryDirectory(prefix="gossiper-")
+        number = len(self._data_dirs) + 1
+        return self._data_dirs.setdefault(endpoint, Path(self._directory.name) / str(number))
+
+    def _poll(
+        self, list_problems: Callable[[], list[str]], timeout_seconds: float | None, clock: Callable[[], float]
+    ) -> Iterator[float]:
+        """Poll ``list_problems`` until it returns an empty list.
+
+        Yields:
+            The seconds to sleep before the next poll.
+
+        Raises:
+            TimeoutError: The timeout expired.
+        """
+        seconds = self._get_default_timeout_seconds() if timeout_seconds is None else timeout_seconds
+        deadline = clock() + seconds
+        while lines := list_problems():
+            if clock() >= deadline:
+                if (overflow := len(lines) - _LISTED_DIFFERENCES_MAX) > 0:
+                    lines = [*lines[:_LISTED_DIFFERENCES_MAX], f"and {overflow} more"]
+                raise TimeoutError("\n  ".join([f"timed out after {seconds:g} s:", *lines, *self._describe_views()]))
+            yield min(self._interval_seconds / _POLLS_PER_INTERVAL, max(0.0, deadline - clock()))
+
+    def _get_default_timeout_seconds(self) -> float:
+        return DEFAULT_TIMEOUT_INTERVALS * self._interval_seconds
+
+    def _describe_views(self) -> list[str]:
+        """Return one line per running node that describes its view of the cluster."""
+        lines: list[str] = []
+        for observer in self.nodes[:_LISTED_DIFFERENCES_MAX]:
+            summary = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
+            lines.append(f"{observer.endpoint} sees {summary}")
+        return lines
+
+
+class MemoryCluster(ClusterBase[AsyncGossiper]):
     """A cluster of real gossipers on an in-memory network, for tests.
 
-    Use the ``network`` attribute to cut links or make nodes hang. The first node that is started becomes the seed of
-    all others. Generations and host ids are stored in a temporary directory, so a restarted node keeps its identity.
+    Use :meth:`partition` to split the cluster, and the ``network`` attribute to cut single links or make nodes hang.
+    The first node is the seed of all others, and while it is not running, the oldest running node is a seed too.
+    Generations and host ids are stored in a temporary directory, so a restarted node keeps its identity.
     Use the cluster as an async context manager, or call :meth:`close` when you are done.
 
     Args:
@@ -66,23 +270,11 @@ class MemoryCluster:
     def __init__(
         self, *, seed: int = 0, interval_seconds: float = 1.0, cluster_name: str = "test", **config: Any
     ) -> None:
-        self.network = MemoryNetwork()
+        super().__init__(seed, interval_seconds, cluster_name, config)
+        self.network = self._network
         self.clocks: dict[str, VirtualClock] = {}
         """The virtual clocks by endpoint, which persist across restarts. Nodes with a custom clock are not included."""
-        self._config: dict[str, Any] = {
-            "cluster_name": cluster_name,
-            "interval_seconds": interval_seconds,
-            **config,
-        }
-        self._seed = seed
-        self._rng = random.Random(f"{seed}/memory cluster")  # noqa: S311 - must be reproducible, not secure
-        self._interval_seconds = interval_seconds
-        self._directory: tempfile.TemporaryDirectory[str] | None = None
-        self._nodes: dict[str, AsyncGossiper] = {}
         self._clock_functions: dict[str, Clock] = {}
-        self._data_dirs: dict[str, Path] = {}
-        self._seed_endpoint = ""
-        self._closed = False
 
     async def __aenter__(self) -> Self:
         """Return the cluster, which has no nodes yet."""
@@ -91,28 +283,6 @@ class MemoryCluster:
     async def __aexit__(self, *_: object) -> None:
         """Stop all nodes."""
         await self.close()
-
-    @property
-    def nodes(self) -> tuple[AsyncGossiper, ...]:
-        """The running nodes that have gossip enabled, in the order in which they were started."""
-        return tuple(node for node in self._nodes.values() if node.info().gossip_active)
-
-    def node(self, endpoint: str) -> AsyncGossiper:
-        """Look up a running node by its endpoint.
-
-        Args:
-            endpoint: The ``host:port`` of the node.
-
-        Returns:
-            The node's gossiper.
-
-        Raises:
-            KeyError: No node is running at ``endpoint``.
-            ValueError: ``endpoint`` is not a valid ``host:port``.
-        """
-        return self._nodes[canonical_endpoint(endpoint)]
-
-    # -- node lifecycle ----------------------------------------------------------------------------------------------
 
     async def start_node(
         self, endpoint: str | None = None, *, clock: Clock | None = None, **config_changes: Any
@@ -135,20 +305,10 @@ class MemoryCluster:
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
-        self._check_open()
-        endpoint = self._find_free_endpoint() if endpoint is None else canonical_endpoint(endpoint)
-        self._seed_endpoint = self._seed_endpoint or endpoint
-        settings = {
-            "listen": endpoint,
-            "seeds": (self._seed_endpoint,),
-            "data_dir": self._get_data_dir(endpoint),
-            "host_id": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{self._seed}/{endpoint}")),
-            **self._config,
-            **config_changes,
-        }
+        config, endpoint = self._configure_node(endpoint, config_changes)
         if clock is not None:
             self._clock_functions[endpoint] = clock
-        return await self._start(GossipConfig(**settings), endpoint)
+        return await self._start(config, endpoint)
 
     async def stop(self, gossiper: AsyncGossiper) -> None:
         """Stop a node gracefully, so that it announces its shutdown to the other nodes.
@@ -186,9 +346,7 @@ class MemoryCluster:
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
-        self._check_open()
-        config = replace(gossiper.config, random_seed=None, **config_changes)
-        endpoint = expand_port_range(config.listen)[0]
+        config, endpoint = self._configure_restart(gossiper, config_changes)
         self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
         return await self._start(config, endpoint)
 
@@ -209,28 +367,15 @@ class MemoryCluster:
                 await gossiper.stop()
             except Exception as error:  # noqa: BLE001 - the remaining nodes must still be stopped
                 errors.append(error)
-        if self._directory is not None:
-            self._directory.cleanup()
-            self._directory = None
-        if errors:
-            raise ExceptionGroup("some nodes did not stop cleanly", errors)
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise LifecycleError("the cluster has been closed and its files deleted; create a new MemoryCluster")
-
-    def _untrack(self, gossiper: AsyncGossiper) -> None:
-        """Stop tracking ``gossiper``, unless a newer node has already taken over its endpoint."""
-        if self._nodes.get(gossiper.endpoint) is gossiper:
-            del self._nodes[gossiper.endpoint]
+        self._finish_closing(errors)
 
     async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
-        if config.random_seed is None:
-            config = replace(config, random_seed=self._rng.getrandbits(63))
-        metrics = GossipMetrics()
-        transport = MemoryTransport(self.network, endpoint, metrics=metrics)
-        gossiper = AsyncGossiper(config, transport=transport, clock=self._get_clock(endpoint), metrics=metrics)
-        await gossiper.start()
+        config, options = self._prepare_start(config, endpoint)
+        try:
+            gossiper = AsyncGossiper(config, clock=self._get_clock(endpoint), **options)
+            await gossiper.start()
+        finally:
+            self._starting_endpoints.remove(endpoint)
         self._nodes[gossiper.endpoint] = gossiper
         return gossiper
 
@@ -242,20 +387,6 @@ class MemoryCluster:
                 self.clocks[endpoint] = VirtualClock()
                 self._clock_functions[endpoint] = self.clocks[endpoint].now
         return self._clock_functions[endpoint]
-
-    def _find_free_endpoint(self) -> str:
-        number = 1
-        while (endpoint := f"10.0.{number // 250}.{number % 250}:7000") in self._data_dirs:
-            number += 1
-        return endpoint
-
-    def _get_data_dir(self, endpoint: str) -> Path:
-        if self._directory is None:
-            self._directory = tempfile.TemporaryDirectory(prefix="gossiper-")
-        number = len(self._data_dirs) + 1
-        return self._data_dirs.setdefault(endpoint, Path(self._directory.name) / str(number))
-
-    # -- waiting -----------------------------------------------------------------------------------------------------
 
     async def wait_until(
         self, condition: Callable[[], bool], timeout_seconds: float | None = None, *, description: str = "the condition"
@@ -286,65 +417,20 @@ class MemoryCluster:
         """
         await self._wait(lambda: self.differences(*gossipers), timeout_seconds)
 
-    def differences(self, *gossipers: AsyncGossiper) -> list[str]:
-        """Compare the nodes' views of the cluster.
-
-        Args:
-            *gossipers: The nodes to compare. The default is all running nodes that have gossip enabled.
-
-        Returns:
-            A human-readable line for each difference. The list is empty if the nodes have converged.
-        """
-        group = gossipers or self.nodes
-        endpoints = {node.endpoint for node in group}
-        lines: list[str] = []
-        for observer in group:
-            alive_endpoints = {view.endpoint for view in observer.members() if view.alive}
-            lines += [
-                f"{observer.endpoint} does not consider {missing} alive"
-                for missing in sorted(endpoints - alive_endpoints)
-            ]
-            lines += [
-                f"{observer.endpoint} considers {unexpected_endpoint} alive"
-                for unexpected_endpoint in sorted(alive_endpoints - endpoints)
-            ]
-            for owner in group:
-                expected, actual = owner.member(owner.endpoint), observer.member(owner.endpoint)
-                if expected is not None and actual is not None and _format_version(actual) != _format_version(expected):
-                    lines.append(
-                        f"{observer.endpoint} has {owner.endpoint} at {_format_version(actual)}, "
-                        f"expected {_format_version(expected)}"
-                    )
-        return lines
-
     async def _wait(self, list_problems: Callable[[], list[str]], timeout_seconds: float | None) -> None:
-        seconds = DEFAULT_TIMEOUT_INTERVALS * self._interval_seconds if timeout_seconds is None else timeout_seconds
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        while lines := list_problems():
-            if loop.time() >= deadline:
-                overflow = (
-                    [f"and {len(lines) - _LISTED_DIFFERENCES_MAX} more"] if len(lines) > _LISTED_DIFFERENCES_MAX else []
-                )
-                raise TimeoutError(
-                    "\n  ".join(
-                        [
-                            f"timed out after {seconds:g} s:",
-                            *lines[:_LISTED_DIFFERENCES_MAX],
-                            *overflow,
-                            *self._describe_views(),
-                        ]
-                    )
-                )
-            await asyncio.sleep(min(self._interval_seconds / _POLLS_PER_INTERVAL, max(0.0, deadline - loop.time())))
+        for seconds in self._poll(list_problems, timeout_seconds, asyncio.get_running_loop().time):
+            await asyncio.sleep(seconds)
 
-    def _describe_views(self) -> list[str]:
-        """Return one line per running node that describes its view of the cluster."""
-        lines: list[str] = []
-        for observer in self.nodes[:_LISTED_DIFFERENCES_MAX]:
-            summary = ", ".join(f"{view.endpoint} {view.liveness}" for view in observer.members())
-            lines.append(f"{observer.endpoint} sees {summary}")
-        return lines
+
+def _list_endpoints(argument: str, side: Side) -> set[str]:
+    endpoints = set()
+    for node in side if isinstance(side, Iterable) and not isinstance(side, str) else [side]:
+        if not isinstance(node, GossiperBase | str):
+            raise TypeError(f"{argument} must consist of gossipers or endpoints, got {type(node).__name__}")
+        endpoints.add(canonical_endpoint(node) if isinstance(node, str) else node.endpoint)
+    if not endpoints:
+        raise ValueError(f"{argument} must contain at least one node")
+    return endpoints
 
 
 def _format_version(view: EndpointView) -> str:

@@ -3,7 +3,8 @@
 The plugin is deliberately not registered on installation, so that the library does not add fixtures and import time to
 every pytest run.
 
-Tests that use the fixtures are ordinary functions that run an inner coroutine::
+``blocking_cluster`` is for synchronous programs. Tests that use the other fixtures are ordinary functions that run an
+inner coroutine::
 
     def test_two_find_each_other(run_virtual, memory_cluster):
         async def scenario():
@@ -22,7 +23,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, VirtualRunner
+from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock, VirtualRunner
 
 
 @pytest.fixture
@@ -53,3 +54,10 @@ def memory_cluster(virtual_runner: VirtualRunner) -> Iterator[MemoryCluster]:
     cluster = MemoryCluster()
     yield cluster
     virtual_runner.run(cluster.close())
+
+
+@pytest.fixture
+def blocking_cluster() -> Iterator[BlockingCluster]:
+    """Provide an empty cluster of blocking gossipers in real time, and stop its nodes after the test."""
+    with BlockingCluster() as cluster:
+        yield cluster

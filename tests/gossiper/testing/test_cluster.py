@@ -30,7 +30,7 @@ ASYNCIO_AUTO_OPTIONS = ["-o", "asyncio_mode=auto", "-o", "asyncio_default_fixtur
 
 @pytest.mark.parametrize("plugins", [ASYNCIO_AUTO_OPTIONS, ["-p", "no:asyncio"]], ids=["auto", "without"])
 def test_documented_example_passes(tmp_path: Path, plugins: list[str]) -> None:
-    assert set(EXAMPLE_FILES) == {"conftest.py", "leader.py", "test_leader.py"}
+    assert set(EXAMPLE_FILES) == {"conftest.py", "leader.py", "test_leader.py", "test_report.py"}
     for name, text in EXAMPLE_FILES.items():
         (tmp_path / name).write_text(text)
     options = ["-q", "-p", "no:cacheprovider", "-p", "no:randomly", "-W", "error", "--rootdir", str(tmp_path)]
@@ -44,7 +44,7 @@ def test_documented_example_passes(tmp_path: Path, plugins: list[str]) -> None:
         check=False,
     )
     assert completed.returncode == 0, completed.stdout + completed.stderr
-    assert "1 passed" in completed.stdout
+    assert "2 passed" in completed.stdout
 
 
 def test_documented_methods_exist() -> None:
