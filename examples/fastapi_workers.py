@@ -47,7 +47,7 @@ async def members() -> dict[str, bool]:
 
 @app.post("/counters/{key}")
 async def count(key: str) -> Any:
-    owner = gossiper.owner(key, where=("role", "counter"))
+    owner = gossiper.owner(key, where={"role": "counter"})
     if owner is None:
         raise HTTPException(503, "the workers have not discovered each other yet")
     if owner.is_local:

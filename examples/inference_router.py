@@ -30,7 +30,7 @@ app = FastAPI(lifespan=lifespan)
 @app.post("/{model}/{conversation}")
 async def generate(model: str, conversation: str, prompt: str = Body()) -> Any:
     """Forward a prompt. A conversation always goes to the same server, which has its earlier turns cached."""
-    for server in gossiper.owners(conversation, 2, where=("model", model), serving=True):
+    for server in gossiper.owners(conversation, 2, where={"model": model}, serving=True):
         try:
             response = await client.post(f"{server.member.get('http')}/generate", json=prompt)
         except httpx.ConnectError:

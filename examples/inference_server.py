@@ -1,6 +1,6 @@
 """Runs an inference server that publishes its health, so that inference_router.py knows whether to send it requests.
 
-GOSSIPER_STATES=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
+GOSSIPER_METADATA=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
 """
 
 import asyncio

@@ -13,7 +13,7 @@ from gossiper import GossipConfig, Gossiper
 
 # Each worker binds the next free port in this range. The whole range is used as seeds, so the workers find each other.
 PORTS = "127.0.0.1:7500-7519"
-config = GossipConfig.from_env(cluster_name="jobs", listen=PORTS, seeds=(PORTS,), states={"role": "worker"})
+config = GossipConfig.from_env(cluster_name="jobs", listen=PORTS, seeds=(PORTS,), metadata={"role": "worker"})
 
 
 def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper) -> None:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         LocalStopped,
         StateChanged,
     )
-    from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent, VersionedValue
+    from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
         ConfigError,
@@ -93,7 +93,6 @@ __all__ = [
     "Tenure",
     "TransportError",
     "UserEvent",
-    "VersionedValue",
     "format_explanation",
 ]
 

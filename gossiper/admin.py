@@ -313,7 +313,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             request.payload,
             timeout_seconds=request.timeout_seconds,
             endpoints=request.endpoints,
-            where=(request.key, request.value) if request.key else None,
+            where={request.key: request.value} if request.key else None,
         )
         sorted_answers = sorted([(answer.peer, answer.payload) async for answer in answers])
         return admin_pb2.AskAllResponse(
@@ -376,7 +376,7 @@ def _encode_endpoint_view(view: EndpointView, age_seconds: float) -> admin_pb2.E
         liveness=_LIVENESS_TO_PROTO[view.liveness if view.confirmed else Liveness.UNKNOWN],
         states=(
             admin_pb2.StateView(key=key, version=value.version, value=value.value)
-            for key, value in sorted(view.states.items(), key=lambda item: item[0])
+            for key, value in sorted(view._versioned.items())  # noqa: SLF001 - operators see the versions
             if not value.deleted
         ),
         evidence_age_seconds=age_seconds,

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from gossiper.core.application_states import is_valid_key
 from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PARTNERS_MIN
-from gossiper.errors import ConfigError
+from gossiper.core.identity.local import check_values
+from gossiper.core.messages import States
+from gossiper.errors import ConfigError, ConfigTypeError, PublishError
 from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
 from gossiper.version import __version__
@@ -27,6 +29,8 @@ DIGEST_FORMS: Final = ("compact", "plain")
 #: Wildcard addresses, which a node can listen on but cannot advertise.
 _WILDCARD_HOSTS: Final = frozenset({"0.0.0.0", "::"})
 _DAY_SECONDS: Final = 86_400
+#: The keys of metadata whose values come from a setting.
+_SETTING_BY_KEY: Final = {"DC": "datacenter", "RACK": "rack", "RELEASE_VERSION": "release_version"}
 #: The allowed values of each enumerated setting.
 _SETTING_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT", "hibernate"),
@@ -68,7 +72,7 @@ class GossipConfig:
         datacenter: The name of the node's data center. Default: "datacenter1".
         rack: The name of the node's rack or availability zone. Default: "rack1".
         release_version: The application version shown to operators. Default: the version of this library.
-        states: The application states to publish at startup, as a mapping of strings to strings. Default: none.
+        metadata: The values to publish at startup, such as ``{"role": "web"}``. Default: none.
         seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
             ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
             finds no member at the other seeds. Default: none.
@@ -120,7 +124,8 @@ class GossipConfig:
         random_seed: A seed that makes peer selection reproducible in tests. Default: none.
 
     Raises:
-        ConfigError: One or more settings are invalid. The error lists all of them.
+        ConfigError: One or more settings are invalid. The error lists all of them. If a setting has the wrong type, the
+            error is also a ``TypeError``.
 
     Example:
         >>> from gossiper import GossipConfig
@@ -128,7 +133,7 @@ class GossipConfig:
         ...     cluster_name="shop",
         ...     listen="127.0.0.1:0",
         ...     seeds=("127.0.0.1:7000",),
-        ...     states={"role": "web"},
+        ...     metadata={"role": "web"},
         ...     interval_seconds=0.5,
         ... )
         >>> config.join_timeout_seconds
@@ -144,7 +149,7 @@ class GossipConfig:
     datacenter: str = DATACENTER_DEFAULT
     rack: str = RACK_DEFAULT
     release_version: str | None = None
-    states: Mapping[str, str] | tuple[tuple[str, str], ...] = ()
+    metadata: Mapping[str, str] | tuple[tuple[str, str], ...] = ()
 
     # Joining
     seeds: tuple[str, ...] = ()
@@ -192,8 +197,13 @@ class GossipConfig:
             path: Any = getattr(self, key)
             if isinstance(path, str):
                 object.__setattr__(self, key, Path(path))
-        errors = find_type_errors(self) or [*self._validate_addresses(), *self._validate_values()]
-        if errors:
+        if errors := find_type_errors(self):
+            raise ConfigTypeError(errors)
+        # Copy the collections, so that the caller cannot change them after they have been validated.
+        object.__setattr__(self, "metadata", States(dict(self.metadata)))
+        for key in ("seeds", "quiet_keys", "allowed_networks"):
+            object.__setattr__(self, key, tuple(getattr(self, key)))
+        if errors := [*self._validate_addresses(), *self._validate_values(), *self._validate_metadata()]:
             raise ConfigError(errors)
         if self.replace is not None:
             object.__setattr__(self, "replace", _canonicalize_node_name(self.replace))
@@ -247,6 +257,17 @@ class GossipConfig:
             errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
         return errors
 
+    def _validate_metadata(self) -> list[str]:
+        metadata = dict(self.metadata)
+        try:
+            if metadata:
+                check_values(metadata, {}, managed=False)
+        except PublishError as error:
+            return [f"metadata: {error}"]
+        return [
+            f"metadata: use the setting {name} for {key}" for key, name in _SETTING_BY_KEY.items() if key in metadata
+        ]
+
     def credentials(self) -> Tls | None:
         """Load the TLS credentials from the ``tls`` directory.
 
@@ -290,7 +311,7 @@ class GossipConfig:
         """Create a configuration from environment variables, such as ``GOSSIPER_LISTEN`` for ``listen``.
 
         Lists and mappings are comma-separated, as in ``GOSSIPER_SEEDS=10.0.0.1:7000,10.0.0.2:7000`` and
-        ``GOSSIPER_STATES=role=web,zone=a``.
+        ``GOSSIPER_METADATA=role=web,zone=a``.
 
         Args:
             **settings: Values for the settings that the environment does not define.
@@ -304,7 +325,8 @@ class GossipConfig:
         try:
             return build_from_environment(cls, settings, "GOSSIPER_")
         except SettingsError as error:
-            raise ConfigError(error.problems) from None
+            error_type = ConfigError if error.mistyped_keys.isdisjoint(settings) else ConfigTypeError
+            raise error_type(error.problems) from None
 
     @classmethod
     def local(cls, *, cluster_name: str = "test", listen: str = "127.0.0.1:0", seeds: tuple[str, ...] = ()) -> Self:

@@ -21,6 +21,10 @@ class ConfigError(GossipError):
         super().__init__("; ".join(problems))
 
 
+class ConfigTypeError(ConfigError, TypeError):
+    """A setting has the wrong type or is unknown."""
+
+
 class LocalStateError(GossipError):
     """This node cannot use its files or ports, for example because of a corrupt file, a full disk or a busy port."""
 

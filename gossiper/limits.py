@@ -68,6 +68,8 @@ USER_EVENTS_PER_MESSAGE_MAX: Final = 256
 QUERY_TIMEOUT_MS_MAX: Final = 60_000
 #: The maximum number of endpoints that a query may list. To reach more, filter by an application state.
 QUERY_ENDPOINTS_MAX: Final = 64
+#: The maximum number of keys in the filter of a query. Their values together may be as large as a payload.
+QUERY_WHERE_KEYS_MAX: Final = 8
 #: The maximum lead of a received Lamport time over the local one. Without it, one peer could exhaust every clock.
 LAMPORT_LEAD_MAX: Final = 2**40
 

@@ -179,7 +179,7 @@ class WebPage:
                     "serving": view.serving,
                     "reason": view.health_reason,
                     "generation": view.generation,
-                    "values": {key: value.value for key, value in sorted(view.states.items())},
+                    "values": dict(sorted(view.metadata.items())),
                 }
                 for view in members
             ],

@@ -11,7 +11,7 @@ import math
 import os
 import types
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -23,9 +23,13 @@ _T = TypeVar("_T")
 
 
 class SettingsError(Exception):
-    """The settings are invalid. The ``problems`` attribute has one message for each error."""
+    """The settings are invalid. The ``problems`` attribute has one message for each error.
 
-    def __init__(self, problems: list[str]) -> None:
+    ``mistyped_keys`` has the keys that are unknown or missing, or whose values have the wrong type.
+    """
+
+    def __init__(self, problems: list[str], mistyped_keys: Iterable[str] = ()) -> None:
+        self.mistyped_keys = frozenset(mistyped_keys)
         self.problems = list(problems)
         super().__init__("; ".join(problems))
 
@@ -110,7 +114,7 @@ def build(
             return instance
     prefixes = {key: f"{source}: {key if key.isprintable() else repr(key)}" for key, _problem in keyed_problems}
     prefixes |= origins or {}
-    raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems])
+    raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems], problems)
 
 
 def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: str) -> _T:
@@ -134,6 +138,7 @@ def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: 
             with suppress(ValueError, KeyError):  # On failure, build() rejects the raw string.
                 overrides[key] = _get_field_types(hints[key])[0].parse(text)
     origins = {key: prefix + key.upper() for key in (*hints, *overrides)}
+    origins |= {key: key for key in values if key not in overrides}
     return build(cls, {**values, **overrides}, source="", origins=origins)
 
 

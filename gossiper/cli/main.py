@@ -80,7 +80,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
   seeds = ["10.0.0.1:7000", "10.0.0.2:7000"]
   data_dir = "/var/lib/gossiper"
   phi_threshold = 10
-  [states]
+  [metadata]
   role = "db"
 """
 )
@@ -112,7 +112,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
 )
 @click.option(
     "--set",
-    "states",
+    "metadata",
     multiple=True,
     metavar="KEY=VALUE",
     callback=_parse_states,
@@ -171,16 +171,16 @@ def run(
 
 
 def load_config(file: Path | None, options: Mapping[str, Any], option_names: Mapping[str, str]) -> GossipConfig:
-    """Return the configuration from ``file``, overridden by ``options``. The ``states`` of both are merged.
+    """Return the configuration from ``file``, overridden by ``options``. The ``metadata`` of both is merged.
 
     Raises:
         SettingsError: One or more settings are invalid. The error refers to options by their ``option_names``.
     """
     values = {} if file is None else read_toml(file)
-    states = values.get("states", {})
+    metadata = values.get("metadata", {})
     values |= options
-    if isinstance(states, dict) and states:
-        values["states"] = {**states, **options.get("states", {})}
+    if isinstance(metadata, dict) and metadata:
+        values["metadata"] = {**metadata, **options.get("metadata", {})}
     if file is not None:
         option_names = {key: name for key, name in option_names.items() if key in options}
     return build(

@@ -32,6 +32,8 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from gossiper.limits import KEY_BYTES_MAX
+
 
 class ApplicationState(StrEnum):
     """The application state keys that this library defines. Most have the same meaning as in Cassandra."""
@@ -80,7 +82,9 @@ MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
     }
 )
 
-_USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._/-]*")
+#: The syntax of an application's keys, for error messages.
+KEY_SYNTAX: Final = f"a lowercase letter followed by letters, digits or ._:/-, and at most {KEY_BYTES_MAX} bytes"
+_USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._:/-]*")
 _LIBRARY_KEY_PATTERN: Final = re.compile(r"[A-Z][A-Z0-9_]*")
 
 

@@ -7,10 +7,13 @@ and ``new`` are views of the endpoint before and after the change. ``UserEvent``
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossiper.core.application_states import ApplicationState, parse_status
-from gossiper.core.messages import Liveness, Query, UserEvent, VersionedValue
+from gossiper.core.messages import Liveness, Query, States, UserEvent, VersionedValue
+
+Where = tuple[tuple[str, str], ...]
+"""A filter on metadata, given as the (key, value) pairs that a member must publish."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +28,8 @@ class EndpointView:
         states_version: The version up to which all application states are known.
         interval_ms: The endpoint's gossip interval, in milliseconds.
         liveness: The liveness of the endpoint according to the local node.
-        states: The application states by key, excluding deleted and expired values.
+        metadata: The strings that the endpoint publishes, by key, excluding deleted and expired values. Uppercase
+            keys, such as DC and RACK, come from the library.
         confirmed: Whether the endpoint has ever replied to this node, or was reported by the cluster when this node
             started. An unconfirmed endpoint may have been fabricated by a peer, so it does not count as a member.
     """
@@ -36,25 +40,30 @@ class EndpointView:
     states_version: int
     interval_ms: int
     liveness: Liveness
-    states: Mapping[str, VersionedValue]
+    _versioned: Mapping[str, VersionedValue]
+    """The metadata with the version and expiry time of each value, which only the library needs."""
     confirmed: bool = True
+    metadata: Mapping[str, str] = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        """Derive ``metadata`` from the versioned values."""
+        object.__setattr__(self, "metadata", States({key: value.value for key, value in self._versioned.items()}))
 
     def __repr__(self) -> str:
-        """Return a short summary without ``states``, so that lists of members stay readable."""
+        """Return a short summary without ``metadata``, so that lists of members stay readable."""
         return f"<{self.endpoint} {self.liveness} {self.status or 'without status'}>"
 
     def get(self, key: str, default: str | None = None) -> str | None:
-        """Look up the value of an application state.
+        """Look up one value. This is short for ``metadata.get``.
 
         Args:
-            key: The key of the application state.
+            key: The key of the value.
             default: The value to return if the endpoint has not published ``key``.
 
         Returns:
             The published string, or ``default``.
         """
-        value = self.states.get(key)
-        return default if value is None else value.value
+        return self.metadata.get(key, default)
 
     @property
     def status(self) -> str:
@@ -80,6 +89,11 @@ class EndpointView:
     def alive(self) -> bool:
         """Whether the endpoint is considered alive, which includes being suspected."""
         return self.liveness in {Liveness.ALIVE, Liveness.SUSPECT}
+
+
+def matches(view: EndpointView, where: Where) -> bool:
+    """Return True if the member publishes every pair in ``where``."""
+    return all(view.metadata.get(key) == value for key, value in where)
 
 
 @dataclass(frozen=True, slots=True)

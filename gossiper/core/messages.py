@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -79,19 +79,22 @@ class VersionedValue:
     expires_at_ms: int = 0
 
 
-class States(dict[str, VersionedValue]):
+V = TypeVar("V")
+
+
+class States(dict[str, V]):
     """An immutable mapping of application states that is hashable, picklable, thread-safe and JSON-serializable."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         """Return a hash of the items, which is safe because they cannot change."""
         return hash(frozenset(self.items()))
 
-    def __reduce__(self) -> tuple[type[States], tuple[dict[str, VersionedValue]]]:
+    def __reduce__(self) -> tuple[type[States[V]], tuple[dict[str, V]]]:
         """Pass all items to the constructor when copying or pickling, because they cannot be added later."""
         return States, (dict(self),)
 
     def _reject_mutation(self, *_: object, **__: object) -> NoReturn:
-        raise TypeError("a member's application states are read-only; use publish() to change this node's own values")
+        raise TypeError("a member's metadata is read-only; use publish() to change this node's own values")
 
     __setitem__ = __delitem__ = __ior__ = _reject_mutation
     clear = pop = popitem = setdefault = update = _reject_mutation
@@ -301,6 +304,15 @@ class UserEvent:
     generation: int = 0
     lamport_time: int = 0
 
+    @property
+    def text(self) -> str:
+        """The payload as a string.
+
+        Raises:
+            UnicodeDecodeError: The payload is not UTF-8.
+        """
+        return self.payload.decode()
+
 
 @dataclass(frozen=True, slots=True)
 class Query:
@@ -312,7 +324,7 @@ class Query:
         payload: The application-defined content of the query.
         timeout_ms: The time that nodes have to respond, in milliseconds.
         endpoints: The endpoints to query. An empty tuple means all nodes.
-        where: A (key, value) filter. If set, only nodes that publish this application state are queried.
+        where: The (key, value) pairs that a node must publish in order to be queried.
         opinion_of: If set, the query goes to the gossiper instead of the application, and requests its ``Opinion`` of
             this endpoint.
         generation: The generation of the sender.
@@ -324,10 +336,19 @@ class Query:
     payload: bytes = b""
     timeout_ms: int = 0
     endpoints: tuple[str, ...] = ()
-    where: tuple[str, str] | None = None
+    where: tuple[tuple[str, str], ...] = ()
     opinion_of: str = ""
     generation: int = 0
     lamport_time: int = 0
+
+    @property
+    def text(self) -> str:
+        """The payload as a string.
+
+        Raises:
+            UnicodeDecodeError: The payload is not UTF-8.
+        """
+        return self.payload.decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -393,6 +414,15 @@ class QueryAnswer:
     generation: int = 0
     lamport_time: int = 0
     opinion: Opinion | None = None
+
+    @property
+    def text(self) -> str:
+        """The payload as a string.
+
+        Raises:
+            UnicodeDecodeError: The payload is not UTF-8.
+        """
+        return self.payload.decode()
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ twice belongs on a leader (see ``gossiper.core.leadership``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
-from gossiper.core.events import EndpointView, Event, StateChanged
+from gossiper.core.events import EndpointView, Event, StateChanged, Where, matches
 from gossiper.core.messages import Liveness
 from gossiper.core.participation import Participation
 from gossiper.core.state import ClusterState
@@ -33,6 +33,7 @@ BUCKETS_PER_BLOCK: Final = 64
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
 
+_LOCATION_KEYS: Final = (ApplicationState.DC, ApplicationState.RACK)
 #: The constants of the splitmix64 finalizer (Steele, Lea and Flood, 2014).
 _GOLDEN_GAMMA: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_STEPS: Final = (
@@ -40,9 +41,6 @@ _MIX_STEPS: Final = (
     (np.uint64(27), np.uint64(0x94D049BB133111EB)),
 )
 _LAST_SHIFT: Final = np.uint64(31)
-
-Where = tuple[str, str]
-"""A filter on an application state, given as its key and the required value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +62,19 @@ class Owner:
 
 
 class Candidates:
-    """A fixed set of members that share the buckets, with a cache of their rankings."""
+    """A fixed set of members that share the buckets, with a cache of their rankings.
 
-    def __init__(self, endpoints: Iterable[str]) -> None:
-        self.endpoints = tuple(endpoints)
+    The owner is the member with the highest score, wherever it is. The following owners are spread out: no rack is used
+    again until every rack has been used, and the data centers take turns. When a member comes or goes, the first n
+    owners of a key change by at most one member.
+    """
+
+    def __init__(self, members: Iterable[EndpointView]) -> None:
+        views = tuple(members)
+        self.endpoints = tuple(view.endpoint for view in views)
+        locations = [(view.get(ApplicationState.DC), view.get(ApplicationState.RACK)) for view in views]
+        self._racks = _number_groups(locations)
+        self._datacenters = _number_groups(datacenter for datacenter, _ in locations)
         digests = b"".join(xxh3_64_digest(endpoint.encode()) for endpoint in self.endpoints)
         self._hashes = np.frombuffer(digests, dtype=">u8").astype(np.uint64)
         self._get_block = lru_cache(BUCKETS // BUCKETS_PER_BLOCK)(self._rank_block)
@@ -75,12 +82,16 @@ class Candidates:
     def find_owners(self, key: str, count: int) -> tuple[str, ...]:
         """Return the ``count`` highest-ranked endpoints for ``key``."""
         block, offset = divmod(xxh3_64_intdigest(key.encode()) % BUCKETS, BUCKETS_PER_BLOCK)
-        return self._get_block(block, count)[offset]
+        return self._get_block(block, min(count, len(self.endpoints)))[offset]
 
     def _rank_block(self, block: int, count: int) -> list[tuple[str, ...]]:
         buckets = np.arange(block * BUCKETS_PER_BLOCK, (block + 1) * BUCKETS_PER_BLOCK, dtype=np.uint64)
-        order = np.argsort(_compute_scores(buckets[:, np.newaxis], self._hashes), axis=1)[:, ::-1][:, :count]
-        return [tuple(self.endpoints[member] for member in members) for members in order.tolist()]
+        order = np.argsort(_compute_scores(buckets[:, np.newaxis], self._hashes), axis=1)[:, ::-1]
+        if count > 1 and self._racks.any():
+            rack_turns = _count_earlier(self._racks[order]) * len(self.endpoints)
+            turns = rack_turns + _count_earlier(rack_turns + self._datacenters[order])
+            order = np.take_along_axis(order, np.argsort(turns, axis=1, kind="stable"), axis=1)
+        return [tuple(self.endpoints[member] for member in members) for members in order[:, :count].tolist()]
 
 
 class Owners:
@@ -91,7 +102,7 @@ class Owners:
         self._participation = participation
         self._unreachable: dict[str, int] = {}
         """The generation of each endpoint whose liveness is unknown and that has failed to reply to a probe."""
-        self._candidates: dict[tuple[Where | None, bool], Candidates] = {}
+        self._candidates: dict[tuple[Where, bool | None], Candidates] = {}
         """The cached candidates by filter. A membership change replaces the whole dict."""
 
     def find_owners(
@@ -99,14 +110,14 @@ class Owners:
         key: str,
         count: int,
         *,
-        where: Where | None,
-        serving: bool,
+        where: Where,
+        serving: bool | None,
         members: Callable[[], Iterable[EndpointView]],
         member: Callable[[str], EndpointView | None],
     ) -> tuple[Owner, ...]:
         """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until this node has joined.
 
-        Only members that match ``where`` are eligible. If ``serving`` is True, they must also be serving. ``members``
+        Only members that match ``where`` are eligible. Unless it is None, ``serving`` must match too. ``members``
         lists all members, and ``member`` looks one up by endpoint.
         """
         if not self._participation.has_joined:
@@ -118,9 +129,7 @@ class Owners:
             if len(cache) >= FILTERS_MAX:
                 cache.clear()
             candidates = Candidates(
-                view.endpoint
-                for view in members()
-                if self._is_available(view) and _is_candidate(view, where, serving=serving)
+                view for view in members() if self._is_available(view) and _is_candidate(view, where, serving=serving)
             )
             cache[where, serving] = candidates
         local_endpoint = self._state.endpoint
@@ -132,8 +141,8 @@ class Owners:
         if self._participation.has_changed:
             self._candidates = {}
         for event in events:
-            filter_keys = {where[0] for where, _ in tuple(self._candidates) if where is not None}
-            keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *filter_keys}
+            filter_keys = {key for where, _ in tuple(self._candidates) for key, _ in where}
+            keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *_LOCATION_KEYS, *filter_keys}
             if not isinstance(event, StateChanged) or not keys.isdisjoint(event.keys):
                 self._candidates = {}
                 return
@@ -161,9 +170,25 @@ class Owners:
         return view.alive or (is_unjudged and view.confirmed)
 
 
-def _is_candidate(view: EndpointView, where: Where | None, *, serving: bool) -> bool:
+def _is_candidate(view: EndpointView, where: Where, *, serving: bool | None) -> bool:
     is_member = view.status == Status.NORMAL
-    return is_member and (where is None or view.get(where[0]) == where[1]) and (view.serving or not serving)
+    return is_member and matches(view, where) and serving in (None, view.serving)
+
+
+def _number_groups(names: Iterable[Hashable]) -> NDArray[np.intp]:
+    """Return a number for each name, counting from 0. Equal names get equal numbers."""
+    numbers: dict[Hashable, int] = {}
+    return np.array([numbers.setdefault(name, len(numbers)) for name in names], dtype=np.intp)
+
+
+def _count_earlier(groups: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return, for each element, the number of equal elements that precede it in its row."""
+    order = np.argsort(groups, axis=1, kind="stable")
+    positions = np.arange(groups.shape[1])
+    is_first = np.diff(np.take_along_axis(groups, order, axis=1), axis=1, prepend=-1) != 0
+    counts = np.empty_like(groups)
+    np.put_along_axis(counts, order, positions - np.maximum.accumulate(positions * is_first, axis=1), axis=1)
+    return counts
 
 
 def _compute_scores(buckets: NDArray[np.uint64], hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:

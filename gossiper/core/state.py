@@ -445,7 +445,8 @@ class ClusterState:
         """Replace the application states of a slot, and emit ``StateChanged`` for keys that differ from ``old``."""
         self.table.set_states(slot, states, self.now.wall_ms)
         new = self.get_view(slot)
-        keys = [key for key in old.states.keys() | new.states.keys() if old.states.get(key) != new.states.get(key)]
+        before, after = old._versioned, new._versioned  # noqa: SLF001 - a value that is published again has changed
+        keys = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
         if keys:
             self._events.append(StateChanged(new.endpoint, old, new, _sort_keys(keys)))
 

@@ -351,7 +351,7 @@ class EndpointTable:
             states_version=int(self.states_version[slot]),
             interval_ms=int(self.interval_ms[slot]),
             liveness=LIVENESS[self.liveness[slot]],
-            states=States(states),
+            _versioned=States(states),
             confirmed=bool(self.is_confirmed[slot]),
         )
 

@@ -14,14 +14,14 @@ from gossiper.core.effects import (
     RemoveRequested,
     StatusChangeRequested,
 )
-from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.engine import GossipEngine
-from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged
+from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
 from gossiper.core.leadership import TERM_STEP_MAX
 from gossiper.core.messages import Query
-from gossiper.core.owners import Owner, Where
-from gossiper.errors import NotRunningError
+from gossiper.core.owners import Owner
+from gossiper.errors import NotRunningError, PublishError
 from gossiper.limits import TOKEN_MAX
+from gossiper.member import arguments
 from gossiper.member.jobs import check_role
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import (
@@ -147,17 +147,32 @@ class GossiperBase:
 
     # -- membership --------------------------------------------------------------------------------------------------
 
-    def members(self) -> tuple[EndpointView, ...]:
-        """List all endpoints that this node knows, including itself.
+    def members(
+        self, *, where: Mapping[str, str] | None = None, serving: bool | None = None, alive: bool | None = None
+    ) -> tuple[EndpointView, ...]:
+        """List the endpoints that this node knows, including itself. Without filters, those that are down are included.
+
+        Args:
+            where: Only members that publish all of these values are listed, as in ``{"role": "web"}``.
+            serving: True lists only members that are alive and serving, and False only the others.
+            alive: True lists only members that are alive, and False only the others.
 
         Returns:
             This node's view of each endpoint, sorted by endpoint.
 
         Raises:
+            ValueError: A key in ``where`` is invalid.
             NotRunningError: The gossiper has not been started.
         """
+        pairs = arguments.check_where(where)
+        arguments.check_flag("serving", serving, optional=True)
+        arguments.check_flag("alive", alive, optional=True)
         with self._lock_engine() as engine:
             views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots().tolist()]
+        if pairs or alive is not None:
+            views = [view for view in views if matches(view, pairs) and alive in (None, view.alive)]
+        if serving is not None:
+            views = [view for view in views if serving == (view.alive and view.serving)]
         return tuple(sorted(views, key=lambda view: view.endpoint))
 
     def member(self, endpoint: str) -> EndpointView | None:
@@ -173,7 +188,7 @@ class GossiperBase:
             ValueError: ``endpoint`` is not a valid ``host:port``.
             NotRunningError: The gossiper has not been started.
         """
-        endpoint = canonical_endpoint(endpoint)
+        endpoint = arguments.check_endpoint("endpoint", endpoint)
         with self._lock_engine() as engine:
             slot = engine.state.table.find_slot(endpoint)
             return None if slot is None else engine.state.get_view(slot)
@@ -194,7 +209,7 @@ class GossiperBase:
         view = self.member(endpoint)
         return view is not None and view.alive
 
-    def owner(self, key: str, *, where: Where | None = None, serving: bool = False) -> Owner | None:
+    def owner(self, key: str, *, where: Mapping[str, str] | None = None, serving: bool | None = None) -> Owner | None:
         """Find the live member that is responsible for ``key``.
 
         Nodes that have the same view of the cluster choose the same owner. When a member fails, only its keys move, and
@@ -203,8 +218,8 @@ class GossiperBase:
 
         Args:
             key: An arbitrary string, such as a job name or a customer id.
-            where: A (key, value) pair. Only members that publish this application state are considered.
-            serving: If True, only members that are serving are considered. See :meth:`set_health`.
+            where: Only members that publish all of these values are considered, as in ``{"role": "web"}``.
+            serving: True considers only members that are serving, and False only the others. See :meth:`set_health`.
 
         Returns:
             The owner, or None if no member matches, gossip is disabled, or this node has just started and has not yet
@@ -215,29 +230,38 @@ class GossiperBase:
         """
         return next(iter(self.owners(key, 1, where=where, serving=serving)), None)
 
-    def owners(self, key: str, count: int, *, where: Where | None = None, serving: bool = False) -> tuple[Owner, ...]:
+    def owners(
+        self, key: str, count: int, *, where: Mapping[str, str] | None = None, serving: bool | None = None
+    ) -> tuple[Owner, ...]:
         """Find the owner of ``key``, followed by its fallback owners.
+
+        The owners are in different racks and data centers as far as possible. When a member joins or fails, at most one
+        of them is replaced. A failed owner may be succeeded by another member of its rack, instead of the second owner.
 
         Args:
             key: An arbitrary string, such as a job name or a customer id.
             count: The maximum number of members to return.
-            where: A (key, value) pair. Only members that publish this application state are considered.
-            serving: If True, only members that are serving are considered. See :meth:`set_health`.
+            where: Only members that publish all of these values are considered, as in ``{"role": "web"}``.
+            serving: True considers only members that are serving, and False only the others. See :meth:`set_health`.
 
         Returns:
-            The members in order of succession, starting with the owner. Empty whenever :meth:`owner` returns None.
+            The members, starting with the owner. Empty whenever :meth:`owner` returns None.
 
         Raises:
+            ValueError: ``count`` is negative, or a key in ``where`` is invalid.
             NotRunningError: The gossiper has not been started.
         """
         check_not_forked()
+        key, count = arguments.check_text("key", key), arguments.check_count("count", count)
+        pairs = arguments.check_where(where)
+        arguments.check_flag("serving", serving, optional=True)
         runner = self._runner
         if runner.engine.stopped or not runner.running:
             return ()
         return runner.engine.owners.find_owners(
             key,
             count,
-            where=where,
+            where=pairs,
             serving=serving,
             members=self.members,
             member=self.member,
@@ -327,6 +351,7 @@ class GossiperBase:
         Raises:
             NotRunningError: The gossiper has not been started.
         """
+        arguments.check_text("key_prefix", key_prefix)
         subscription = self.events()
 
         def catch_up() -> tuple[EndpointView, ...]:
@@ -339,11 +364,11 @@ class GossiperBase:
     def query(
         self,
         name: str,
-        payload: bytes = b"",
+        payload: bytes | str = b"",
         *,
         timeout_seconds: float = 5.0,
         endpoints: Iterable[str] = (),
-        where: tuple[str, str] | None = None,
+        where: Mapping[str, str] | None = None,
     ) -> Answers:
         """Send a query to every node, including this one.
 
@@ -352,10 +377,10 @@ class GossiperBase:
 
         Args:
             name: The name of the query, at most 256 bytes.
-            payload: Data for the recipients, at most 1024 bytes.
+            payload: Data for the recipients, at most 1024 bytes. A string is sent as UTF-8.
             timeout_seconds: How long to wait for answers, at most 60 seconds.
             endpoints: If given, only these endpoints (at most 64) are queried, whether or not they appear to be alive.
-            where: A (key, value) pair. If given, only nodes that publish this application state are queried.
+            where: If given, only nodes that publish all of these values (at most 8) are queried.
 
         Returns:
             An iterator over the answers. It ends when all live recipients have answered or the timeout expires. Its
@@ -363,11 +388,13 @@ class GossiperBase:
 
         Raises:
             PublishError: An argument exceeds its limit. The query was not sent.
-            ValueError: One of ``endpoints`` is not a valid ``host:port``, or ``timeout_seconds`` is NaN.
+            ValueError: An endpoint or a key in ``where`` is invalid, or ``timeout_seconds`` is NaN.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        recipients = tuple(dict.fromkeys(map(canonical_endpoint, endpoints)))
-        query = Query(self.endpoint, name, payload, to_milliseconds(timeout_seconds), recipients, where)
+        name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
+        recipients, pairs = arguments.check_endpoints("endpoints", endpoints), arguments.check_where(where)
+        timeout_ms = to_milliseconds(timeout_seconds)
+        query = Query(self.endpoint, name, payload, timeout_ms, recipients, pairs)
         return self._loop.call(self._runner.send_query, query)
 
     # -- operations --------------------------------------------------------------------------------------------------
@@ -382,7 +409,7 @@ class GossiperBase:
             LifecycleError: The transition from the current status is not allowed.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.execute, StatusChangeRequested(status))
+        self._loop.call(self._runner.execute, StatusChangeRequested(arguments.check_text("status", status)))
 
     def set_health(self, *, serving: bool, reason: str = "") -> None:
         """Publish whether the application can serve requests. The node remains UP either way.
@@ -396,6 +423,7 @@ class GossiperBase:
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
+        arguments.check_flag("serving", serving)
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
     def remove(self, host_id: str, *, order: str = "") -> str:
@@ -414,6 +442,7 @@ class GossiperBase:
             ValueError: The prefix matches several host ids.
             NotRunningError: The gossiper has not been started or is stopping.
         """
+        host_id, order = arguments.check_text("host_id", host_id), arguments.check_text("order", order)
         with self._lock_engine() as engine:
             host_id = engine.state.expand_host_id(host_id)
         self._loop.call(self._runner.execute, RemoveRequested(host_id, order))
@@ -433,7 +462,9 @@ class GossiperBase:
             ValueError: ``endpoint`` is not a valid ``host:port``.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        self._loop.call(self._runner.execute, AssassinateRequested(canonical_endpoint(endpoint), force, order))
+        endpoint, order = arguments.check_endpoint("endpoint", endpoint), arguments.check_text("order", order)
+        arguments.check_flag("force", force)
+        self._loop.call(self._runner.execute, AssassinateRequested(endpoint, force, order))
 
     # -- failure detection -------------------------------------------------------------------------------------------
 
@@ -464,4 +495,4 @@ class GossiperBase:
 
 def to_milliseconds(timeout_seconds: float) -> int:
     """Convert a timeout to integer milliseconds. Very large values, including infinity, are capped."""
-    return round(1000 * min(timeout_seconds, 1e6))
+    return round(1000 * arguments.check_number("timeout_seconds", timeout_seconds))

@@ -34,7 +34,10 @@ from gossiper.core.messages import (
 from gossiper.errors import LifecycleError, PublishError, TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
+from gossiper.limits import QUERY_TIMEOUT_MS_MAX
+from gossiper.member import arguments
 from gossiper.member.base import GossiperBase, to_milliseconds
+from gossiper.member.defaults import resolve_config
 from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import LeaveReport
@@ -83,7 +86,8 @@ class AsyncGossiper(GossiperBase):
     al., "The Phi Accrual Failure Detector" (2004).
 
     Args:
-        config: The settings of the node.
+        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the processes of one machine
+            (at most 64) find each other on loopback ports that are derived from it.
         services: Functions that add the application's gRPC services to this node's server. Each is called with the
             server before it starts. The services run on the event loop on which the gossiper was started.
         own_thread: If True, the protocol runs in a dedicated thread. If False, it shares the caller's event loop, so
@@ -92,6 +96,12 @@ class AsyncGossiper(GossiperBase):
         transport: A replacement for the gRPC transport, for tests.
         clock: A function that returns the monotonic time and the wall-clock time, for tests.
         metrics: The object that collects this node's metrics. A custom ``transport`` should use the same one.
+        **settings: Any settings of ``GossipConfig``, if ``config`` is a name. Environment variables override them, as
+            in ``GossipConfig.from_env``. If ``listen`` is a range of ports, ``seeds`` defaults to that range.
+
+    Raises:
+        TypeError: An argument has the wrong type or is unknown. All methods check the types of their arguments too.
+        ConfigError: A setting is invalid.
 
     Example:
         >>> import asyncio
@@ -108,14 +118,25 @@ class AsyncGossiper(GossiperBase):
 
     def __init__(
         self,
-        config: GossipConfig,
+        config: GossipConfig | str | None = None,
         *,
         services: Services = (),
         own_thread: bool | None = None,
         transport: Transport | None = None,
         clock: Clock = system_clock,
         metrics: GossipMetrics | None = None,
+        **settings: Any,
     ) -> None:
+        config = resolve_config(config, settings)
+        arguments.check_flag("own_thread", own_thread, optional=True)
+        if not arguments.is_function_list(services):
+            arguments.reject_type("services", services, "a list of functions")
+        if transport is not None and not hasattr(transport, "send"):
+            arguments.reject_type("transport", transport, "a Transport")
+        if not callable(clock):
+            arguments.reject_type("clock", clock, "a function")
+        if not isinstance(metrics, GossipMetrics | None):
+            arguments.reject_type("metrics", metrics, "a GossipMetrics")
         metrics = GossipMetrics() if metrics is None else metrics
         own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
@@ -267,6 +288,7 @@ class AsyncGossiper(GossiperBase):
         Raises:
             NotRunningError: The gossiper has not been started after one gossip interval.
         """
+        timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds)
         stable_polls = 0
         previous_view: list[tuple[str, Liveness]] = []
         with contextlib.suppress(TimeoutError):
@@ -282,7 +304,7 @@ class AsyncGossiper(GossiperBase):
 
     @_in_protocol_loop
     async def publish(self, values: Mapping[str, str | None], *, ttl_seconds: float | None = None) -> int:
-        """Publish application states of this node to the cluster.
+        """Publish values of this node, which every member reads in its ``metadata``.
 
         Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
         that the gossiper does not manage, such as ``TOKENS``. See ``application_states.MANAGED_KEYS``.
@@ -300,19 +322,20 @@ class AsyncGossiper(GossiperBase):
 
         Raises:
             PublishError: A key is invalid or managed by the gossiper, or a limit is exceeded. Nothing was published.
-            TypeError: A key is not a string.
+            TypeError: A key or a value is not a string.
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
-        expires_at_ms = 0
+        values, expires_at_ms = arguments.check_values(values), 0
         if ttl_seconds is not None:
+            ttl_seconds = arguments.check_number("ttl_seconds", ttl_seconds)
             if not 0 < ttl_seconds <= TTL_SECONDS_MAX:
                 raise PublishError(f"ttl_seconds must be above 0 and at most {TTL_SECONDS_MAX}, got {ttl_seconds}")
             expires_at_ms = round((self._runner.clock().wall + ttl_seconds) * 1000)
-        return await self._runner.publish(dict(values), expires_at_ms)
+        return await self._runner.publish(values, expires_at_ms)
 
     @_in_protocol_loop
-    async def broadcast(self, name: str, payload: bytes = b"") -> None:
+    async def broadcast(self, name: str, payload: bytes | str = b"") -> None:
         """Send a ``UserEvent`` to the ``events()`` subscribers on every node, including this one.
 
         The event reaches all connected nodes within a few network delays. Nodes that join or reconnect later do not
@@ -320,12 +343,13 @@ class AsyncGossiper(GossiperBase):
 
         Args:
             name: The name of the event, 1 to 256 bytes.
-            payload: Data for the recipients, at most 1024 bytes.
+            payload: Data for the recipients, at most 1024 bytes. A string is sent as UTF-8.
 
         Raises:
             PublishError: ``name`` is empty or too long, or ``payload`` is too long. Nothing was sent.
             NotRunningError: The gossiper has not been started or is stopping.
         """
+        name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
         runner = self._runner
         while runner.running and not runner.engine.stopped and not runner.engine.user_events.has_room:  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(BATCH_SECONDS)
@@ -333,12 +357,12 @@ class AsyncGossiper(GossiperBase):
         runner.execute(Broadcast(UserEvent(endpoint, name, payload)))
 
     @_in_protocol_loop
-    async def answer(self, query: Query, payload: bytes = b"") -> bool:
+    async def answer(self, query: Query, payload: bytes | str = b"") -> bool:
         """Answer a query. Each query can be answered only once.
 
         Args:
             query: A query received from ``events()``.
-            payload: The answer, at most 1024 bytes.
+            payload: The answer, at most 1024 bytes. A string is sent as UTF-8.
 
         Returns:
             True if the answer was sent, or False if the query has expired or was already answered.
@@ -347,6 +371,9 @@ class AsyncGossiper(GossiperBase):
             PublishError: ``payload`` is too long. The query can still be answered.
             NotRunningError: The gossiper has not been started or is stopping.
         """
+        if not isinstance(query, Query):
+            arguments.reject_type("query", query, "a Query from events()")
+        payload = arguments.check_payload(payload)
         is_open = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
         self._runner.execute(QueryResponseRequested(query, payload))
         return is_open
@@ -367,6 +394,7 @@ class AsyncGossiper(GossiperBase):
             LifecycleError: This node is not a member of the cluster.
             NotRunningError: The gossiper has not been started or is stopping.
         """
+        timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds)
         runner = self._runner
         runner.execute(LeaveRequested())
         engine = runner.engine
@@ -441,7 +469,7 @@ class AsyncGossiper(GossiperBase):
             ValueError: ``endpoint`` is not a valid ``host:port``.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        target = canonical_endpoint(endpoint)
+        target = arguments.check_endpoint("endpoint", endpoint)
         answers = self._runner.send_query(
             Query(self.endpoint, "", timeout_ms=to_milliseconds(timeout_seconds), opinion_of=target)
         )
@@ -491,7 +519,9 @@ class AsyncGossiper(GossiperBase):
             NotRunningError: The gossiper has not been started.
         """
         runner = self._runner
-        name = resolve_endpoint(runner.engine, endpoint)
+        if not 0 < to_milliseconds(timeout_seconds) <= QUERY_TIMEOUT_MS_MAX:
+            raise PublishError(f"timeout_seconds must be positive and at most {QUERY_TIMEOUT_MS_MAX / 1000:g} s")
+        name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint))
         # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
         # timeout.
         explanation = explain(runner.engine, runner.recorder, name, runner.clock())
@@ -516,6 +546,7 @@ class AsyncGossiper(GossiperBase):
         """
         from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
 
+        arguments.check_flag("cut", cut)
         if not isinstance(self._runner.transport, GrpcTransport):
             raise LifecycleError("cut_off() requires the gRPC transport; in tests, cut links on the MemoryNetwork")
         self._runner.transport.cut_off = cut
@@ -560,9 +591,16 @@ class Gossiper(GossiperBase):
     it as a context manager, or call :meth:`start` and :meth:`stop`.
 
     Args:
-        config: The settings of the node.
+        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the processes of one machine
+            (at most 64) find each other on loopback ports that are derived from it.
         metrics: The object that collects this node's metrics. By default, a new one is created.
         transport: A replacement for the gRPC transport, for tests.
+        **settings: Any settings of ``GossipConfig``, if ``config`` is a name. Environment variables override them, as
+            in ``GossipConfig.from_env``. If ``listen`` is a range of ports, ``seeds`` defaults to that range.
+
+    Raises:
+        TypeError: An argument has the wrong type or is unknown. All methods check the types of their arguments too.
+        ConfigError: A setting is invalid.
 
     Example:
         >>> from gossiper import GossipConfig, Gossiper
@@ -575,8 +613,14 @@ class Gossiper(GossiperBase):
     """
 
     def __init__(
-        self, config: GossipConfig, *, metrics: GossipMetrics | None = None, transport: Transport | None = None
+        self,
+        config: GossipConfig | str | None = None,
+        *,
+        metrics: GossipMetrics | None = None,
+        transport: Transport | None = None,
+        **settings: Any,
     ) -> None:
+        config = resolve_config(config, settings)
         self._member = AsyncGossiper(config, own_thread=True, transport=transport, metrics=metrics)
         super().__init__(self._member._runner, self._member._loop)  # noqa: SLF001 - the same member
         self._jobs = ThreadJobs(self._runner, self._loop, self.events)
@@ -590,7 +634,7 @@ class Gossiper(GossiperBase):
         """Stop the gossiper."""
         self.stop()
 
-    def alive(self, *, within_seconds: float = 10.0) -> None:
+    def report_progress(self, *, within_seconds: float = 10.0) -> None:
         """Reset the application watchdog to signal that the application is making progress. This method does not block.
 
         If the next call does not arrive within ``within_seconds``, the node reports itself as up but not serving until
@@ -598,7 +642,11 @@ class Gossiper(GossiperBase):
 
         Args:
             within_seconds: The deadline for the next call, in seconds from now.
+
+        Raises:
+            ValueError: ``within_seconds`` is not above 0.
         """
+        within_seconds = arguments.check_seconds("within_seconds", within_seconds, allow_zero=False)
         if self._runner.watchdog is not None:
             self._runner.watchdog.record_heartbeat(within_seconds)
 

@@ -386,7 +386,7 @@ def _build_initial_values(
     """Return the application states that the node publishes at startup."""
     status = config.initial_status
     values: dict[str, str | None] = {
-        **dict(config.states),
+        **dict(config.metadata),
         ApplicationState.DC: config.datacenter,
         ApplicationState.RACK: config.rack,
         ApplicationState.RELEASE_VERSION: config.release,

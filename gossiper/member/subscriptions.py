@@ -28,6 +28,7 @@ from gossiper.core.events import (
 from gossiper.core.messages import Query, QueryAnswer, UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
+from gossiper.member.arguments import check_seconds
 from gossiper.member.protocol_loop import get_running_loop_or_none, wait_for_result
 
 T = TypeVar("T")
@@ -91,7 +92,12 @@ class _Queue(Generic[T]):
 
         Returns:
             The queued items, an empty list if the timeout expired, or None if the iterator is closed and empty.
+
+        Raises:
+            TypeError: ``timeout_seconds`` is not a number.
+            ValueError: ``timeout_seconds`` is negative or NaN.
         """
+        timeout_seconds = check_seconds("timeout_seconds", timeout_seconds)
         if (wakeup := self._prepare_wait()) is not None:
             with suppress(TimeoutError):
                 wakeup.result(timeout_seconds)
@@ -251,8 +257,8 @@ class Watch:
 
     def _queue_changes(self, endpoint: str, view: EndpointView | None) -> None:
         """Queue the values of ``endpoint`` that have changed since the previous comparison."""
-        states = {} if view is None or view.status in GONE_STATUSES else view.states
-        current_values = {key: state.value for key, state in states.items() if key.startswith(self._prefix)}
+        metadata = {} if view is None or view.status in GONE_STATUSES else view.metadata
+        current_values = {key: value for key, value in metadata.items() if key.startswith(self._prefix)}
         previous_values = self._last_values.pop(endpoint, {})
         if current_values:
             self._last_values[endpoint] = current_values

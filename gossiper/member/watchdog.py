@@ -12,7 +12,7 @@ from contextlib import suppress
 
 
 class ApplicationWatchdog:
-    """Tracks heartbeats from the application, which come from its event loop or from calls to ``Gossiper.alive``.
+    """Tracks heartbeats from the application, which come from its event loop or from ``report_progress``.
 
     Args:
         poll_interval_seconds: The time between calls to :meth:`poll`.

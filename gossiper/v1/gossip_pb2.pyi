@@ -465,31 +465,35 @@ class QueryTerms(_message.Message):
 
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
     OPINION_OF_FIELD_NUMBER: _builtins.int
     timeout_ms: _builtins.int
     """How long a node has to reply after it receives the query."""
-    key: _builtins.str
-    value: _builtins.str
     opinion_of: _builtins.str
     """If set, the query asks for the receiver's Opinion of this endpoint. The gossiper replies, not the application."""
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes that should reply, or all nodes if empty. If `key` is set, only nodes that publish `value` for it reply."""
+        """The nodes that should reply, or all nodes if empty."""
 
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only nodes that publish each key with the value at the same index reply. A missing value is an empty string."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         timeout_ms: _builtins.int = ...,
         endpoints: _abc.Iterable[_builtins.str] | None = ...,
-        key: _builtins.str = ...,
-        value: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
         opinion_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "key", b"key", "opinion_of", b"opinion_of", "timeout_ms", b"timeout_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "keys", b"keys", "opinion_of", b"opinion_of", "timeout_ms", b"timeout_ms", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Final
 
 from gossiper import limits
@@ -25,9 +26,12 @@ def encode_user_event(event: UserEvent | Query) -> gossip_pb2.UserEvent:
         payload=event.payload,
     )
     if isinstance(event, Query):
-        key, value = event.where or ("", "")
         terms = gossip_pb2.QueryTerms(
-            timeout_ms=event.timeout_ms, endpoints=event.endpoints, key=key, value=value, opinion_of=event.opinion_of
+            timeout_ms=event.timeout_ms,
+            endpoints=event.endpoints,
+            keys=[key for key, _ in event.where],
+            values=[value for _, value in event.where],
+            opinion_of=event.opinion_of,
         )
         wire.query.CopyFrom(terms)
     return wire
@@ -65,17 +69,21 @@ def _decode_query(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, la
         reject(
             "too_large", f"query has {len(terms.endpoints)} endpoints, but the limit is {limits.QUERY_ENDPOINTS_MAX}"
         )
-    check_size("the key of a query", len(terms.key.encode()), limits.KEY_BYTES_MAX)
-    check_size("the value of a query", len(terms.value.encode()), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
-    if (terms.key or terms.value) and not is_valid_key(terms.key):
-        reject("invalid_field", f"invalid key {quote(terms.key)} in a query from {endpoint}")
+    if (key_count := max(len(terms.keys), len(terms.values))) > limits.QUERY_WHERE_KEYS_MAX:
+        reject("too_large", f"query has {key_count} keys, but the limit is {limits.QUERY_WHERE_KEYS_MAX}")
+    check_size("the value text of a query", len("".join(terms.values).encode()), limits.USER_EVENT_PAYLOAD_BYTES_MAX)
+    where = tuple(zip_longest(terms.keys, terms.values, fillvalue=""))
+    for key, _ in where:
+        check_size("the key of a query", len(key.encode()), limits.KEY_BYTES_MAX)
+        if not is_valid_key(key):
+            reject("invalid_field", f"invalid key {quote(key)} in a query from {endpoint}")
     return Query(
         endpoint=endpoint,
         name=wire.name,
         payload=wire.payload,
         timeout_ms=terms.timeout_ms,
         endpoints=tuple(map(check_endpoint, terms.endpoints)),
-        where=(terms.key, terms.value) if terms.key else None,
+        where=where,
         opinion_of=check_endpoint(terms.opinion_of) if terms.opinion_of else "",
         generation=generation,
         lamport_time=lamport_time,

@@ -239,11 +239,11 @@ class KvStoreConfig:
             ]
         return []
 
-    def gossip_config(self, *, states: Mapping[str, str] | None = None) -> GossipConfig:
+    def gossip_config(self, *, metadata: Mapping[str, str] | None = None) -> GossipConfig:
         """Build the configuration of the node's gossiper.
 
         Args:
-            states: The application states to publish at startup.
+            metadata: The values to publish at startup.
 
         Returns:
             The gossip settings.
@@ -268,7 +268,7 @@ class KvStoreConfig:
             "replace_needs_majority": not self.replace_without_majority,
             # A node that is down may hold rows that have since been deleted, so only an operator may remove it.
             "forget_seconds": 0,
-            "states": states or {},
+            "metadata": metadata or {},
         }
         return build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
 

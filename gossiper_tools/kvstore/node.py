@@ -251,7 +251,7 @@ class KvStoreNode:
             ApplicationState.RPC_READY.value: "false",
         }
         gossiper = self.gossiper = self._environment.create_gossiper(
-            self.config.gossip_config(states=states), replicas, self.repair
+            self.config.gossip_config(metadata=states), replicas, self.repair
         )
         try:
             await gossiper.start()

@@ -61,7 +61,6 @@ RESULT_CLASSES = {
     "gossiper.Query",
     "gossiper.QueryAnswer",
     "gossiper.UserEvent",
-    "gossiper.VersionedValue",
     "gossiper.testing.Crossing",
     "gossiper_tools.kvstore.KeyValue",
     "gossiper_tools.kvstore.NodeAddresses",

@@ -239,7 +239,7 @@ def test_router_skips_hung_draining_and_dead_servers(
         programs.start(
             f"server{port}",
             *("-m", "uvicorn", "hanging:app", "--port", str(port)),
-            GOSSIPER_STATES=f"model=llama,http=http://127.0.0.1:{port}",
+            GOSSIPER_METADATA=f"model=llama,http=http://127.0.0.1:{port}",
         )
         for port in ports
     ]

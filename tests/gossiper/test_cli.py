@@ -121,11 +121,11 @@ def test_options_override_the_file_and_states_are_merged(tmp_path: Path) -> None
     file = tmp_path / "node.toml"
     file.write_text(
         'cluster_name = "test"\nlisten = "127.0.0.1:0"\nrejoin = true\ndata_dir = "data"\n'
-        '[states]\nrole = "db"\nzone = "x"\n'
+        '[metadata]\nrole = "db"\nzone = "x"\n'
     )
-    config = load_config(file, {"rack": "r2", "states": {"zone": "y"}}, {})
+    config = load_config(file, {"rack": "r2", "metadata": {"zone": "y"}}, {})
     assert (config.rejoin, config.rack, config.data_dir) == (True, "r2", tmp_path / "data")
-    assert dict(config.states) == {"role": "db", "zone": "y"}
+    assert dict(config.metadata) == {"role": "db", "zone": "y"}
 
 
 def test_version(run: CommandRunner) -> None:

@@ -27,8 +27,8 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"push_fanout": 1.5}, r"push_fanout: .*integer.*1\.5"),
         ({"interval_seconds": "1"}, "interval_seconds: .*number.*'1'"),
         ({"interval_seconds": True}, "interval_seconds: .*number.*true"),
-        ({"states": {"role": 7}}, "states: .*mapping.*'role': 7"),
-        ({"states": [7]}, r"states: .*mapping.*\[7\]"),
+        ({"metadata": {"role": 7}}, "metadata: .*mapping.*'role': 7"),
+        ({"metadata": [7]}, r"metadata: .*mapping.*\[7\]"),
         ({"seeds": None}, "seeds: .*list.*None"),
         ({"release_version": "\udcff"}, r"release_version: .*string.*\\udcff"),
         ({"data_dir": 7}, "data_dir: .*path.*7"),
@@ -54,7 +54,7 @@ def test_invalid_port_range_is_rejected(ports: str) -> None:
 def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
         "SEEDS": "a:1, b:2",
-        "STATES": "role=web,http=http://a:1/?x=y",
+        "METADATA": "role=web,http=http://a:1/?x=y",
         "PHI_THRESHOLD": "9",
         "MONITORS": "3",
         "REJOIN": "true",
@@ -68,7 +68,7 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
         cluster_name="test",
         listen="127.0.0.1:0",
         seeds=("a:1", "b:2"),
-        states=(("role", "web"), ("http", "http://a:1/?x=y")),
+        metadata=(("role", "web"), ("http", "http://a:1/?x=y")),
         phi_threshold=9.0,
         monitors=3,
         rejoin=True,

@@ -66,7 +66,7 @@ def test_page_serves_live_events_explanations_and_health_checks() -> None:
             listen="127.0.0.1:0",
             interval_seconds=0.1,
             seeds=(first.endpoint,),
-            states={"role": hostile_value},
+            metadata={"role": hostile_value},
         )
         with Gossiper(config) as second:
             first_event: object = None

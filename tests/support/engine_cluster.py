@@ -152,10 +152,7 @@ class Cluster:
     def get_view(self, observer: str) -> dict[str, tuple[int, str, dict[str, str]]]:
         state = self.engines[observer].state
         views = [state.get_view(int(slot)) for slot in state.table.used_slots()]
-        return {
-            view.endpoint: (view.generation, view.liveness.value, {k: v.value for k, v in view.states.items()})
-            for view in views
-        }
+        return {view.endpoint: (view.generation, view.liveness.value, dict(view.metadata)) for view in views}
 
     def is_converged(self) -> bool:
         views = [self.get_view(endpoint) for endpoint in self.engines]

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import is_valid_key
 from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, encode_view
 from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.effects import (
@@ -35,16 +34,17 @@ from gossiper.core.effects import (
     ResponseReceived,
     Send,
 )
+from gossiper.core.events import matches
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.messages import GossipDigestAck2, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.errors import PublishError
 from gossiper.limits import (
     GENERATION_AHEAD_SECONDS_MAX,
-    KEY_BYTES_MAX,
     LAMPORT_LEAD_MAX,
     QUERY_ENDPOINTS_MAX,
     QUERY_TIMEOUT_MS_MAX,
+    QUERY_WHERE_KEYS_MAX,
     USER_EVENT_NAME_BYTES_MAX,
     USER_EVENT_PAYLOAD_BYTES_MAX,
 )
@@ -179,7 +179,7 @@ class UserEvents:
         """Register a query sent by this node, along with its deadline and the peers that are expected to respond."""
         slots = [self._state.local_slot, *self._state.live_slots().tolist()]
         targets = {self._state.table.get_endpoint(slot) for slot in slots if self._is_target(query, slot)}
-        if query.where is None:
+        if not query.where:
             targets.update(query.endpoints)
         if _is_internal(query):
             targets -= {self._state.endpoint, query.opinion_of}
@@ -210,7 +210,7 @@ class UserEvents:
     def _is_target(self, query: Query, slot: int) -> bool:
         if query.endpoints and self._state.table.get_endpoint(slot) not in query.endpoints:
             return False
-        return query.where is None or self._state.get_view(slot).get(query.where[0]) == query.where[1]
+        return not query.where or matches(self._state.get_view(slot), query.where)
 
     # -- incoming queries --------------------------------------------------------------------------------------------
 
@@ -327,7 +327,7 @@ def check_user_event(event: UserEvent | Query) -> None:
     if isinstance(event, Query):
         if not 0 < event.timeout_ms <= QUERY_TIMEOUT_MS_MAX:
             raise PublishError(
-                f"the query timeout must be positive and at most {QUERY_TIMEOUT_MS_MAX / 1000:g} s, "
+                f"timeout_seconds: the query timeout must be positive and at most {QUERY_TIMEOUT_MS_MAX / 1000:g} s, "
                 f"got {event.timeout_ms / 1000:g} s"
             )
         if len(event.endpoints) > QUERY_ENDPOINTS_MAX:
@@ -335,12 +335,11 @@ def check_user_event(event: UserEvent | Query) -> None:
                 f"a query may list at most {QUERY_ENDPOINTS_MAX} endpoints, got {len(event.endpoints)}; "
                 "use `where` to select more"
             )
-        key, value = event.where or ("STATUS", "")
-        if not is_valid_key(key) or len(key.encode()) > KEY_BYTES_MAX:
-            raise PublishError(f"invalid key {key!r} in `where`: expected the key of an application state")
-        if len(value.encode()) > USER_EVENT_PAYLOAD_BYTES_MAX:
+        if len(event.where) > QUERY_WHERE_KEYS_MAX:
+            raise PublishError(f"`where` may have at most {QUERY_WHERE_KEYS_MAX} keys, got {len(event.where)}")
+        if (size := sum(len(value.encode()) for _, value in event.where)) > USER_EVENT_PAYLOAD_BYTES_MAX:
             raise PublishError(
-                f"the value in `where` must be at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes, got {len(value.encode())}"
+                f"the values in `where` must be at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes, got {size}"
             )
 
 
@@ -348,10 +347,8 @@ def check_payload(payload: bytes) -> None:
     """Check the payload of a user event, query or response.
 
     Raises:
-        PublishError: If the payload is not ``bytes`` or is too large.
+        PublishError: If the payload is too large.
     """
-    if not isinstance(payload, bytes):
-        raise PublishError(f"the payload must be bytes, got {type(payload).__name__}")
     if len(payload) > USER_EVENT_PAYLOAD_BYTES_MAX:
         raise PublishError(
             f"the payload must be at most {USER_EVENT_PAYLOAD_BYTES_MAX} bytes, got {len(payload)} bytes"

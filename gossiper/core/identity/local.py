@@ -22,6 +22,7 @@ from types import MappingProxyType
 from typing import Final
 
 from gossiper.core.application_states import (
+    KEY_SYNTAX,
     MANAGED_KEYS,
     ApplicationState,
     Status,
@@ -112,7 +113,7 @@ class LocalEndpoint:
     def values(self) -> dict[str, str | None]:
         """Return the published values, excluding deleted and expired ones."""
         view = self._state.get_view(self._state.local_slot)
-        return {key: value.value for key, value in view.states.items()}
+        return dict(view.metadata)
 
     # -- generations -------------------------------------------------------------------------------------------------
 
@@ -135,7 +136,7 @@ class LocalEndpoint:
 
     def resume(self, generation: int, changes: Mapping[str, str | None]) -> None:
         """Start an already persisted generation, and republish the current values with ``changes`` applied."""
-        states = self._state.get_view(self._state.local_slot).states
+        states = self._state.get_view(self._state.local_slot)._versioned  # noqa: SLF001 - internal to the library
         expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
         self.start(generation, {**self.values(), **changes}, expiries_ms)
 
@@ -356,10 +357,7 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
         raise PublishError("nothing to publish: expected at least one key")
     for key, value in values.items():
         if not is_valid_key(key) or len(key.encode()) > KEY_BYTES_MAX:
-            raise PublishError(
-                f"invalid key {key!r}: expected a lowercase letter followed by letters, digits or ._/-, and at most "
-                f"{KEY_BYTES_MAX} bytes"
-            )
+            raise PublishError(f"invalid key {key!r}: expected {KEY_SYNTAX}")
         if key in MANAGED_KEYS and not managed:
             raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
         if value is not None and not isinstance(value, str):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import cast
 
@@ -13,11 +13,40 @@ from hypothesis import strategies as st
 from members import Members, cluster_of
 from pages import find_example
 
+from gossiper.core.events import EndpointView
+from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.core.owners import Candidates
 
 KEYS = [f"user:{number}" for number in range(200)]
 
 endpoints = st.lists(st.integers(0, 60).map("10.0.0.{}:7000".format), min_size=1, max_size=12, unique=True)
+
+
+def make_candidates(members: Iterable[str], locations: dict[str, tuple[str, str]] | None = None) -> Candidates:
+    views = []
+    for member in members:
+        datacenter, rack = (locations or {}).get(member, ("a", "1"))
+        values = {"DC": VersionedValue(1, datacenter), "RACK": VersionedValue(1, rack)}
+        views.append(EndpointView(member, 1, 1, 1, 1000, Liveness.ALIVE, values))
+    return Candidates(views)
+
+
+@settings(max_examples=40, deadline=None)
+@given(endpoints, st.data())
+def test_owners_are_spread_over_racks_and_at_most_one_moves(members: list[str], data: st.DataObject) -> None:
+    locations = {member: data.draw(st.tuples(st.sampled_from("abc"), st.sampled_from("123"))) for member in members}
+    lost_member, count = data.draw(st.sampled_from(members)), data.draw(st.integers(1, len(members)))
+    before = make_candidates(data.draw(st.permutations(members)), locations)
+    after = make_candidates([member for member in members if member != lost_member], locations)
+    without_racks = make_candidates(members)
+    for key in KEYS[:25]:
+        owners = before.find_owners(key, count)
+        assert len(set(owners)) == count
+        assert owners[:1] == before.find_owners(key, 1) == without_racks.find_owners(key, 1)
+        assert len({locations[owner] for owner in owners}) == min(count, len(set(locations.values())))
+        datacenters = {datacenter for datacenter, _ in locations.values()}
+        assert len({locations[owner][0] for owner in owners}) == min(count, len(datacenters))
+        assert set(owners) - set(after.find_owners(key, count)) <= {lost_member}
 
 
 @settings(max_examples=40, deadline=None)
@@ -27,7 +56,7 @@ def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: s
     lost_member = data.draw(st.sampled_from(members))
     remaining_members = [member for member in members if member != lost_member]
     # Different nodes may list the members in different orders.
-    before, after = Candidates(data.draw(st.permutations(members))), Candidates(remaining_members)
+    before, after = make_candidates(data.draw(st.permutations(members))), make_candidates(remaining_members)
     for key in KEYS:
         expected = tuple(member for member in before.find_owners(key, len(members)) if member != lost_member)
         assert after.find_owners(key, len(members)) == expected
@@ -35,14 +64,14 @@ def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: s
 
 
 def test_keys_are_evenly_distributed() -> None:
-    candidates = Candidates(f"10.0.0.{number}:7000" for number in range(10))
+    candidates = make_candidates(f"10.0.0.{number}:7000" for number in range(10))
     shares = Counter(candidates.find_owners(f"user:{number}", 1) for number in range(20_000))
     assert len(shares) == 10
     assert min(shares.values()) > 1700
     assert max(shares.values()) < 2300
 
 
-@cluster_of(3, states=(("role", "reports"),))
+@cluster_of(3, metadata=(("role", "reports"),))
 async def test_documented_example_runs_on_one_owner(cluster: Members) -> None:
     namespace: dict[str, object] = {}
     exec(find_example("in-a-web-service.md", "write_report"), namespace)

@@ -415,4 +415,4 @@ def test_views_are_immutable_snapshots() -> None:
     assert before.get("a") is None
     assert state.get_view(slot).status == "", "a tombstone should be hidden"
     with pytest.raises(TypeError):
-        state.get_view(slot).states["a"] = VersionedValue(1, "x")  # type: ignore[index]
+        state.get_view(slot).metadata["a"] = "x"  # type: ignore[index]

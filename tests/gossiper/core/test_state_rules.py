@@ -80,7 +80,7 @@ def test_deltas_converge_to_the_newest_values_in_any_order() -> None:
 def test_an_unknown_key_needs_a_version_above_the_watermark(node: StateDriver, version: int, is_accepted: bool) -> None:
     node.apply(A, {"other": "x"})
     node.apply(A, {"key": "value"}, version)
-    assert ("key" in node.view().states) == is_accepted
+    assert ("key" in node.view().metadata) == is_accepted
     assert node.view().states_version == max(10, version)
 
 
@@ -194,7 +194,7 @@ def test_only_a_newer_reset_drops_omitted_keys(node: StateDriver, fields: dict[s
     node.apply(A, {"listed": "x", "omitted": "x"})
     node.apply(A, {"edge": VersionedValue(20, "x"), "ahead": "x"}, 21, from_version=15)
     node.apply(A, {"listed": "x"}, **fields)
-    assert set(node.view().states) == expected
+    assert set(node.view().metadata) == expected
 
 
 def test_the_owner_purges_only_tombstones_up_to_the_given_version(node: StateDriver) -> None:
@@ -212,7 +212,7 @@ def test_an_expired_value_is_reported_once(node: StateDriver) -> None:
     value = VersionedValue(10, "x", expires_at_ms=START.wall_ms + 2000)
     node.state.publish({"lease": "x", "key": "y"}, 10, {"lease": value.expires_at_ms})
     old = node.view(LOCAL)
-    assert old.states == {"lease": value, "key": VersionedValue(10, "y")}
+    assert old._versioned == {"lease": value, "key": VersionedValue(10, "y")}
     assert node.drain_event_types() == [StateChanged]
     for is_due in (False, True, False):
         node.advance(1)
@@ -357,7 +357,7 @@ def test_a_stopped_generation_accepts_nothing_after_its_last_tick(node: StateDri
     assert node.apply(A, {"early": "x"}, version_of(HEARTBEAT, 15), heartbeat=HEARTBEAT + 1) == 1
     for _ in range(2):
         assert node.apply(A, {"late": "x"}, version_of(HEARTBEAT + 1, 0), heartbeat=HEARTBEAT + 1) == 0
-    assert (node.view().heartbeat, set(node.view().states)) == (HEARTBEAT, {"STATUS", "early"})
+    assert (node.view().heartbeat, set(node.view().metadata)) == (HEARTBEAT, {"STATUS", "early"})
     assert dict(node.state.rejected) == {"after_last_words": 2}
     assert node.state.detector.windows.sample_counts(np.array([node.slot()])).tolist() == [0]
 
@@ -681,7 +681,7 @@ def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     assert (outside in node.table, node.view(B).host_id, node.view(C).host_id) == (False, "b", None)
     view = node.view(A)
     assert (view.generation, view.liveness, view.confirmed) == (0, Liveness.DOWN, True)
-    assert view.states == {"HOST_ID": VersionedValue(0, "a")}
+    assert view._versioned == {"HOST_ID": VersionedValue(0, "a")}
     node.apply(A)
     assert node.state.drain_events() == [EndpointJoined(A, node.view())]
     assert node.state.saved_peers.all() == []

@@ -224,9 +224,9 @@ def test_query_finishes_after_every_node_responds_once() -> None:
     ("filters", "recipients"),
     [
         ({"endpoints": (B, D)}, [B, D]),
-        ({"where": ("role", "worker")}, ["10.0.1.1:7000"]),
-        ({"where": ("role", "nobody")}, []),
-        ({"where": ("STATUS", "NORMAL"), "endpoints": (A, B)}, [A, B]),
+        ({"where": (("role", "worker"),)}, ["10.0.1.1:7000"]),
+        ({"where": (("role", "nobody"),)}, []),
+        ({"where": (("STATUS", "NORMAL"),), "endpoints": (A, B)}, [A, B]),
     ],
 )
 def test_query_reaches_only_matching_nodes(filters: dict[str, Any], recipients: list[str]) -> None:
@@ -267,7 +267,7 @@ def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None
     cluster.advance_time(6.0)
     assert get_received_events(cluster, A) == [query]
     assert not cluster.sent_counts["GossipDigestAck2"]
-    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000, where=("a", "b"), endpoints=(D,)), 1))
+    cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000, where=(("a", "b"),), endpoints=(D,)), 1))
     generation = cluster.engines[C].generation
     time = cluster.engines[C].user_events.lamport_time
     forged = QueryAnswer(unknown_peer, unknown_peer.encode(), generation, time)
@@ -319,7 +319,7 @@ application_tasks: set[asyncio.Task[None]] = set()
 def test_application_can_broadcast_and_query() -> None:
     async def scenario() -> None:
         async with MemoryCluster() as cluster:
-            received_events = await start_applications(cluster, 5, states={"role": "worker"})
+            received_events = await start_applications(cluster, 5, metadata={"role": "worker"})
             first, second, *_ = cluster.nodes
             expected = [str(n).encode() for n in range(600)]
             for payload in expected:
@@ -330,7 +330,7 @@ def test_application_can_broadcast_and_query() -> None:
                 assert [event.payload for event in ordered] == expected, "no event should be lost"
             loop = asyncio.get_running_loop()
             started_at = loop.time()
-            answers = first.query("who", b"I am ", where=("role", "worker"))
+            answers = first.query("who", b"I am ", where={"role": "worker"})
             assert {answer.payload async for answer in answers} == {
                 b"I am " + node.endpoint.encode() for node in cluster.nodes
             }
@@ -380,12 +380,6 @@ def test_invalid_or_late_calls_are_rejected() -> None:
         async with MemoryCluster() as cluster:
             node = await cluster.start_node()
             events = node.events()
-            text: Any = "text"
-            number: Any = 80
-            with pytest.raises(PublishError, match=r"bytes.*str"):
-                await node.broadcast("deploy", text)
-            with pytest.raises(PublishError, match=r"port.*string.*int"):
-                await node.publish({"port": number})
             with pytest.raises(PublishError, match=r"payload.*1025"):
                 await node.broadcast("x", bytes(1025))
             with pytest.raises(PublishError, match=r"name.*\b0 bytes"):
@@ -394,10 +388,10 @@ def test_invalid_or_late_calls_are_rejected() -> None:
                 node.query("x", timeout_seconds=61)
             with pytest.raises(PublishError, match=r"endpoints.*65"):
                 node.query("x", endpoints=[f"10.0.0.{n}:1" for n in range(65)])
-            with pytest.raises(PublishError, match="invalid key 'a b'"):
-                node.query("x", where=("a b", ""))
-            with pytest.raises(PublishError, match="value in `where`"):
-                node.query("x", where=("a", "x" * 1025))
+            with pytest.raises(PublishError, match="at most 8 keys"):
+                node.query("x", where={f"k{n}": "" for n in range(9)})
+            with pytest.raises(PublishError, match="values in `where`"):
+                node.query("x", where={"a": "x" * 1025})
             with pytest.raises(ValueError, match="host:port"):
                 node.query("x", endpoints=["10.0.0.1"])
             answers = node.query("x", timeout_seconds=1.0)
@@ -425,7 +419,7 @@ def test_documented_example_broadcasts_and_queries(capsys: pytest.CaptureFixture
     exec(find_example("in-a-web-service.md", "UserEvent("), namespace)
 
     async def scenario() -> None:
-        async with MemoryCluster(states={"role": "worker"}) as cluster:
+        async with MemoryCluster(metadata={"role": "worker"}) as cluster:
             tasks = [asyncio.create_task(namespace["serve"](await cluster.start_node())) for _ in range(3)]
             await cluster.converged()
             await namespace["deploy"](cluster.nodes[0])

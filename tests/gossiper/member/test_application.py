@@ -138,7 +138,7 @@ def test_blocking_api_works_across_threads(observer: Gossiper) -> None:
         assert node.wait_settled(timeout_seconds=30)
         view = node.member(observer.endpoint)
         assert view is not None
-        assert view.states["role"].version == version
+        assert view._versioned["role"].version == version
         assert sorted(reply.peer for reply in node.query("who", timeout_seconds=0.2)) == []
         assert node.explain(observer.endpoint).liveness == "alive"
     reader.join(30)
@@ -172,11 +172,11 @@ def test_concurrent_readers_see_atomic_updates(observer: Gossiper) -> None:
 
 def test_missed_application_keepalive_is_reported_as_unresponsive(observer: Gossiper) -> None:
     with Gossiper(make_config(observer.endpoint)) as node:
-        node.alive(within_seconds=0.5)
+        node.report_progress(within_seconds=0.5)
         wait_until(
             lambda: "unresponsive" in get_health(observer, node.endpoint), "the missed keepalive is reported", 30
         )
-        node.alive()
+        node.report_progress()
         wait_until(lambda: get_health(observer, node.endpoint) == "serving", "the member is serving again", 30)
 
 
@@ -359,7 +359,7 @@ def test_members_and_events_can_be_hashed_serialized_and_copied(observer: Gossip
         assert json.loads(json.dumps(dataclasses.asdict(value)))["endpoint"] == observer.endpoint
     assert repr(member) == f"<{observer.endpoint} alive NORMAL>"
     with pytest.raises(TypeError, match="publish"):
-        cast("Any", member.states)["role"] = None
+        cast("Any", member.metadata)["role"] = None
 
 
 @pytest.mark.parametrize(

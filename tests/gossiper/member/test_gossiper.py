@@ -86,7 +86,7 @@ async def start() -> AsyncIterator[NodeFactory]:
 async def test_join_publish_leave_over_grpc(start: NodeFactory) -> None:
     seed = await start()
     second = await start(seeds=(seed.endpoint,))
-    third = await start(seeds=(seed.endpoint,), states=(("role", "reader"),))
+    third = await start(seeds=(seed.endpoint,), metadata=(("role", "reader"),))
     nodes = (seed, second, third)
     await wait_until_true(
         "all members see each other as alive",
@@ -102,7 +102,7 @@ async def test_join_publish_leave_over_grpc(start: NodeFactory) -> None:
     await wait_until_true("the value arrives", lambda: get_role() == "writer")
     view = second.member(third.endpoint)
     assert view is not None
-    assert view.states["zone"].version == view.states["role"].version == version
+    assert view._versioned["zone"].version == view._versioned["role"].version == version
 
     events = second.events()
     await third.stop()

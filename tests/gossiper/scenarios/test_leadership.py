@@ -43,7 +43,7 @@ def now() -> float:
 
 
 @pytest.mark.parametrize("seed_count", [1, 5])
-@cluster_of(0, states=WORKERS)
+@cluster_of(0, metadata=WORKERS)
 async def test_cold_start_never_has_two_leaders(cluster: Members, seed_count: int) -> None:
     endpoints = [f"10.0.0.{number}:7000" for number in range(1, 6)]
     async with asyncio.TaskGroup() as tasks:
@@ -55,7 +55,7 @@ async def test_cold_start_never_has_two_leaders(cluster: Members, seed_count: in
     assert len(list_named(cluster)) == 1
 
 
-@cluster_of(1, states=WORKERS)
+@cluster_of(1, metadata=WORKERS)
 async def test_leader_stays_when_others_join(cluster: Members) -> None:
     leader, token = await elect(cluster)
     for _ in range(6):
@@ -64,7 +64,7 @@ async def test_leader_stays_when_others_join(cluster: Members) -> None:
     assert list_named(cluster) == {(leader.endpoint, token)}
 
 
-@cluster_of(5, states=WORKERS)
+@cluster_of(5, metadata=WORKERS)
 async def test_clean_stop_hands_over_at_once_with_a_higher_token(cluster: Members) -> None:
     leader, token = await elect(cluster)
     for _ in range(4):
@@ -76,7 +76,7 @@ async def test_clean_stop_hands_over_at_once_with_a_higher_token(cluster: Member
         leader, token = cluster.node(claim.endpoint), claim.token
 
 
-@cluster_of(5, states=WORKERS)
+@cluster_of(5, metadata=WORKERS)
 async def test_crash_is_followed_by_a_leader_as_soon_as_it_is_detected(cluster: Members) -> None:
     leader, token = await elect(cluster)
     await cluster.crash(leader)
@@ -85,10 +85,10 @@ async def test_crash_is_followed_by_a_leader_as_soon_as_it_is_detected(cluster: 
     assert claim.token > token
 
 
-@cluster_of(1, states=WORKERS)
+@cluster_of(1, metadata=WORKERS)
 async def test_new_member_does_not_wait_long_for_a_dead_leader(cluster: Members) -> None:
     leader, token = await elect(cluster)
-    observer = await cluster.start_node(states=())
+    observer = await cluster.start_node(metadata=())
     await cluster.converged()
     await cluster.crash(leader)
     await cluster.start_node(seeds=(observer.endpoint,))
@@ -96,7 +96,7 @@ async def test_new_member_does_not_wait_long_for_a_dead_leader(cluster: Members)
     assert [claim.token > token for claim in list_claims(cluster)] == [True]
 
 
-@cluster_of(4, states=WORKERS)
+@cluster_of(4, metadata=WORKERS)
 async def test_candidate_that_never_claims_delays_the_others_by_two_intervals(cluster: Members) -> None:
     leader, _ = await elect(cluster)
     successor = min(
@@ -111,7 +111,7 @@ async def test_candidate_that_never_claims_delays_the_others_by_two_intervals(cl
     assert len(list_claims(cluster)) == 1
 
 
-@cluster_of(3, states=WORKERS)
+@cluster_of(3, metadata=WORKERS)
 async def test_leader_resigns_when_it_is_no_longer_eligible(cluster: Members) -> None:
     first, _ = await elect(cluster)
     first.set_health(serving=False)
@@ -129,7 +129,7 @@ async def test_leader_resigns_when_it_is_no_longer_eligible(cluster: Members) ->
     await assert_leader_stays(cluster, first, token, 15)
 
 
-@cluster_of(5, states=WORKERS)
+@cluster_of(5, metadata=WORKERS)
 async def test_each_side_of_a_partition_leads_until_the_lower_claim_meets_the_higher(cluster: Members) -> None:
     old, old_token = await elect(cluster)
     cluster.split([old], [node for node in cluster.nodes if node is not old])
@@ -141,7 +141,7 @@ async def test_each_side_of_a_partition_leads_until_the_lower_claim_meets_the_hi
     assert (new is not old, token) == (True, highest)
 
 
-@cluster_of(5, states=WORKERS, min_members=3)
+@cluster_of(5, metadata=WORKERS, min_members=3)
 async def test_minority_does_not_lead(cluster: Members) -> None:
     old, _ = await elect(cluster)
     other, *majority = (node for node in cluster.nodes if node is not old)
@@ -151,7 +151,7 @@ async def test_minority_does_not_lead(cluster: Members) -> None:
     await cluster.heal()
 
 
-@cluster_of(0, states=WORKERS)
+@cluster_of(0, metadata=WORKERS)
 async def test_member_with_other_seeds_searches_before_it_leads_alone(cluster: Members) -> None:
     member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", "10.0.0.2:7000"))
     await asyncio.sleep(10.9)
@@ -161,7 +161,7 @@ async def test_member_with_other_seeds_searches_before_it_leads_alone(cluster: M
 
 
 @pytest.mark.parametrize("has_led_alone", [False, True])
-@cluster_of(3, states=WORKERS)
+@cluster_of(3, metadata=WORKERS)
 async def test_member_that_nobody_can_reach_does_not_lead(cluster: Members, *, has_led_alone: bool) -> None:
     old, _ = await elect(cluster)
     endpoint, others = "10.0.0.9:7000", cluster.nodes
@@ -179,7 +179,7 @@ async def test_member_that_nobody_can_reach_does_not_lead(cluster: Members, *, h
     await cluster.stop(hidden)
 
 
-@cluster_of(3, states=WORKERS)
+@cluster_of(3, metadata=WORKERS)
 async def test_leader_is_not_displaced_by_a_member_that_cannot_reach_it(cluster: Members) -> None:
     leader, token = await elect(cluster)
     seed = next(node for node in cluster.nodes if node is not leader)
@@ -190,7 +190,7 @@ async def test_leader_is_not_displaced_by_a_member_that_cannot_reach_it(cluster:
     await cluster.stop(new)
 
 
-@cluster_of(1, states=WORKERS)
+@cluster_of(1, metadata=WORKERS)
 async def test_rejected_leader_claims_again_with_a_growing_delay(cluster: Members) -> None:
     leader, token = await elect(cluster)
     leader.report_higher_token(ROLE, token)
@@ -207,7 +207,7 @@ async def test_rejected_leader_claims_again_with_a_growing_delay(cluster: Member
     assert delays == [1, 2, 4, 8, 16, 32, 64, 64, 1]
 
 
-@cluster_of(3, states=WORKERS)
+@cluster_of(3, metadata=WORKERS)
 async def test_leader_outbids_a_higher_claimant_that_has_stopped(cluster: Members) -> None:
     old, _ = await elect(cluster)
     cluster.split([old], [node for node in cluster.nodes if node is not old])
@@ -221,7 +221,7 @@ async def test_leader_outbids_a_higher_claimant_that_has_stopped(cluster: Member
     assert [(claim.endpoint, claim.token > isolated.token) for claim in list_claims(cluster)] == [(old.endpoint, True)]
 
 
-@cluster_of(2, states=WORKERS)
+@cluster_of(2, metadata=WORKERS)
 async def test_events_name_the_current_leader_and_every_change(cluster: Members) -> None:
     leader, token = await elect(cluster)
     (follower,) = (node for node in cluster.nodes if node is not leader)

@@ -9,7 +9,7 @@ from members import Members, cluster_of
 WORKERS = (("role", "worker"),)
 
 
-@cluster_of(5, states=WORKERS)
+@cluster_of(5, metadata=WORKERS)
 async def test_keys_of_killed_owner_move_to_next_owner(cluster: Members) -> None:
     await cluster.assert_stays_converged(5)
     a, *_ = cluster.nodes
@@ -25,7 +25,7 @@ async def test_keys_of_killed_owner_move_to_next_owner(cluster: Members) -> None
     assert {result.endpoint for member in cluster.nodes if (result := member.owner("job"))} == {owner.endpoint}
 
 
-@cluster_of(3, states=WORKERS)
+@cluster_of(3, metadata=WORKERS)
 async def test_filters_follow_published_state(cluster: Members) -> None:
     await cluster.assert_stays_converged(5)
     a, b, _ = cluster.nodes
@@ -36,7 +36,7 @@ async def test_filters_follow_published_state(cluster: Members) -> None:
     b.set_health(serving=False, reason="full")
     await cluster.converged()
     assert a.leader("scheduler") is None
-    assert a.owner("x", where=("role", "scheduler")) is not None
+    assert a.owner("x", where={"role": "scheduler"}) is not None
     await b.disable_gossip()
     assert b.owners("x", 3) == ()
 

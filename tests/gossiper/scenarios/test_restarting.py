@@ -74,7 +74,7 @@ async def test_member_restarts_with_different_clock(cluster: Members, exit_mode:
     a, _, c = cluster.nodes
     await (cluster.crash(c) if exit_mode == "crash" else cluster.stop(c))
     cluster.clocks[c.endpoint].jump_wall(hours * 3600)
-    restarted_node = await cluster.restart(c, states=(("n", "1"),))
+    restarted_node = await cluster.restart(c, metadata=(("n", "1"),))
     await cluster.wait_for_view(c, "alive", "NORMAL")
     assert restarted_node.generation > c.generation
     assert cluster.get_events(a, c)[-2:] == ["restarted", "alive"]
@@ -132,9 +132,9 @@ async def test_two_members_restart_with_swapped_addresses(cluster: Members) -> N
     """Both members keep their identities when they swap addresses, as pods can."""
     a, b, c = cluster.nodes
     await cluster.crash(b, c)
-    at_c = await cluster.restart(b, listen=c.endpoint, states=(("name", "b"),))
+    at_c = await cluster.restart(b, listen=c.endpoint, metadata=(("name", "b"),))
     await cluster.wait_for_view(c, "alive")
-    at_b = await cluster.restart(c, listen=b.endpoint, states=(("name", "c"),))
+    at_b = await cluster.restart(c, listen=b.endpoint, metadata=(("name", "c"),))
     await cluster.converged()
     assert [(node.host_id, node.endpoint) for node in (at_b, at_c)] == [
         (c.host_id, b.endpoint),

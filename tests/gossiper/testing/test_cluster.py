@@ -85,7 +85,7 @@ async def test_run_virtual_is_rejected_in_async_test(run_virtual: RunVirtual) ->
 
 def test_nodes_get_endpoints_seeds_identities_and_settings() -> None:
     async def scenario() -> None:
-        async with MemoryCluster(datacenter="dc1", states=(("role", "x"),)) as cluster:
+        async with MemoryCluster(datacenter="dc1", metadata=(("role", "x"),)) as cluster:
             first = await cluster.start_node()
             named_node = await cluster.start_node("10.9.0.1:7001", datacenter="dc2")
             third = await cluster.start_node()

@@ -142,7 +142,7 @@ def user_events() -> st.SearchStrategy[UserEvent | Query]:
     query_fields: dict[str, Any] = {
         "timeout_ms": st.integers(1, limits.QUERY_TIMEOUT_MS_MAX),
         "endpoints": st.lists(ENDPOINTS, max_size=3).map(tuple),
-        "where": st.none() | st.tuples(KEYS, STRINGS),
+        "where": st.lists(st.tuples(KEYS, STRINGS), max_size=3).map(tuple),
     }
     return st.one_of(
         st.builds(UserEvent, ENDPOINTS, names, payloads, **origin),
@@ -299,10 +299,10 @@ OPINION = Opinion(A, Liveness.ALIVE)
         (QUERY, {"timeout_ms": 60_001}, "invalid_field", "timeout_ms .* 60001"),
         (QUERY, {"endpoints": (A,) * 65}, "too_large", "65 endpoints"),
         (QUERY, {"endpoints": ("a b:1",)}, "invalid_field", "not a host name"),
-        (QUERY, {"where": ("", "x")}, "invalid_field", "'' in a query"),
-        (QUERY, {"where": ("no key", "x")}, "invalid_field", "'no key' in a query"),
-        (QUERY, {"where": ("k" * 257, "x")}, "too_large", "key .* 257 bytes"),
-        (QUERY, {"where": ("role", "x" * 1025)}, "too_large", "value .* 1025 bytes"),
+        (QUERY, {"where": (("", "x"),)}, "invalid_field", "'' in a query"),
+        (QUERY, {"where": (("no key", "x"),)}, "invalid_field", "'no key' in a query"),
+        (QUERY, {"where": (("k" * 257, "x"),)}, "too_large", "key .* 257 bytes"),
+        (QUERY, {"where": (("role", "x" * 1025),)}, "too_large", "value .* 1025 bytes"),
         (QUERY, {"name": ""}, "invalid_field", "name or opinion_of"),
         (QUERY, {"opinion_of": B}, "invalid_field", "name or opinion_of"),
         (QUERY, {"name": "", "opinion_of": "b"}, "invalid_field", "host:port"),

@@ -74,10 +74,10 @@ def run_scenario(scenario: Callable[[MemoryCluster], Any]) -> None:
 
 def test_converged_nodes_compute_the_same_ranges() -> None:
     async def scenario(cluster: MemoryCluster) -> None:
-        first = await cluster.start_node(states=STATES, datacenter="east")
+        first = await cluster.start_node(metadata=STATES, datacenter="east")
         (initial_range,) = make_membership(first).ranges("kv")[:1]
         assert not initial_range.is_complete
-        second = await cluster.start_node(states=STATES, datacenter="west")
+        second = await cluster.start_node(metadata=STATES, datacenter="west")
         await cluster.converged()
         ranges = make_membership(first).ranges("kv")
         assert ranges == make_membership(second).ranges("kv")
@@ -96,9 +96,9 @@ def test_converged_nodes_compute_the_same_ranges() -> None:
 
 def test_ranges_are_incomplete_while_a_persisted_peer_is_absent() -> None:
     async def scenario(cluster: MemoryCluster) -> None:
-        first = await cluster.start_node(states=STATES)
-        second = await cluster.start_node(states=STATES)
-        third = await cluster.start_node(states=STATES)
+        first = await cluster.start_node(metadata=STATES)
+        second = await cluster.start_node(metadata=STATES)
+        third = await cluster.start_node(metadata=STATES)
         await cluster.converged()
         assert all(part.is_complete for part in make_membership(first).ranges("kv"))
         for node in (second, third, first):

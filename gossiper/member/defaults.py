@@ -1,0 +1,73 @@
+"""Turns the arguments of ``Gossiper("shop", ...)`` into a configuration.
+
+Without addresses, the processes of one machine find each other in a range of loopback ports that is derived from the
+cluster name. Clusters whose names give the same range share its ports, and reject each other's messages.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from gossiper.config import GossipConfig
+from gossiper.core.endpoints import LOOPBACK, Networks, expand_port_range
+from gossiper.errors import ConfigError
+from gossiper.member.arguments import reject_type
+
+#: The ports from which ranges are chosen. They are below the ephemeral ports of Linux (32768) and macOS (49152), which
+#: outgoing connections take at random, and below the node ports of Kubernetes (30000).
+DEFAULT_PORTS: Final = range(16_384, 24_576)
+#: The size of a range, and therefore the maximum number of processes on one machine.
+PORTS_PER_CLUSTER: Final = 64
+#: How long startup waits for a port of the range that belongs to another program and does not reply.
+LOCAL_JOIN_TIMEOUT_SECONDS: Final = 5.0
+
+
+def choose_port_range(cluster_name: str) -> str:
+    """Return the loopback ports of a cluster, as ``host:first-last``. All versions must agree on the result."""
+    first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
+    first_port = first_ports[zlib.crc32(cluster_name.encode()) % len(first_ports)]
+    return f"127.0.0.1:{first_port}-{first_port + PORTS_PER_CLUSTER - 1}"
+
+
+def resolve_config(config: object, settings: Mapping[str, Any]) -> GossipConfig:
+    """Return ``config`` itself, or build the configuration from a cluster name, ``settings`` and the environment.
+
+    Raises:
+        TypeError: An argument has the wrong type, or ``settings`` accompany a ``GossipConfig``.
+        ConfigError: A setting is invalid.
+    """
+    if isinstance(config, GossipConfig):
+        if settings:
+            raise TypeError(f"{', '.join(settings)} cannot be combined with a GossipConfig; set it in the GossipConfig")
+        return config
+    if config is not None and not isinstance(config, str):
+        reject_type("config", config, "a cluster name or a GossipConfig")
+    if config is not None:
+        if "cluster_name" in settings:
+            raise TypeError("cluster_name was given twice: as the first argument and by keyword")
+        settings = {**settings, "cluster_name": config}
+
+    def is_set(key: str) -> bool:
+        return key in settings or f"GOSSIPER_{key.upper()}" in os.environ
+
+    result = GossipConfig.from_env(**{"listen": "127.0.0.1:0", **settings})
+    if not is_set("listen"):
+        if result.advertise is not None or not all(map(_is_loopback, result.seeds)):
+            raise ConfigError(["listen: required with advertise, and with seeds that are not loopback addresses"])
+        result = replace(result, listen=choose_port_range(result.cluster_name))
+    if not is_set("seeds") and len(expand_port_range(result.listen)) > 1:
+        host, ports = (result.advertise or result.listen).rpartition(":")[0], result.listen.rpartition(":")[2]
+        timeout_seconds = result.shadow_timeout_seconds or LOCAL_JOIN_TIMEOUT_SECONDS
+        result = replace(result, seeds=(f"{host}:{ports}",), shadow_timeout_seconds=timeout_seconds)
+    return result
+
+
+def _is_loopback(seed: str) -> bool:
+    try:
+        return expand_port_range(seed)[0] in Networks(LOOPBACK)
+    except ValueError:  # a file or a DNS name
+        return False
