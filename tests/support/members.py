@@ -112,6 +112,10 @@ class Members(MemoryCluster):
         """Restart a node and record the events of the new instance."""
         return self._record(await super().restart(gossiper, **config_changes))
 
+    def _choose_seeds(self, endpoint: str) -> tuple[str, ...]:
+        """Keep the first node as the only seed, so that a scenario can show what happens without it."""
+        return (self._seed_endpoint or endpoint,)
+
     async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
         if not WITH_TLS:
             return await super()._start(config, endpoint)
