@@ -312,7 +312,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             request.name,
             request.payload,
             timeout_seconds=request.timeout_seconds,
-            endpoints=request.endpoints,
+            endpoints=request.endpoints or None,
             where={request.key: request.value} if request.key else None,
         )
         sorted_answers = sorted([(answer.peer, answer.payload) async for answer in answers])

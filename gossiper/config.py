@@ -259,11 +259,15 @@ class GossipConfig:
 
     def _validate_metadata(self) -> list[str]:
         metadata = dict(self.metadata)
-        try:
-            if metadata:
-                check_values(metadata, {}, managed=False)
-        except PublishError as error:
-            return [f"metadata: {error}"]
+        published: dict[str, str] = {}
+        parts = {name: {key: getattr(self, name) or ""} for key, name in _SETTING_BY_KEY.items()}
+        for name, values in {**parts, "metadata": metadata}.items():
+            try:
+                if values:
+                    check_values(values, published, managed=False)
+            except PublishError as error:
+                return [f"{name}: {error}"]
+            published |= values
         return [
             f"metadata: use the setting {name} for {key}" for key, name in _SETTING_BY_KEY.items() if key in metadata
         ]

@@ -64,7 +64,7 @@ def resolve_endpoint(engine: GossipEngine, name: str) -> str:
     try:
         host = parse_endpoint(f"[{name}]:0" if ":" in name else f"{name}:0")[0]
     except ValueError:
-        raise ValueError(f"{name!r} is not a valid host:port, host or host id") from None
+        raise ValueError(f"endpoint {name!r} is not a valid host:port, host or host id") from None
     endpoints = sorted(
         endpoint
         for endpoint in map(state.table.get_endpoint, state.table.used_slots().tolist())

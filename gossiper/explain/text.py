@@ -92,7 +92,13 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
 
     Returns:
         The report, whose first paragraph gives the verdict and the recommended action.
+
+    Raises:
+        TypeError: An argument has the wrong type.
     """
+    for name, value, expected in (("explanation", explanation, Explanation), ("width", width, int)):
+        if isinstance(value, bool) or not isinstance(value, expected):
+            raise TypeError(f"{name} must be an {expected.__name__}, got {type(value).__name__}")
     width = min(max(width, WIDTH_MIN), WIDTH_MAX)
     verdict, advice = _get_verdict(explanation)
     sentences = [f"{explanation.endpoint} {verdict}. {advice}".rstrip()]

@@ -28,6 +28,12 @@ def reject_type(name: str, value: object, expected: str) -> NoReturn:
     raise TypeError(f"{name} must be {expected}, got {type(value).__name__}{advice}")
 
 
+def check_type(name: str, value: object, expected: type, description: str) -> None:
+    """Check that ``value`` is an instance of ``expected``."""
+    if not isinstance(value, expected):
+        reject_type(name, value, description)
+
+
 def check_text(name: str, value: object, error: type[Exception] = ValueError) -> str:
     """Return ``value`` if it is a string that can be encoded as UTF-8. A lone surrogate raises ``error``."""
     if not isinstance(value, str):
@@ -85,10 +91,13 @@ def check_endpoint(name: str, value: object) -> str:
 
 
 def check_endpoints(name: str, value: object) -> tuple[str, ...]:
-    """Return the distinct canonical endpoints in the collection ``value``."""
+    """Return the distinct canonical endpoints in the collection ``value``, which must not be empty."""
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
         reject_type(name, value, "a list of strings")
-    return tuple(dict.fromkeys(check_endpoint(f"each of {name}", item) for item in value))
+    endpoints = tuple(dict.fromkeys(check_endpoint(f"each of {name}", item) for item in value))
+    if not endpoints:
+        raise ValueError(f"{name} must not be empty; omit it to address all members")
+    return endpoints
 
 
 def is_function_list(value: object) -> bool:

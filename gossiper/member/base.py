@@ -367,7 +367,7 @@ class GossiperBase:
         payload: bytes | str = b"",
         *,
         timeout_seconds: float = 5.0,
-        endpoints: Iterable[str] = (),
+        endpoints: Iterable[str] | None = None,
         where: Mapping[str, str] | None = None,
     ) -> Answers:
         """Send a query to every node, including this one.
@@ -379,7 +379,7 @@ class GossiperBase:
             name: The name of the query, at most 256 bytes.
             payload: Data for the recipients, at most 1024 bytes. A string is sent as UTF-8.
             timeout_seconds: How long to wait for answers, at most 60 seconds.
-            endpoints: If given, only these endpoints (at most 64) are queried, whether or not they appear to be alive.
+            endpoints: If given, only these endpoints (1 to 64) are queried, whether or not they appear to be alive.
             where: If given, only nodes that publish all of these values (at most 8) are queried.
 
         Returns:
@@ -388,11 +388,12 @@ class GossiperBase:
 
         Raises:
             PublishError: An argument exceeds its limit. The query was not sent.
-            ValueError: An endpoint or a key in ``where`` is invalid, or ``timeout_seconds`` is NaN.
+            ValueError: ``endpoints`` is empty, an endpoint or a key in ``where`` is invalid, or the timeout is NaN.
             NotRunningError: The gossiper has not been started or is stopping.
         """
         name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
-        recipients, pairs = arguments.check_endpoints("endpoints", endpoints), arguments.check_where(where)
+        recipients = () if endpoints is None else arguments.check_endpoints("endpoints", endpoints)
+        pairs = arguments.check_where(where)
         timeout_ms = to_milliseconds(timeout_seconds)
         query = Query(self.endpoint, name, payload, timeout_ms, recipients, pairs)
         return self._loop.call(self._runner.send_query, query)
@@ -424,6 +425,7 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
         arguments.check_flag("serving", serving)
+        arguments.check_type("reason", reason, str, "a string")
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
     def remove(self, host_id: str, *, order: str = "") -> str:
@@ -439,10 +441,12 @@ class GossiperBase:
 
         Raises:
             LifecycleError: The node is unknown, is this node, is alive, or has already left or been removed.
-            ValueError: The prefix matches several host ids.
+            ValueError: The prefix is empty or matches several host ids.
             NotRunningError: The gossiper has not been started or is stopping.
         """
         host_id, order = arguments.check_text("host_id", host_id), arguments.check_text("order", order)
+        if not host_id:
+            raise ValueError("host_id must not be empty")
         with self._lock_engine() as engine:
             host_id = engine.state.expand_host_id(host_id)
         self._loop.call(self._runner.execute, RemoveRequested(host_id, order))

@@ -371,8 +371,7 @@ class AsyncGossiper(GossiperBase):
             PublishError: ``payload`` is too long. The query can still be answered.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        if not isinstance(query, Query):
-            arguments.reject_type("query", query, "a Query from events()")
+        arguments.check_type("query", query, Query, "a Query from events()")
         payload = arguments.check_payload(payload)
         is_open = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
         self._runner.execute(QueryResponseRequested(query, payload))

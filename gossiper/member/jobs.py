@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -21,6 +20,7 @@ from gossiper.core.events import LeaderChanged
 from gossiper.core.leadership import RUN_AHEAD_MS_MAX, is_valid_role
 from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX
+from gossiper.member.arguments import check_number, check_seconds
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription
@@ -68,8 +68,12 @@ class Tenure:
 
         Returns:
             True if the tenure is still active.
+
+        Raises:
+            TypeError: ``seconds`` is not a number.
+            ValueError: ``seconds`` is negative or NaN.
         """
-        return not self._ended.wait(min(seconds, threading.TIMEOUT_MAX))
+        return not self._ended.wait(check_seconds("seconds", seconds))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -421,9 +425,8 @@ def check_period(interval_seconds: float) -> float:
         TypeError: It is not a number.
         ValueError: It is out of range.
     """
-    if isinstance(interval_seconds, bool) or not isinstance(interval_seconds, int | float):
-        raise TypeError(f"interval_seconds must be a number, got {type(interval_seconds).__name__}")
-    if math.isnan(interval_seconds) or not PERIOD_SECONDS_MIN <= interval_seconds <= PERIOD_SECONDS_MAX:
+    interval_seconds = check_number("interval_seconds", interval_seconds)
+    if not PERIOD_SECONDS_MIN <= interval_seconds <= PERIOD_SECONDS_MAX:
         raise ValueError(
             f"interval_seconds must be between {PERIOD_SECONDS_MIN} and {PERIOD_SECONDS_MAX}, got {interval_seconds}"
         )

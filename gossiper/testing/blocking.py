@@ -156,7 +156,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
         Raises:
             TimeoutError: The timeout expired. The message includes each node's view of the cluster.
         """
-        self._wait(lambda: [] if condition() else [f"{description} is not true"], timeout_seconds)
+        self._wait(self._describe_condition(condition, description), timeout_seconds)
 
     def converged(self, *gossipers: Gossiper, timeout_seconds: float | None = None) -> None:
         """Wait until each of the nodes considers all of them alive, and no others, and has their latest values.

@@ -7,6 +7,7 @@ deterministic. On an ordinary loop it runs in real time, so use a short ``interv
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 import tempfile
 import uuid
@@ -16,10 +17,11 @@ from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import canonical_endpoint, expand_port_range
+from gossiper.core.endpoints import expand_port_range
 from gossiper.core.events import EndpointView
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError
+from gossiper.member.arguments import check_endpoint, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.runner import system_clock
@@ -51,6 +53,7 @@ class ClusterBase(Generic[G]):
             "interval_seconds": interval_seconds,
             **config,
         }
+        GossipConfig(**{"listen": "127.0.0.1:0", **self._config})  # Reject invalid settings before the first node.
         self._seed = seed
         self._rng = random.Random(f"{seed}/memory cluster")  # noqa: S311 - must be reproducible, not secure
         self._interval_seconds = interval_seconds
@@ -80,7 +83,7 @@ class ClusterBase(Generic[G]):
             KeyError: No node is running at ``endpoint``.
             ValueError: ``endpoint`` is not a valid ``host:port``.
         """
-        return self._nodes[canonical_endpoint(endpoint)]
+        return self._nodes[check_endpoint("endpoint", endpoint)]
 
     def partition(self, left: Side, right: Side) -> None:
         """Drop all messages between two groups of nodes until :meth:`heal` is called.
@@ -115,6 +118,8 @@ class ClusterBase(Generic[G]):
         Returns:
             A human-readable line for each difference. The list is empty if the nodes have converged.
         """
+        for gossiper in gossipers:
+            _check_node("each of gossipers", gossiper)
         group = gossipers or self.nodes
         endpoints = {node.endpoint for node in group}
         lines: list[str] = []
@@ -139,7 +144,7 @@ class ClusterBase(Generic[G]):
 
     def _configure_node(self, endpoint: str | None, config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
         self._check_open()
-        endpoint = self._find_free_endpoint() if endpoint is None else canonical_endpoint(endpoint)
+        endpoint = self._find_free_endpoint() if endpoint is None else check_endpoint("endpoint", endpoint)
         settings = {
             "listen": endpoint,
             "seeds": self._choose_seeds(endpoint),
@@ -166,6 +171,7 @@ class ClusterBase(Generic[G]):
 
     def _configure_restart(self, gossiper: GossiperBase, config_changes: dict[str, Any]) -> tuple[GossipConfig, str]:
         self._check_open()
+        _check_node("gossiper", gossiper)
         config = replace(gossiper.config, **{"random_seed": None, **config_changes})
         endpoint = expand_port_range(config.listen)[0]
         if "seeds" in config_changes or gossiper.endpoint in self._endpoints_with_own_seeds:
@@ -186,6 +192,7 @@ class ClusterBase(Generic[G]):
 
     def _untrack(self, gossiper: G) -> None:
         """Stop tracking ``gossiper``, unless a newer node has already taken over its endpoint."""
+        _check_node("gossiper", gossiper)
         if self._nodes.get(gossiper.endpoint) is gossiper:
             del self._nodes[gossiper.endpoint]
 
@@ -220,6 +227,7 @@ class ClusterBase(Generic[G]):
             TimeoutError: The timeout expired.
         """
         seconds = self._get_default_timeout_seconds() if timeout_seconds is None else timeout_seconds
+        seconds = check_seconds("timeout_seconds", seconds)
         deadline = clock() + seconds
         while lines := list_problems():
             if clock() >= deadline:
@@ -227,6 +235,13 @@ class ClusterBase(Generic[G]):
                     lines = [*lines[:_LISTED_DIFFERENCES_MAX], f"and {overflow} more"]
                 raise TimeoutError("\n  ".join([f"timed out after {seconds:g} s:", *lines, *self._describe_views()]))
             yield min(self._interval_seconds / _POLLS_PER_INTERVAL, max(0.0, deadline - clock()))
+
+    @staticmethod
+    def _describe_condition(condition: Callable[[], object], description: str) -> Callable[[], list[str]]:
+        """Return a function that lists ``description`` as a problem while ``condition`` is false."""
+        _check_function("condition", condition)
+        check_text("description", description)
+        return lambda: [] if condition() else [f"{description} is not true"]
 
     def _get_default_timeout_seconds(self) -> float:
         return DEFAULT_TIMEOUT_INTERVALS * self._interval_seconds
@@ -305,6 +320,8 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
             JoinError: The cluster rejected the node, or the node could not reach any member.
             LifecycleError: The cluster has been closed.
         """
+        if clock is not None:
+            _check_function("clock", clock)
         config, endpoint = self._configure_node(endpoint, config_changes)
         if clock is not None:
             self._clock_functions[endpoint] = clock
@@ -401,7 +418,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         Raises:
             TimeoutError: The timeout expired. The message includes each node's view of the cluster.
         """
-        await self._wait(lambda: [] if condition() else [f"{description} is not true"], timeout_seconds)
+        await self._wait(self._describe_condition(condition, description), timeout_seconds)
 
     async def converged(self, *gossipers: AsyncGossiper, timeout_seconds: float | None = None) -> None:
         """Wait until the nodes have converged.
@@ -422,12 +439,23 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
             await asyncio.sleep(seconds)
 
 
+def _check_node(name: str, value: object) -> None:
+    if not isinstance(value, GossiperBase):
+        reject_type(name, value, "a node of the cluster")
+
+
+def _check_function(name: str, value: object) -> None:
+    # The result of a coroutine function is always true, so it would pass as a condition without running.
+    if not callable(value) or inspect.iscoroutinefunction(value):
+        reject_type(name, value, "a function that is not async")
+
+
 def _list_endpoints(argument: str, side: Side) -> set[str]:
     endpoints = set()
     for node in side if isinstance(side, Iterable) and not isinstance(side, str) else [side]:
         if not isinstance(node, GossiperBase | str):
             raise TypeError(f"{argument} must consist of gossipers or endpoints, got {type(node).__name__}")
-        endpoints.add(canonical_endpoint(node) if isinstance(node, str) else node.endpoint)
+        endpoints.add(check_endpoint(argument, node) if isinstance(node, str) else node.endpoint)
     if not endpoints:
         raise ValueError(f"{argument} must contain at least one node")
     return endpoints

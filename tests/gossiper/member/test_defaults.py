@@ -1,0 +1,131 @@
+"""Tests for members that are created from a cluster name, and for the everyday forms of their arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+import uuid
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from members import Members, cluster_of
+
+from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, Query, UserEvent
+from gossiper.core.endpoints import expand_port_range, parse_endpoint
+from gossiper.member.defaults import choose_port_range
+
+
+def test_ports_depend_only_on_the_name_and_are_not_ephemeral() -> None:
+    config = Gossiper("shop").config
+    assert (config.listen, config.seeds) == ("127.0.0.1:18560-18623", ("127.0.0.1:18560-18623",))
+    for number in range(500):
+        ports = [parse_endpoint(endpoint)[1] for endpoint in expand_port_range(choose_port_range(f"c{number}"))]
+        assert len(ports) == 64
+        assert 1024 <= ports[0] < ports[-1] < 30_000
+
+
+def test_environment_overrides_keywords(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPER_RACK", "b")
+    monkeypatch.setenv("GOSSIPER_LISTEN", "127.0.0.2:7000-7003")
+    config = AsyncGossiper("shop", rack="a", metadata={"role": "web"}).config
+    assert (config.rack, config.metadata, config.seeds) == ("b", {"role": "web"}, ("127.0.0.2:7000-7003",))
+    monkeypatch.setenv("GOSSIPER_SEEDS", "127.0.0.3:7000")
+    monkeypatch.setenv("GOSSIPER_CLUSTER_NAME", "staging")
+    config = Gossiper().config
+    assert (config.cluster_name, config.seeds, config.shadow_timeout_seconds) == ("staging", ("127.0.0.3:7000",), None)
+    assert Gossiper(GossipConfig.local()).config.rack == "rack1"
+
+
+def test_contradictory_settings_are_rejected() -> None:
+    with pytest.raises(ConfigError, match="listen: required"):
+        Gossiper("shop", seeds=["dns:shop.invalid:7000"])
+    with pytest.raises(ConfigError, match="listen: required"):
+        Gossiper("shop", advertise="127.0.0.2:7000")
+    with pytest.raises(TypeError, match="rack"):
+        Gossiper(GossipConfig.local(), rack="a")
+    with pytest.raises(TypeError, match="cluster_name"):
+        Gossiper("shop", cluster_name="other")
+    with pytest.raises(ConfigError, match=r"(?i)cluster_name: is required"):
+        Gossiper()
+
+
+def test_config_keeps_its_own_copy_of_collections() -> None:
+    metadata = {"role": "web"}
+    seeds: Any = ["127.0.0.1:7000"]
+    config = GossipConfig(cluster_name="shop", listen="127.0.0.1:0", metadata=metadata, seeds=seeds)
+    metadata.clear()
+    seeds.clear()
+    assert (config.metadata, config.seeds) == ({"role": "web"}, ("127.0.0.1:7000",))
+
+
+async def test_clusters_share_their_ports_with_each_other_and_with_foreign_services() -> None:
+    name = uuid.uuid4().hex
+    ports = choose_port_range(name)
+    other_name = next(text for number in itertools.count() if choose_port_range(text := f"{name}{number}") == ports)
+    silent_address, http_address = map(parse_endpoint, expand_port_range(ports)[:2])
+
+    def reject(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        writer.close()
+
+    async with asyncio.timeout(60), AsyncExitStack() as stack:
+        stack.enter_context(socket.create_server(silent_address))
+        await stack.enter_async_context(await asyncio.start_server(reject, *http_address))
+        nodes = [AsyncGossiper(text, interval_seconds=0.1) for text in (name, other_name) * 2]
+        await asyncio.gather(*map(stack.enter_async_context, nodes))
+        for node in nodes:
+            expected = {other.endpoint for other in nodes if other.cluster_name == node.cluster_name}
+            while set(list_endpoints(node.members(alive=True))) != expected:
+                await asyncio.sleep(0.05)
+
+
+def list_endpoints(views: tuple[EndpointView, ...]) -> list[str]:
+    return [view.endpoint for view in views]
+
+
+@cluster_of(4, metadata={"role": "web"})
+async def test_filters_select_members_by_metadata_health_and_liveness(cluster: Members) -> None:
+    a, b, c, d = cluster.nodes
+    await b.publish({"queue:mail/eu": "yes"})
+    await c.publish({"queue:mail/eu": "yes", "role": "cron"})
+    c.set_health(serving=False)
+    await cluster.stop(d)
+    await cluster.converged()
+    assert [view.metadata["role"] for view in a.members()] == ["web", "web", "cron", "web"]
+    assert not hasattr(a.members()[0], "states")
+    both = {"role": "web", "queue:mail/eu": "yes"}
+    assert list_endpoints(a.members(where=both)) == [owner.endpoint for owner in a.owners("k", 9, where=both)]
+    assert list_endpoints(a.members(where=both)) == [b.endpoint]
+    assert list_endpoints(a.members(serving=True)) == [a.endpoint, b.endpoint]
+    assert list_endpoints(a.members(serving=False, alive=True)) == [c.endpoint]
+    assert [owner.endpoint for owner in a.owners("k", 9, serving=False)] == [c.endpoint]
+    assert list_endpoints(a.members(alive=False)) == [d.endpoint]
+    assert a.owners("k", 0) == ()
+    answers = a.query("who", where=both, timeout_seconds=1)
+    assert [answer async for answer in answers] == []
+    assert answers.unresponsive_peers == (b.endpoint,)
+
+
+@cluster_of(2)
+async def test_payloads_may_be_strings(cluster: Members) -> None:
+    a, b = cluster.nodes
+    events = b.events()
+    await a.broadcast("forget", "thé")
+    event = await anext(event async for event in events if isinstance(event, UserEvent))
+    assert (event.text, event.payload) == ("thé", b"th\xc3\xa9")
+    answers = a.query("echo", "é", endpoints=[b.endpoint])
+    query = await anext(event async for event in events if isinstance(event, Query))
+    await b.answer(query, query.text * 2)
+    assert [answer.text async for answer in answers] == ["éé"]
+
+
+@cluster_of(4)
+async def test_owners_follow_a_change_of_rack(cluster: Members) -> None:
+    a, *_, d = cluster.nodes
+    assert len(a.owners("k", 2)) == 2
+    await d.publish({"RACK": "other"})
+    await cluster.converged()
+    for key in map(str, range(30)):
+        assert d.endpoint in [owner.endpoint for owner in a.owners(key, 2)]
