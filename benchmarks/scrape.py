@@ -30,7 +30,7 @@ def measure(endpoints: int) -> Json:
     config = GossipConfig(cluster_name="scrape", listen="127.0.0.1:0", interval_seconds=INTERVAL_MS / 1000)
     with Gossiper(config) as member, closing(WebListener(WebPage(member), "127.0.0.1:0")) as listener:
         runner = member._member._runner  # noqa: SLF001 - there is no public API for injecting state
-        with runner.lock:
+        with runner.access:
             state, generation = runner.engine.state, int(time.time()) - 3_600
             values = (("STATUS", VersionedValue(16, "NORMAL")),)
             names = (

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 from numbers import Number
-from typing import Final
+from typing import Any, Final
+
+from peerkit.log_queue import enqueue, is_deferring
 
 #: The minimum time between two log lines with the same key.
 LOG_INTERVAL_SECONDS: Final = 60.0
@@ -28,11 +31,43 @@ def escape_unprintable(text: str) -> str:
     return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
 
 
-def get_logger(name: str) -> logging.Logger:
+class Logger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that neither takes a lock nor runs the application's code in a thread that defers its logging."""
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - overrides the standard method
+        """Return True if records of ``level`` are logged. The standard method takes a lock to fill its cache."""
+        logger = self.logger
+        return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
+
+    def log(self, level: int, msg: object, *args: object, exc_info: Any = None, **options: Any) -> None:
+        """Log a message, directly or through :mod:`peerkit.log_queue`."""
+        if not self.isEnabledFor(level):
+            return
+        logger = self.logger
+        if not is_deferring():
+            logger.log(level, msg, *args, exc_info=exc_info, stacklevel=2, **options)
+            return
+        if isinstance(exc_info, BaseException):
+            exc_info = (type(exc_info), exc_info, exc_info.__traceback__)
+        elif exc_info and not isinstance(exc_info, tuple):
+            exc_info = sys.exc_info()
+        path, line, function, _ = logger.findCaller(stacklevel=2)
+        original = logging.LogRecord(logger.name, level, path, line, msg, args, exc_info or None, function)
+        _escape_args(original)  # this also captures the arguments before they change
+
+        def emit() -> None:
+            record = logger.makeRecord(logger.name, level, path, line, msg, (), None, function, options.get("extra"))
+            vars(record).update(vars(original))
+            logger.handle(record)
+
+        enqueue(emit)
+
+
+def get_logger(name: str) -> Logger:
     """Return the named logger, with a filter that applies :func:`escape_unprintable` to message arguments."""
     logger = logging.getLogger(name)
     logger.addFilter(_escape_args)
-    return logger
+    return Logger(logger)
 
 
 def _escape_args(record: logging.LogRecord) -> bool:
@@ -92,7 +127,7 @@ class LogLimiter:
         self._last_logged.move_to_end(key)
         return suppressed_count
 
-    def log(self, logger: logging.Logger, level: int, key: Hashable, message: str, *args: object) -> None:
+    def log(self, logger: Logger, level: int, key: Hashable, message: str, *args: object) -> None:
         """Log a message unless ``key`` is rate limited, and report how many messages were suppressed before it."""
         suppressed_count = self.acquire(key)
         if suppressed_count:

@@ -46,8 +46,9 @@ class Metrics:
 
     def __init__(self, descriptions: Mapping[str, str] = MappingProxyType({})) -> None:
         self._descriptions = dict(descriptions)
-        self._lock = threading.Lock()
-        self._values: dict[tuple[str, Labels], float] = {}
+        self._gauges: dict[tuple[str, Labels], float] = {}
+        self._counters: dict[int, dict[tuple[str, Labels], float]] = {}
+        """The counts of each thread. A shared lock would let a stalled thread of the application stop the protocol."""
         self._sources: list[Callable[[], Iterable[Sample]]] = []
 
     def increment(self, name: str, amount: float = 1, **labels: str) -> None:
@@ -64,8 +65,8 @@ class Metrics:
         if amount < 0:
             raise ValueError(f"cannot increment counter {name} by {amount}: the amount must not be negative")
         series = (name, tuple(sorted(labels.items())))
-        with self._lock:
-            self._values[series] = self._values.get(series, 0) + amount
+        counts = self._counters.setdefault(threading.get_ident(), {})
+        counts[series] = counts.get(series, 0) + amount
 
     def set(self, name: str, value: float, **labels: str) -> None:
         """Set a gauge.
@@ -75,8 +76,7 @@ class Metrics:
             value: The new value.
             **labels: The label values of the series.
         """
-        with self._lock:
-            self._values[name, tuple(sorted(labels.items()))] = value
+        self._gauges[name, tuple(sorted(labels.items()))] = value
 
     def value(self, name: str, **labels: str) -> float:
         """Return the value of a series.
@@ -88,7 +88,8 @@ class Metrics:
         Returns:
             The current value, or 0 if the series has never been set.
         """
-        return self._values.get((name, tuple(sorted(labels.items()))), 0)
+        series = (name, tuple(sorted(labels.items())))
+        return self._gauges.get(series, 0) + sum(counts.get(series, 0) for counts in self._counters.copy().values())
 
     def add_source(
         self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = MappingProxyType({})
@@ -117,9 +118,11 @@ class Metrics:
         Yields:
             The current sample of each series.
         """
-        with self._lock:
-            values = list(self._values.items())
-        for (name, labels), value in values:
+        values: dict[tuple[str, Labels], float] = {}
+        for counts in self._counters.copy().values():
+            for series, count in counts.copy().items():
+                values[series] = values.get(series, 0) + count
+        for (name, labels), value in (values | self._gauges).items():
             yield Sample(name, value, labels)
         for source in tuple(self._sources):
             yield from source()

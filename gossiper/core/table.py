@@ -158,8 +158,8 @@ class EndpointTable:
         self._index: dict[str, int] = {}
         self._endpoints: list[str | None] = []
         self._free_slots: list[int] = []
-        self._cached_slots: Slots | None = None
-        self._cached_endpoints: tuple[str, ...] = ()
+        self._cached_members: tuple[int, Slots, tuple[str, ...]] | None = None
+        """The used slots and their endpoints, with the ``membership_version`` for which they are valid."""
 
     # -- endpoints and slots -----------------------------------------------------------------------------------------
 
@@ -211,10 +211,15 @@ class EndpointTable:
 
     def used_slots(self) -> Slots:
         """Return all slots in use, in ascending order. The array is cached, so callers must not modify it."""
-        if self._cached_slots is None:
-            self._cached_slots = np.flatnonzero(self.in_use)
-            self._cached_endpoints = tuple(self.get_endpoint(int(slot)) for slot in self._cached_slots)
-        return self._cached_slots
+        return self._get_members()[0]
+
+    def _get_members(self) -> tuple[Slots, tuple[str, ...]]:
+        # A reader in another thread may fill the cache late. The version, which is read first, exposes that.
+        version, cached = self.membership_version, self._cached_members
+        if cached is None or cached[0] != version:
+            slots = np.flatnonzero(self.in_use)
+            cached = self._cached_members = version, slots, tuple(self.get_endpoint(slot) for slot in slots.tolist())
+        return cached[1], cached[2]
 
     def add(self, endpoint: str) -> int:
         """Allocate a slot for a new endpoint, with default values in all columns.
@@ -265,7 +270,6 @@ class EndpointTable:
 
     def _bump_membership_version(self) -> None:
         self.membership_version += 1
-        self._cached_slots = None
 
     # -- changes of one slot -----------------------------------------------------------------------------------------
 
@@ -360,7 +364,7 @@ class EndpointTable:
     def build_digests(self, slots: Slots | None = None) -> DigestColumns:
         """Build digests for ``slots``, or by default for every endpoint whose generation is known."""
         if slots is None:
-            slots, endpoints = self.used_slots(), self._cached_endpoints
+            slots, endpoints = self._get_members()
             has_generation = self.generation[slots] > 0
             if has_generation.all():
                 return DigestColumns(

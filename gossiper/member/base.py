@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from typing import TypeVar
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.effects import (
@@ -33,6 +33,8 @@ from gossiper.member.reports import (
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Answers, Subscription, Watch
 
+T = TypeVar("T")
+
 
 class GossiperBase:
     """The methods shared by ``Gossiper`` and ``AsyncGossiper``. All of them are thread-safe and return quickly."""
@@ -43,13 +45,11 @@ class GossiperBase:
         self._runner = runner
         self._loop = loop
 
-    @contextmanager
-    def _lock_engine(self) -> Iterator[GossipEngine]:
-        """Yield the engine while holding its lock, so that its state cannot change."""
+    def _read(self, function: Callable[[GossipEngine], T]) -> T:
+        """Return what ``function`` computes from one consistent state of the engine. It must change nothing."""
         check_not_forked()
         engine = self._runner.engine
-        with self._runner.lock:
-            yield engine
+        return self._runner.access.read(lambda: function(engine))
 
     # -- this node ---------------------------------------------------------------------------------------------------
 
@@ -128,8 +128,9 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started.
         """
         runner, config = self._runner, self.config
-        with self._lock_engine() as engine:
-            heartbeat, generation, is_stopped = engine.heartbeat, engine.generation, engine.stopped
+        heartbeat, generation, is_stopped = self._read(
+            lambda engine: (engine.heartbeat, engine.generation, engine.stopped)
+        )
         return NodeInfo(
             endpoint=self.endpoint,
             host_id=self.host_id,
@@ -167,8 +168,7 @@ class GossiperBase:
         pairs = arguments.check_where(where)
         arguments.check_flag("serving", serving, optional=True)
         arguments.check_flag("alive", alive, optional=True)
-        with self._lock_engine() as engine:
-            views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots().tolist()]
+        views = self._read(lambda engine: list(map(engine.state.get_view, engine.state.table.used_slots().tolist())))
         if pairs or alive is not None:
             views = [view for view in views if matches(view, pairs) and alive in (None, view.alive)]
         if serving is not None:
@@ -189,9 +189,12 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started.
         """
         endpoint = arguments.check_endpoint("endpoint", endpoint)
-        with self._lock_engine() as engine:
+
+        def find(engine: GossipEngine) -> EndpointView | None:
             slot = engine.state.table.find_slot(endpoint)
             return None if slot is None else engine.state.get_view(slot)
+
+        return self._read(find)
 
     def is_alive(self, endpoint: str) -> bool:
         """Check whether this node considers an endpoint UP.
@@ -286,9 +289,12 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started.
         """
         check_role(role)
-        with self._lock_engine() as engine:
+
+        def find(engine: GossipEngine) -> Leader | None:
             leader = engine.leadership.leaders.get(role) if self._runner.running else None
             return leader and replace(leader, member=self.member(leader.endpoint) or leader.member)
+
+        return self._read(find)
 
     def report_higher_token(self, role: str, token: int) -> None:
         """Report that the store rejected a write because it holds a higher fencing token.
@@ -326,7 +332,8 @@ class GossiperBase:
         Raises:
             NotRunningError: The gossiper has not been started.
         """
-        with self._lock_engine():
+
+        def subscribe() -> Subscription:
             snapshot: list[Event] = []
             for view in self.members():
                 # An endpoint without a generation is known only from the saved peers of an earlier run.
@@ -338,6 +345,8 @@ class GossiperBase:
             subscription = Subscription(snapshot)
             self._runner.subscribe(subscription)
             return subscription
+
+        return self._runner.access.run_between_changes(subscribe)
 
     def watch(self, key_prefix: str) -> Watch:
         """Watch all members for changes to application states whose keys start with ``key_prefix``.
@@ -355,11 +364,10 @@ class GossiperBase:
         subscription = self.events()
 
         def catch_up() -> tuple[EndpointView, ...]:
-            with self._lock_engine():
-                subscription.discard_pending()
-                return self.members()
+            subscription.discard_pending()
+            return self.members()
 
-        return Watch(subscription, key_prefix, catch_up)
+        return Watch(subscription, key_prefix, lambda: self._runner.access.run_between_changes(catch_up))
 
     def query(
         self,
@@ -447,10 +455,9 @@ class GossiperBase:
         host_id, order = arguments.check_text("host_id", host_id), arguments.check_text("order", order)
         if not host_id:
             raise ValueError("host_id must not be empty")
-        with self._lock_engine() as engine:
-            host_id = engine.state.expand_host_id(host_id)
-        self._loop.call(self._runner.execute, RemoveRequested(host_id, order))
-        return host_id
+        full_id = self._read(lambda engine: engine.state.expand_host_id(host_id))
+        self._loop.call(self._runner.execute, RemoveRequested(full_id, order))
+        return full_id
 
     def assassinate(self, endpoint: str, *, force: bool = False, order: str = "") -> None:
         """Permanently remove an endpoint from the cluster without contacting it. This method does not block.
@@ -481,8 +488,7 @@ class GossiperBase:
         Raises:
             NotRunningError: The gossiper has not been started.
         """
-        with self._lock_engine() as engine:
-            return compute_evidence_ages(engine.state, self._runner.clock())
+        return self._read(lambda engine: compute_evidence_ages(engine.state, self._runner.clock()))
 
     def failure_detector(self) -> FailureDetectorReport:
         """Report the current state of the failure detector.
@@ -493,8 +499,8 @@ class GossiperBase:
         Raises:
             NotRunningError: The gossiper has not been started.
         """
-        with self._lock_engine() as engine:
-            return build_failure_detector_report(engine, self._runner.recorder, self._runner.clock())
+        runner = self._runner
+        return self._read(lambda engine: build_failure_detector_report(engine, runner.recorder, runner.clock()))
 
 
 def to_milliseconds(timeout_seconds: float) -> int:

@@ -39,7 +39,7 @@ from gossiper.member import arguments
 from gossiper.member.base import GossiperBase, to_milliseconds
 from gossiper.member.defaults import resolve_config
 from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
-from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
+from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, is_forked
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
 from gossiper.member.watchdog import ApplicationWatchdog
@@ -154,8 +154,9 @@ class AsyncGossiper(GossiperBase):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop the gossiper."""
-        await self.stop()
+        """Stop the gossiper, unless this is a forked child that is exiting."""
+        if not is_forked():
+            await self.stop()
 
     async def start(self) -> None:
         """Join the cluster: load or create the identity, open the port, contact the seeds and start gossiping.
@@ -630,8 +631,9 @@ class Gossiper(GossiperBase):
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop the gossiper."""
-        self.stop()
+        """Stop the gossiper, unless this is a forked child that is exiting."""
+        if not is_forked():
+            self.stop()
 
     def report_progress(self, *, within_seconds: float = 10.0) -> None:
         """Reset the application watchdog to signal that the application is making progress. This method does not block.

@@ -50,7 +50,10 @@ class Tenure:
     def __init__(self, role: str, token: int) -> None:
         self.role: Final = role
         self.token: Final = token
-        self._ended = threading.Event()
+        self._is_active = True
+        self._gate = threading.Lock()
+        """Locked until the tenure ends. Setting an ``Event`` would make the protocol thread wait for a lock."""
+        self._gate.acquire()
 
     def __repr__(self) -> str:
         return f"<Tenure {self.role!r} token={self.token}{'' if self.is_active else ' ended'}>"
@@ -58,7 +61,7 @@ class Tenure:
     @property
     def is_active(self) -> bool:
         """Whether this member still leads, as far as it knows. Only the store can be certain."""
-        return not self._ended.is_set()
+        return self._is_active
 
     def sleep(self, seconds: float) -> bool:
         """Block the current thread for ``seconds``, or until the tenure ends. With asyncio, use ``asyncio.sleep``.
@@ -73,7 +76,15 @@ class Tenure:
             TypeError: ``seconds`` is not a number.
             ValueError: ``seconds`` is negative or NaN.
         """
-        return not self._ended.wait(check_seconds("seconds", seconds))
+        seconds = check_seconds("seconds", seconds)
+        if self._is_active and self._gate.acquire(timeout=seconds):
+            self._end()  # this wakes the next sleeper
+        return self._is_active
+
+    def _end(self) -> None:
+        self._is_active = False
+        with suppress(RuntimeError):  # it has already ended
+            self._gate.release()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -117,7 +128,7 @@ class _TenureTracker:
 
     def _end_tenure(self) -> None:
         if self._tenure is not None:
-            self._tenure._ended.set()  # noqa: SLF001 - Applications must not end a tenure.
+            self._tenure._end()  # noqa: SLF001 - Applications must not end a tenure.
 
 
 class _Jobs:
@@ -205,8 +216,7 @@ class _Jobs:
         runner, tracker = self._runner, _TenureTracker(role)
         runner.execute(CandidacyRequested(role))
         tracker.put(LeaderChanged(role, runner.engine.leadership.leaders.get(role)))
-        with runner.lock:
-            runner.subscribe(tracker)
+        runner.subscribe(tracker)
         return tracker
 
     def _spawn(self, job: _Job, source: Subscription | _TenureTracker) -> None:

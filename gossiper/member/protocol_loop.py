@@ -1,7 +1,8 @@
 """The dedicated thread and event loop on which the protocol runs.
 
 The application can block its own event loop, compute for minutes or exhaust its thread pool without affecting gossip.
-Only a C call that holds the GIL stalls both, and ``acceptable_pause_seconds`` sets how long peers tolerate that.
+The protocol thread waits for no lock that the application's threads take, and calls none of its log handlers. What can
+still stall it is listed in ``docs/in-a-web-service.md``.
 
 The loop is a standard asyncio loop even if the application uses uvloop, and all members in a process share it. It is
 never closed, because gRPC keeps scheduling callbacks on every loop that it has been used with.
@@ -14,12 +15,14 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
-from queue import SimpleQueue
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from gossiper.errors import LifecycleError
+from peerkit.log_queue import defer_logging, start_log_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,16 +34,82 @@ _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The protocol loop, keyed by the id of the process that created it. A forked child inherits its parent's entry."""
 
 
-def wait_for_result(future: Future[T]) -> T:
-    """Return the result of ``future`` or raise its exception, blocking until it is done.
+class Wakeup:
+    """A signal for one waiting thread or task. Unlike a ``Future``, it has no lock that the waiting side could hold."""
 
-    Pressing Ctrl-C during ``Future.result`` can raise a RuntimeError about its lock. This function raises
-    KeyboardInterrupt instead.
-    """
-    completions = SimpleQueue[object]()
-    future.add_done_callback(completions.put)
-    completions.get()
-    return future.result()
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Create a signal for a task of ``loop``, or for a thread."""
+        self._signals = SimpleQueue[None]()
+        self._is_set = False
+        self._loop = loop
+        self._event = None if loop is None else asyncio.Event()
+
+    def set(self, *_: object) -> None:
+        """Wake the waiting side. This never blocks."""
+        if self._is_set:
+            return
+        self._is_set = True
+        if self._loop is None or self._event is None:
+            self._signals.put(None)
+        elif self._loop is get_running_loop_or_none():
+            self._event.set()
+        else:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._event.set)
+
+    def block(self, timeout_seconds: float | None = None) -> None:
+        """Block the current thread until the signal is set or the timeout expires."""
+        with suppress(Empty):
+            self._signals.get(timeout=None if timeout_seconds is None else min(timeout_seconds, threading.TIMEOUT_MAX))
+
+    async def wait(self) -> None:
+        """Wait until the signal is set."""
+        if self._event is not None:
+            await self._event.wait()
+
+
+class _Call(Generic[T]):
+    """A coroutine that runs on the event loop of another thread, and sets ``done`` when it has finished."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], done: Wakeup) -> None:
+        self._loop = loop
+        self.task: asyncio.Task[T]
+        loop.call_soon_threadsafe(self._start, work, done)
+
+    def _start(self, work: Coroutine[Any, Any, T], done: Wakeup) -> None:
+        self.task = self._loop.create_task(work)
+        self.task.add_done_callback(done.set)
+        # A caller that has stopped waiting does not retrieve the exception, and asyncio would log it.
+        self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    def cancel(self) -> None:
+        """Cancel the coroutine."""
+        self._loop.call_soon_threadsafe(lambda: self.task.cancel())  # noqa: PLW0108 - the task may not exist yet
+
+
+def _wait_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    if loop is get_running_loop_or_none():
+        work.close()
+        raise LifecycleError("a blocking call on the protocol thread, for example in a finalizer, would never return")
+    done = Wakeup()
+    call = _Call(loop, work, done)
+    try:
+        done.block()
+    except BaseException:
+        call.cancel()  # this thread was interrupted
+        raise
+    if call.task.cancelled():
+        raise CancelledError
+    return call.task.result()
+
+
+def call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> T:
+    """Call a non-blocking function on the event loop of another thread, and return its result."""
+
+    async def call() -> T:
+        return function()
+
+    return _wait_on_loop(loop, call())
 
 
 class ProtocolLoop:
@@ -64,20 +133,20 @@ class ProtocolLoop:
         if self.is_protocol_thread():
             self._caller_loop = asyncio.get_running_loop()
             return await function(*args, **options)
-        return await asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(function(*args, **options), _get_protocol_loop())
-        )
+        done = Wakeup(asyncio.get_running_loop())
+        call = _Call(_get_protocol_loop(), function(*args, **options), done)
+        try:
+            await done.wait()
+        except asyncio.CancelledError:
+            call.cancel()
+            raise
+        return call.task.result()
 
     def wait(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
         """Run the coroutine ``function(...)`` on the protocol loop, blocking the current thread until it finishes."""
         # Get the loop first, so that no coroutine is created if the fork check fails.
         loop = self._caller_loop if self._caller_loop is not None and not self._own_thread else _get_protocol_loop()
-        future = asyncio.run_coroutine_threadsafe(function(*args, **options), loop)
-        try:
-            return wait_for_result(future)
-        except BaseException:
-            future.cancel()  # this thread was interrupted
-            raise
+        return _wait_on_loop(loop, function(*args, **options))
 
     def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Call a non-blocking function on the protocol loop and return its result."""
@@ -123,13 +192,18 @@ def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
         return None
 
 
+def is_forked() -> bool:
+    """Return True if this process was forked after a gossiper had been started."""
+    return bool(_loops) and os.getpid() not in _loops
+
+
 def check_not_forked() -> None:
     """Raise an error if this process was forked after a gossiper had been started.
 
     Raises:
         LifecycleError: The process was forked after a gossiper had been started.
     """
-    if _loops and os.getpid() not in _loops:
+    if is_forked():
         raise LifecycleError(
             "this process was forked after a gossiper had been started, but threads and connections do not survive a "
             "fork; start gossipers after the fork, or use the 'spawn' start method of multiprocessing"
@@ -138,6 +212,8 @@ def check_not_forked() -> None:
 
 def _get_protocol_loop() -> asyncio.AbstractEventLoop:
     check_not_forked()
+    if (running_loop := _loops.get(os.getpid())) is not None:
+        return running_loop  # without the lock, because the protocol thread gets here too
     with _startup_lock:
         if not _loops:
             if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
@@ -147,7 +223,9 @@ def _get_protocol_loop() -> asyncio.AbstractEventLoop:
                 )
             loop = asyncio.SelectorEventLoop()
             loop.set_exception_handler(_handle_loop_exception)
-            loop.set_default_executor(_WorkerPool(_WORKER_THREAD_COUNT, thread_name_prefix="gossiper"))
+            loop.set_default_executor(_WorkerPool(_WORKER_THREAD_COUNT, "gossiper", initializer=defer_logging))
+            start_log_thread()
+            loop.call_soon(defer_logging)
             threading.Thread(target=loop.run_forever, name="gossiper", daemon=True).start()
             _loops[os.getpid()] = loop
         return _loops[os.getpid()]

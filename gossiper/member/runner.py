@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
@@ -68,6 +67,7 @@ from gossiper.errors import (
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
+from gossiper.member.engine_access import EngineAccess
 from gossiper.member.persistence import MemberFiles, affects_saved_peers, collect_peer_states
 from gossiper.member.reports import log_event
 from gossiper.member.startup import Startup, StartupResult
@@ -76,6 +76,7 @@ from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
 from gossiper.transport.base import Transport
+from peerkit.log_queue import flush_logs, get_dropped_count
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.metrics import Sample
 
@@ -123,8 +124,7 @@ class ProtocolRunner:
                 on_connection_lost=self._on_connection_closed,
             )
         self.transport = transport
-        self.lock = threading.RLock()
-        """Guards the engine against readers in other threads. Never block or log while holding it."""
+        self.access = EngineAccess()
         self.files = MemberFiles(config.data_dir)
         self._rng = random.Random(config.random_seed)  # noqa: S311 - used for peer selection, not for security
         self.seeds = Seeds(
@@ -190,6 +190,7 @@ class ProtocolRunner:
         """Join the cluster and start gossiping."""
         if self._main_task is not None:
             raise LocalStateError("this gossiper has already been started; create a new one")
+        self.access.loop = asyncio.get_running_loop()
         main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
         main_task.add_done_callback(lambda _: self._startup_done.set())
         try:
@@ -255,6 +256,7 @@ class ProtocolRunner:
                 # close() waits for any write in progress, and must finish even if this task is canceled.
                 await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self.files.close))
         logger.info("stopped endpoint=%s", self.engine.config.endpoint)
+        await flush_logs()
 
     async def _join(self) -> None:
         self._startup = Startup(
@@ -459,7 +461,7 @@ class ProtocolRunner:
 
     def _handle(self, event: EngineEvent) -> Reply | None:
         reply: Reply | None = None
-        with self.lock:
+        with self.access:
             effects = self.engine.handle(event, self.clock())
             self.recorder.observe(event, effects)
             for effect in effects:
@@ -531,7 +533,8 @@ class ProtocolRunner:
     def _collect_gauges(self) -> list[Sample]:
         monitors, table, tls = self.engine.monitors, self.engine.state.table, self.config.credentials()
         certificate_samples = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
-        with self.lock:
+
+        def collect() -> list[Sample]:
             liveness_codes = table.liveness[table.in_use & ~table.has_dead_status]
             return [
                 *certificate_samples,
@@ -544,7 +547,10 @@ class ProtocolRunner:
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
                 Sample("gossiper_monitored", float(len(monitors.targets))),
                 Sample("gossiper_suspects", float(len(monitors.suspects()))),
+                Sample("gossiper_log_records_dropped_total", float(get_dropped_count())),
             ]
+
+        return self.access.read(collect)
 
     # -- sending -----------------------------------------------------------------------------------------------------
 

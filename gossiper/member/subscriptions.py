@@ -7,11 +7,8 @@ Instead, the oldest events are dropped and the consumer is notified of how many 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
@@ -29,7 +26,7 @@ from gossiper.core.messages import Query, QueryAnswer, UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
 from gossiper.member.arguments import check_seconds
-from gossiper.member.protocol_loop import get_running_loop_or_none, wait_for_result
+from gossiper.member.protocol_loop import Wakeup, get_running_loop_or_none
 
 T = TypeVar("T")
 
@@ -45,14 +42,17 @@ class Subscriber(Protocol):
 
 
 class _Queue(Generic[T]):
-    """A queue that passes items from the protocol thread to a single consumer in any thread or event loop."""
+    """A queue that passes items from the protocol thread to a single consumer in any thread or event loop.
+
+    It has no lock, so a consumer that is held up at any point cannot block the producer. The producer adds an item and
+    then looks for a waiting consumer. The consumer announces that it waits and then looks for an item.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
         self._items: deque[T] = deque()
         self._closed = False
-        self._wakeup: Future[None] | None = None
-        """The future on which the consumer is waiting, if any."""
+        self._wakeup: Wakeup | None = None
+        """The signal on which the consumer waited last, if any."""
 
     def __iter__(self) -> Self:
         """Return this iterator."""
@@ -62,10 +62,11 @@ class _Queue(Generic[T]):
         """Return the next item, blocking the current thread until one is available."""
         if get_running_loop_or_none() is not None:
             raise LifecycleError("'for' would block this thread's event loop; use 'async for' instead")
-        while (wakeup := self._prepare_wait()) is not None:
-            wait_for_result(wakeup)
-        if (item := self._pop()) is None:
-            raise StopIteration
+        while (item := self._pop()) is None:
+            if self._is_exhausted():
+                raise StopIteration
+            if (wakeup := self._prepare_wait()) is not None:
+                wakeup.block()
         return item
 
     def __aiter__(self) -> Self:
@@ -74,14 +75,15 @@ class _Queue(Generic[T]):
 
     async def __anext__(self) -> T:
         """Wait for the next item."""
-        while (wakeup := self._prepare_wait()) is not None:
-            _awaited_queues.add(self)
-            try:
-                await asyncio.wrap_future(wakeup)
-            finally:
-                _awaited_queues.discard(self)
-        if (item := self._pop()) is None:
-            raise StopAsyncIteration
+        while (item := self._pop()) is None:
+            if self._is_exhausted():
+                raise StopAsyncIteration
+            if (wakeup := self._prepare_wait(asyncio.get_running_loop())) is not None:
+                _awaited_queues.add(self)
+                try:
+                    await wakeup.wait()
+                finally:
+                    _awaited_queues.discard(self)
         return item
 
     def batch(self, timeout_seconds: float) -> list[T] | None:
@@ -99,12 +101,11 @@ class _Queue(Generic[T]):
         """
         timeout_seconds = check_seconds("timeout_seconds", timeout_seconds)
         if (wakeup := self._prepare_wait()) is not None:
-            with suppress(TimeoutError):
-                wakeup.result(timeout_seconds)
+            wakeup.block(timeout_seconds)
         items = []
         while (item := self._pop()) is not None:
             items.append(item)
-        return None if self._closed and not items else items
+        return None if not items and self._is_exhausted() else items
 
     @property
     def is_closed(self) -> bool:
@@ -113,28 +114,27 @@ class _Queue(Generic[T]):
 
     def close(self) -> None:
         """Stop accepting items. Items that are already queued can still be read. This method is idempotent."""
-        with self._lock:
-            self._closed = True
-            self._wake_consumer()
+        self._closed = True
+        self._wake_consumer()
 
-    def _prepare_wait(self) -> Future[None] | None:
-        """Return a future to wait on, or None if an item is available or the queue is closed."""
-        with self._lock:
-            if self._items or self._closed:
-                return None
-            self._wakeup = Future()
-            return self._wakeup
+    def _is_exhausted(self) -> bool:
+        return self._closed and not self._items
+
+    def _prepare_wait(self, loop: asyncio.AbstractEventLoop | None = None) -> Wakeup | None:
+        """Return a signal to wait on, or None if an item is available or the queue is closed."""
+        wakeup = self._wakeup = Wakeup(loop)
+        return None if self._items or self._closed else wakeup
 
     def _pop(self) -> T | None:
         """Remove and return the next item, or return None if the queue is empty."""
-        with self._lock:
-            return self._items.popleft() if self._items else None
+        try:
+            return self._items.popleft()
+        except IndexError:
+            return None
 
     def _wake_consumer(self) -> None:
-        wakeup, self._wakeup = self._wakeup, None
-        # Canceling the consumer also cancels the future.
-        if wakeup is not None and wakeup.set_running_or_notify_cancel():
-            wakeup.set_result(None)
+        if (wakeup := self._wakeup) is not None:
+            wakeup.set()
 
 
 #: Strong references to the queues that tasks are waiting on. The gossiper references its subscriptions only weakly, so
@@ -155,17 +155,19 @@ class Subscription(_Queue[Event]):
         self._items.extend(snapshot)
         self._capacity = EVENT_QUEUE_MAX + len(self._items)
         self._missed_count = 0
+        """The number of events dropped so far. Only the producer writes it."""
+        self._reported_count = 0
+        """The number of dropped events that the consumer knows about. Only the consumer writes it."""
 
     def put(self, event: Event) -> None:
         """Queue an event without blocking. Only the gossiper calls this method."""
-        with self._lock:
-            if self._closed:
-                return
-            if len(self._items) >= self._capacity:
-                self._items.popleft()
-                self._missed_count += 1
-            self._items.append(event)
-            self._wake_consumer()
+        if self._closed:
+            return
+        if len(self._items) >= self._capacity:
+            self._missed_count += 1
+            super()._pop()
+        self._items.append(event)
+        self._wake_consumer()
 
     async def aclose(self) -> None:
         """Unsubscribe."""
@@ -173,16 +175,14 @@ class Subscription(_Queue[Event]):
 
     def discard_pending(self) -> None:
         """Discard all queued events."""
-        with self._lock:
-            self._items.clear()
-            self._missed_count = 0
+        self._items.clear()
+        self._reported_count = self._missed_count
 
     def _pop(self) -> Event | None:
-        with self._lock:
-            if self._missed_count:
-                missed_count, self._missed_count = self._missed_count, 0
-                return EventsMissed(missed_count)
-            return self._items.popleft() if self._items else None
+        if missed_count := self._missed_count - self._reported_count:
+            self._reported_count += missed_count
+            return EventsMissed(missed_count)
+        return super()._pop()
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,9 +284,8 @@ class Answers(_Queue[QueryAnswer]):
         Args:
             answer: The answer of one recipient.
         """
-        with self._lock:
-            self._items.append(answer)
-            self._wake_consumer()
+        self._items.append(answer)
+        self._wake_consumer()
 
     def end(self, unresponsive_peers: tuple[str, ...] = ()) -> None:
         """Mark the query as finished. Queued answers can still be read. Only the gossiper calls this method.
