@@ -17,6 +17,7 @@ from typing import Any, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+from peerkit.forks import register_listener, unregister_listeners
 from peerkit.logs import get_logger
 from peerkit.rpc.channels import is_loopback, make_listen_error
 
@@ -85,6 +86,7 @@ class WebListener:
             self._server = _HttpServer((host.strip("[]"), int(port)), _Handler)
         except OSError as error:
             raise make_listen_error(address, error.errno) from error
+        register_listener(self, self._server.socket.getsockname()[:2])
         if not is_loopback(host):
             logger.warning("the status page at %s is reachable from other machines without a password", address)
         self._server.set_app(_add_request_guard(application, host))
@@ -96,6 +98,7 @@ class WebListener:
         """Stop accepting requests. Requests in progress run until they finish or the process exits."""
         self._server.shutdown()
         self._server.server_close()
+        unregister_listeners(self)
 
 
 def _add_request_guard(application: WSGIApplication, host: str) -> WSGIApplication:

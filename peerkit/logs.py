@@ -127,7 +127,7 @@ class LogLimiter:
         self._last_logged.move_to_end(key)
         return suppressed_count
 
-    def log(self, logger: Logger, level: int, key: Hashable, message: str, *args: object) -> None:
+    def log(self, logger: Logger | logging.Logger, level: int, key: Hashable, message: str, *args: object) -> None:
         """Log a message unless ``key`` is rate limited, and report how many messages were suppressed before it."""
         suppressed_count = self.acquire(key)
         if suppressed_count:

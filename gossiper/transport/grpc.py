@@ -1,14 +1,13 @@
 """Implements the gossip transport over ``grpc.aio``, with one listener and one long-lived channel per peer.
 
-gRPC passes the raw bytes through, so that everything a peer sends is validated and counted in one place. Because of a
-limitation of grpcio, a process must not fork after it has used gRPC.
+gRPC passes the raw bytes through, so that everything a peer sends is validated and counted in one place. For the
+effects of a fork, see :mod:`peerkit.forks`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-import functools
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -144,7 +143,6 @@ class GrpcTransport:
         """Start the gRPC server, and return the endpoint that it is bound to."""
         if self._server is not None:
             raise LocalStateError("this transport has already been started; create a new one")
-        _keep_poller_alive()
         server = self._server = new_server(
             calls_max=limits.INBOUND_RPCS_MAX,
             tls=self._tls,
@@ -323,16 +321,6 @@ class GrpcTransport:
 
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(serve)
         return method
-
-
-@functools.cache
-def _keep_poller_alive() -> None:
-    """Keep gRPC's poller alive for the lifetime of this process.
-
-    Otherwise gRPC shuts the poller down in whichever thread frees the last channel. The process then crashes if event
-    loops in other threads are still using it.
-    """
-    grpc.aio.init_grpc_aio()
 
 
 def _choose_compression(data: bytes) -> grpc.Compression:

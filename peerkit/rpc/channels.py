@@ -24,6 +24,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import Tls
@@ -104,6 +105,15 @@ class PortInUseError(ListenError):
     """Another process is already listening on the port."""
 
 
+def _prepare_grpc() -> None:
+    """Start gRPC without its fork handlers, and keep its poller alive for the lifetime of this process.
+
+    Otherwise gRPC shuts the poller down in whichever thread frees the last channel. The process then crashes if event
+    loops in other threads are still using it.
+    """
+    initialize_grpc(grpc.aio.init_grpc_aio)
+
+
 def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = None, **options: int) -> grpc.aio.Channel:
     """Open a channel to an endpoint. The channel connects on its first call.
 
@@ -115,6 +125,7 @@ def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = No
     Returns:
         The new channel.
     """
+    _prepare_grpc()
     all_options = merge_options(CHANNEL_OPTIONS, **options)
     if credentials is None:
         return grpc.aio.insecure_channel(format_target(endpoint), options=all_options)
@@ -199,6 +210,7 @@ def new_server(
     Returns:
         The new ``grpc.aio.Server``.
     """
+    _prepare_grpc()
     # Limit connections, so that a flood on one listener cannot use up the file descriptors that the others need.
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
@@ -259,12 +271,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None)
         address_text = f"[{address}]" if ":" in address else address
         try:
             _try_to_bind(address, port)
-            if proxy is not None:
-                port = await proxy.listen(address, port)
-            elif credentials is None:
-                port = server.add_insecure_port(f"{address_text}:{port}")
-            else:
-                port = server.add_secure_port(f"{address_text}:{port}", credentials)
+            port = await _add_port(server, address, port, credentials, proxy)
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 raise make_listen_error(f"{address_text}:{port}", error.errno) from error
@@ -278,10 +285,36 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None)
     return f"{host}:{port}"
 
 
+async def _add_port(
+    server: grpc.aio.Server,
+    address: str,
+    port: int,
+    credentials: grpc.ServerCredentials | None,
+    proxy: DualPortProxy | None,
+) -> int:
+    """Bind ``server`` to one IP address, and return the port."""
+    target = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+    if port:
+        register_listener(server, (address, port))  # in advance, because another thread may fork at any moment
+    try:
+        if proxy is not None:
+            port = await proxy.listen(address, port)
+        elif credentials is None:
+            port = server.add_insecure_port(target)
+        else:
+            port = server.add_secure_port(target, credentials)
+    except BaseException:
+        unregister_listeners(server, (address, port))
+        raise
+    register_listener(server, (address, port))
+    return port
+
+
 def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
     description = f"local port {port}"
     try:
         path = claim_socket(port)
+        register_listener(server, str(path))
         server.add_insecure_port(f"unix:{path}")
         path.chmod(0o600)
     except (OSError, RuntimeError) as error:
@@ -321,6 +354,7 @@ async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:
     await server.stop(grace_seconds)
     if proxy is not None:
         await proxy.close()
+    unregister_listeners(server)
     for _ in range(_LOOP_ITERATIONS_AFTER_STOP):
         await asyncio.sleep(0)
 

@@ -21,12 +21,13 @@ import urllib.parse
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from pathlib import Path
 from typing import Any, Final, cast
 
 import grpc
 
+from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, get_logger
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
@@ -102,17 +103,23 @@ def get_caller_identity(context: Any) -> Identity | None:
     return parse_identity(tuple(name.decode(errors="replace") for name in names)) if names else None
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class TlsFiles:
     """A consistent snapshot of the three TLS files, and the credentials derived from them."""
 
     contents: Mapping[str, bytes]
     identity: Identity
     expires_at: float
-    server: grpc.ServerCertificateConfiguration
     channel: grpc.ChannelCredentials
     context: ssl.SSLContext
     """A client context equivalent to gRPC's, used to diagnose failed connections."""
+
+    @cached_property
+    def server(self) -> grpc.ServerCertificateConfiguration:
+        """The server's configuration. Creating it starts gRPC, which must not happen before the application forks."""
+        return grpc.ssl_server_certificate_configuration(
+            [(self.contents[KEY_FILE], self.contents[CERTIFICATE_FILE])], root_certificates=self.contents[CA_FILE]
+        )
 
 
 class Tls:
@@ -166,7 +173,8 @@ class Tls:
         def fetch() -> grpc.ServerCertificateConfiguration | None:
             """Return the new TLS configuration, or None if it is unchanged. gRPC calls this before each handshake."""
             nonlocal served_files
-            current_files = self.current_files()
+            with deferred_logging():
+                current_files = self.current_files()
             if current_files is served_files:
                 return None
             served_files = current_files
@@ -280,9 +288,6 @@ def _load_files(directory: Path) -> TlsFiles:
         contents,
         identity,
         ssl.cert_time_to_seconds(certificate["notAfter"]),
-        grpc.ssl_server_certificate_configuration(
-            [(contents[KEY_FILE], contents[CERTIFICATE_FILE])], root_certificates=contents[CA_FILE]
-        ),
         grpc.ssl_channel_credentials(contents[CA_FILE], contents[KEY_FILE], contents[CERTIFICATE_FILE]),
         _make_ssl_context(directory, ssl.PROTOCOL_TLS_CLIENT),
     )
