@@ -22,8 +22,6 @@ from gossiper.member.arguments import reject_type
 DEFAULT_PORTS: Final = range(16_384, 24_576)
 #: The size of a range, and therefore the maximum number of processes on one machine.
 PORTS_PER_CLUSTER: Final = 64
-#: How long startup waits for a port of the range that belongs to another program and does not reply.
-LOCAL_JOIN_TIMEOUT_SECONDS: Final = 5.0
 
 
 def choose_port_range(cluster_name: str) -> str:
@@ -61,8 +59,7 @@ def resolve_config(config: object, settings: Mapping[str, Any]) -> GossipConfig:
         result = replace(result, listen=choose_port_range(result.cluster_name))
     if not is_set("seeds") and len(expand_port_range(result.listen)) > 1:
         host, ports = (result.advertise or result.listen).rpartition(":")[0], result.listen.rpartition(":")[2]
-        timeout_seconds = result.shadow_timeout_seconds or LOCAL_JOIN_TIMEOUT_SECONDS
-        result = replace(result, seeds=(f"{host}:{ports}",), shadow_timeout_seconds=timeout_seconds)
+        result = replace(result, seeds=(f"{host}:{ports}",))
     return result
 
 

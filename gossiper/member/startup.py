@@ -13,6 +13,7 @@ import math
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -28,6 +29,7 @@ from gossiper.core.versions import Now, next_generation
 from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 from gossiper.member.persistence import Identity, MemberFiles, decode_saved_peers, restore_departed_members
+from gossiper.member.port_scan import PortScan
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, ReloadResult, Seeds
 from gossiper.transport.base import Handler, Transport
 from peerkit.logs import get_logger
@@ -183,6 +185,7 @@ class Startup:
         """Query the seeds and known peers until the shadow round reaches a verdict."""
         _update_seeds(shadow, await self._seeds.reload())
         shadow.restart_timers(self._clock())
+        scan = PortScan(shadow)
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_failed_seeds(shadow))]
@@ -190,7 +193,8 @@ class Startup:
                     for index, (peer, syn) in enumerate(shadow.poll(self._clock())):
                         # Give each SYN a unique timestamp, so that this node can recognize one that loops back to it.
                         unique_syn = replace(syn, as_of_ms=syn.as_of_ms + index)
-                        pending_tasks.append(tasks.create_task(self._query_peer(shadow, peer, unique_syn)))
+                        query = partial(self._query_peer, shadow, peer, unique_syn)
+                        pending_tasks.append(tasks.create_task(scan.call(peer, query)))
                     self._progress_event.clear()
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(self._config.interval_seconds):

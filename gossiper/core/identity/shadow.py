@@ -239,6 +239,16 @@ class ShadowRound:
         """The targets that have neither replied nor refused the connection."""
         return [peer for peer in self.targets if peer not in self._starting_peers and not self._is_absent(peer)]
 
+    @property
+    def first_starting_seed(self) -> str | None:
+        """The starting seed that has the lowest endpoint, or None if none of them takes precedence over this node."""
+        seeds = [(endpoint, peer) for peer, endpoint in self._starting_peers.items() if peer in self.config.seeds]
+        return min(seeds)[1] if seeds and min(seeds)[0] < self.config.endpoint else None
+
+    def get_failure(self, peer: str) -> TransportError | None:
+        """Return the last error of ``peer``, or None if no call to it has failed."""
+        return self._failures.get(peer)
+
     def _record_starting_peer(self, peer: str, endpoint: str) -> None:
         self._starting_peers[peer] = endpoint
         message = "it is also starting; one node must list itself as a seed or have no seeds"

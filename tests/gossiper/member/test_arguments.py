@@ -69,7 +69,7 @@ def list_calls(
 ) -> Iterator[tuple[Callable[..., Any], dict[str, Any], str, bool]]:
     """Yield each public method with arguments, the name of the invalid one, and whether its type is wrong."""
     for name, _ in inspect.getmembers(type(target), inspect.isfunction):
-        if name.startswith("_"):
+        if name.startswith("_") or name == "put":  # Only the protocol puts events into a subscription.
             continue
         method = getattr(target, name)
         parameters = [

@@ -15,6 +15,8 @@ from members import Members, cluster_of
 from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, Query, UserEvent
 from gossiper.core.endpoints import expand_port_range, parse_endpoint
 from gossiper.member.defaults import choose_port_range
+from gossiper.member.startup import Startup
+from gossiper.testing import MemoryCluster, run
 
 
 def test_ports_depend_only_on_the_name_and_are_not_ephemeral() -> None:
@@ -34,7 +36,7 @@ def test_environment_overrides_keywords(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("GOSSIPER_SEEDS", "127.0.0.3:7000")
     monkeypatch.setenv("GOSSIPER_CLUSTER_NAME", "staging")
     config = Gossiper().config
-    assert (config.cluster_name, config.seeds, config.shadow_timeout_seconds) == ("staging", ("127.0.0.3:7000",), None)
+    assert (config.cluster_name, config.seeds) == ("staging", ("127.0.0.3:7000",))
     assert Gossiper(GossipConfig.local()).config.rack == "rack1"
 
 
@@ -79,6 +81,32 @@ async def test_clusters_share_their_ports_with_each_other_and_with_foreign_servi
             expected = {other.endpoint for other in nodes if other.cluster_name == node.cluster_name}
             while set(list_endpoints(node.members(alive=True))) != expected:
                 await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("silent_ports", [(), (7000,), (7001, 7002, 7003, 7050)])
+def test_workers_that_start_together_form_one_cluster_with_few_calls(
+    silent_ports: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+    query_peer = Startup._query_peer
+
+    async def count(startup: Startup, shadow: Any, peer: str, syn: Any) -> None:
+        calls.append(peer)
+        await query_peer(startup, shadow, peer, syn)
+
+    monkeypatch.setattr(Startup, "_query_peer", count)
+
+    async def scenario() -> None:
+        async with MemoryCluster(seeds=("127.0.0.1:7000-7063",)) as cluster:
+            for port in silent_ports:
+                foreign = await cluster.start_node(f"127.0.0.1:{port}", cluster_name=f"other{port}", seeds=())
+                cluster.network.hang(foreign.endpoint)
+            ports = [port for port in range(7000, 7064) if port not in silent_ports][:32]
+            nodes = await asyncio.gather(*(cluster.start_node(f"127.0.0.1:{port}") for port in ports))
+            assert sum(not node._runner.engine.config.found_members for node in nodes) == 1
+            assert len(calls) < 32 * 32
+
+    run(scenario())
 
 
 def list_endpoints(views: tuple[EndpointView, ...]) -> list[str]:
