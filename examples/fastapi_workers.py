@@ -14,11 +14,9 @@ import httpx
 import uvicorn
 from fastapi import FastAPI, HTTPException
 
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import AsyncGossiper
 
-# Each worker binds the next free port in this range. The whole range is used as seeds, so the workers find each other.
-PORTS = "127.0.0.1:7100-7119"
-gossiper = AsyncGossiper(GossipConfig.from_env(cluster_name="shop", listen=PORTS, seeds=(PORTS,)))
+gossiper = AsyncGossiper("shop")
 counts: Counter[str] = Counter()
 client = httpx.AsyncClient(timeout=5)
 

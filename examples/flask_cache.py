@@ -5,30 +5,16 @@ Run `gunicorn --workers 4 --threads 8 flask_cache:app` in this directory, so tha
 
 import os
 import sqlite3
-import threading
 import time
 
 from flask import Flask, abort, request
 
-from gossiper import GossipConfig, Gossiper, UserEvent
+from gossiper import Gossiper, UserEvent
 
-# Each worker binds the next free port in this range. The whole range is used as seeds, so the workers find each other.
-PORTS = "127.0.0.1:7200-7219"
-gossiper = Gossiper(GossipConfig.from_env(cluster_name="shop", listen=PORTS, seeds=(PORTS,)))
+g = Gossiper("shop")  # gunicorn.conf.py starts it in each worker.
 app = Flask(__name__)
 cache: dict[str, tuple[str, float]] = {}
-
-
-def join() -> None:
-    """Join the other workers. Call this once in each worker, after the last fork."""
-    gossiper.start()
-    threading.Thread(target=invalidate_changed_prices, daemon=True).start()
-
-
-def invalidate_changed_prices() -> None:
-    for event in gossiper.events():
-        if isinstance(event, UserEvent) and event.name == "price changed":
-            cache.pop(event.payload.decode(), None)
+g.on_event(lambda event: isinstance(event, UserEvent) and cache.pop(event.text, None))
 
 
 def connect() -> sqlite3.Connection:
@@ -39,7 +25,7 @@ def connect() -> sqlite3.Connection:
 
 @app.get("/members")
 def members() -> dict[str, bool]:
-    return {member.endpoint: member.alive for member in gossiper.members()}
+    return {member.endpoint: member.alive for member in g.members()}
 
 
 @app.get("/prices/<name>")
@@ -50,7 +36,7 @@ def get_price(name: str) -> dict[str, str]:
         price = row[0]
         # A disconnected worker misses invalidations, so entries also expire after a minute.
         cache[name] = price, time.monotonic() + 60
-    return {"price": price, "worker": gossiper.endpoint}
+    return {"price": price, "worker": g.endpoint}
 
 
 @app.put("/prices/<name>")
@@ -58,5 +44,5 @@ def set_price(name: str) -> dict[str, str]:
     price = request.get_data(as_text=True)
     with connect() as connection:
         connection.execute("INSERT OR REPLACE INTO prices VALUES (?, ?)", [name, price])
-    gossiper.broadcast("price changed", name.encode())
-    return {"price": price, "worker": gossiper.endpoint}
+    g.broadcast("price changed", name)
+    return {"price": price, "worker": g.endpoint}

@@ -11,10 +11,9 @@ from typing import Any
 import httpx
 from fastapi import Body, FastAPI, HTTPException
 
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import AsyncGossiper
 
-PORTS = "127.0.0.1:7400-7419"
-gossiper = AsyncGossiper(GossipConfig.from_env(cluster_name="llm", listen=PORTS, seeds=(PORTS,)))
+gossiper = AsyncGossiper("llm")
 client = httpx.AsyncClient(timeout=90)
 
 

@@ -10,10 +10,9 @@ from contextlib import asynccontextmanager
 
 from fastapi import Body, FastAPI
 
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import AsyncGossiper
 
-PORTS = "127.0.0.1:7400-7419"
-gossiper = AsyncGossiper(GossipConfig.from_env(cluster_name="llm", listen=PORTS, seeds=(PORTS,)))
+gossiper = AsyncGossiper("llm")
 SLOW_SECONDS = 60
 
 

@@ -9,11 +9,7 @@ import sqlite3
 import sys
 import time
 
-from gossiper import GossipConfig, Gossiper
-
-# Each worker binds the next free port in this range. The whole range is used as seeds, so the workers find each other.
-PORTS = "127.0.0.1:7500-7519"
-config = GossipConfig.from_env(cluster_name="jobs", listen=PORTS, seeds=(PORTS,), metadata={"role": "worker"})
+from gossiper import Gossiper
 
 
 def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper) -> None:
@@ -21,7 +17,7 @@ def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper) -> None:
     for shop in ("Paris", "Oslo", "Rome"):
         db.execute("INSERT OR IGNORE INTO jobs (name) VALUES (?)", [f"report for {shop} at {time.strftime('%X')}"])
     # Reassign the unfinished jobs of dead workers. A job must therefore be safe to start twice.
-    live_workers = json.dumps([member.host_id for member in gossiper.members() if member.alive])
+    live_workers = json.dumps([member.host_id for member in gossiper.members(alive=True)])
     db.execute(
         "UPDATE jobs SET worker = NULL WHERE NOT done AND worker NOT IN (SELECT value FROM json_each(?))",
         [live_workers],
@@ -38,14 +34,12 @@ def run_next_job(db: sqlite3.Connection, gossiper: Gossiper) -> None:
 
 
 def main(path: str) -> None:
-    db = sqlite3.connect(path, isolation_level=None, timeout=10)
+    db, scheduler_db = (sqlite3.connect(path, isolation_level=None, check_same_thread=False) for _ in range(2))
     db.execute("CREATE TABLE IF NOT EXISTS jobs (name TEXT PRIMARY KEY, worker TEXT, done BOOLEAN DEFAULT FALSE)")
-    with Gossiper(config) as gossiper:
+    with Gossiper("jobs") as gossiper:
+        gossiper.run_periodically("scheduler", lambda _: schedule_jobs(scheduler_db, gossiper), interval_seconds=1)
         while True:
             run_next_job(db, gossiper)
-            leader = gossiper.leader("worker")
-            if leader is not None and leader.is_local:
-                schedule_jobs(db, gossiper)
             time.sleep(0.2)
 
 

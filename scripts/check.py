@@ -47,13 +47,12 @@ def run_static_checks() -> list[str]:
 
 
 def install_servers() -> None:
-    """Install PostgreSQL, MariaDB and PgBouncer if apt-get is usable. Tests that need them are skipped otherwise."""
-    server_paths = [
-        shutil.which(name, path="/usr/sbin:/usr/bin") for name in ("pg_ctlcluster", "mariadbd", "pgbouncer")
-    ]
+    """Install the database servers and Redis if apt-get is usable. Tests that need them are skipped otherwise."""
+    programs = ("pg_ctlcluster", "mariadbd", "pgbouncer", "redis-server")
+    server_paths = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in programs]
     if all(server_paths) or os.geteuid() != 0 or shutil.which("apt-get") is None:
         return
-    packages = ["postgresql", "mariadb-server", "pgbouncer"]
+    packages = ["postgresql", "mariadb-server", "pgbouncer", "redis-server"]
     print(f"installing {', '.join(packages)} for the tests", flush=True)
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):

@@ -56,6 +56,7 @@ logging.getLogger("asyncio").addFilter(_is_relevant)
 SLOW_FILES = (
     "antientropy/tables/test_differential.py",
     "docs/test_examples.py",
+    "docs/test_celery_and_django.py",
     "antientropy/tables/test_django.py",
     "antientropy/tables/test_safety.py",
     "gossiper_tools/kvstore/test_processes.py",

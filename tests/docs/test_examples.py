@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -14,84 +12,18 @@ from typing import Any
 
 import httpx
 import pytest
+from example_programs import CLIENT, EXAMPLES, Programs, request_json
 
 from gossiper import GossipConfig, Gossiper
-from gossiper_tools.kvstore.devcluster.children import reserve_port
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 pytestmark = pytest.mark.process
 Eventually = Callable[..., None]
-
-
-class Program:
-    """A Python command that runs in the examples directory, in its own process group."""
-
-    def __init__(self, log: Path, *command: str, **environment: str) -> None:
-        self._log = log
-        with log.open("wb") as output:
-            self.process = subprocess.Popen(
-                [sys.executable, *command],
-                cwd=EXAMPLES,
-                env={**os.environ, "PYTHONPATH": f"{EXAMPLES.parent}:{log.parent}", **environment},
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
-
-    @property
-    def log(self) -> str:
-        return self._log.read_text()
-
-    def kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        print(f"--- {self._log.name}\n{self.log}")  # noqa: T201 - shown only when the test fails
-
-
-class Programs:
-    """A launcher for one test's programs, whose nodes form a cluster with a gossip interval of 0.1 seconds."""
-
-    def __init__(self, directory: Path, exit_stack: ExitStack) -> None:
-        self._directory = directory
-        self._exit_stack = exit_stack
-        port = self.port()
-        ports = f"127.0.0.1:{port}-{port + 19}"
-        self.environment = {
-            "GOSSIPER_LISTEN": ports,
-            "GOSSIPER_SEEDS": ports,
-            "GOSSIPER_SHADOW_TIMEOUT_SECONDS": "3600",  # Startup must not wait for the unused seed ports.
-            "GOSSIPER_INTERVAL_SECONDS": "0.1",
-            "HOME": str(directory),  # gunicorn creates a socket in the home directory.
-        }
-
-    def port(self) -> int:
-        port: int = self._exit_stack.enter_context(reserve_port()).getsockname()[1]
-        return port
-
-    def start(self, name: str, *command: str, **environment: str) -> Program:
-        program = Program(self._directory / name, *command, **self.environment, **environment)
-        self._exit_stack.callback(program.kill)
-        return program
 
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
     with ExitStack() as exit_stack:
         yield Programs(tmp_path, exit_stack)
-
-
-#: An HTTP client that opens a new connection for each request, so that any worker can accept it.
-CLIENT = httpx.Client(timeout=5, headers={"connection": "close"})
-
-
-def request_json(method: str, url: str, **options: Any) -> Any:
-    """Send a request and return its JSON response, or None if the request failed."""
-    with suppress(httpx.TransportError):
-        response = CLIENT.request(method, url, **options)
-        if response.is_success:
-            return response.json()
-    return None
 
 
 def test_fastapi_workers_partition_the_counters_by_key(programs: Programs, eventually: Eventually) -> None:
@@ -176,13 +108,13 @@ def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: E
 
     wait_for_progress()
     with Gossiper(GossipConfig.local(cluster_name="jobs", seeds=(ports,))) as g:
-        eventually(lambda: g.leader("worker"), "the leader is known")
-        leader = g.leader("worker")
+        eventually(lambda: g.leader("scheduler"), "the leader is known")
+        leader = g.leader("scheduler")
         assert leader is not None
         for endpoint in {leader.endpoint, first}:
             kill(endpoint)
         wait_for_progress()
-        eventually(lambda: (g.leader("worker") or leader).endpoint != leader.endpoint, "there is a new leader")
+        eventually(lambda: (g.leader("scheduler") or leader).endpoint != leader.endpoint, "there is a new leader")
 
         # A new worker reuses the first worker's address, and discovers the others through the seed port range.
         fleet.append(programs.start("worker3", "worker_fleet.py", jobs))
@@ -191,7 +123,7 @@ def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: E
         for worker in fleet:
             worker.process.terminate()
         assert {worker.process.wait(30) for worker in fleet} == {0}
-        eventually(lambda: g.leader("worker") is None, "all workers have announced their shutdown")
+        eventually(lambda: g.leader("scheduler") is None, "all workers have announced their shutdown")
 
 
 def test_documented_multiprocessing_example_forms_a_cluster(

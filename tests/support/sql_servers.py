@@ -56,7 +56,8 @@ def find_program(name: str, directory_variable: str = "") -> str:
     path = shutil.which(name) or shutil.which(name, path=os.pathsep.join(map(str, _PROGRAM_DIRECTORIES)))
     if path is not None:
         return path
-    message = f"{name} is not installed (Debian, Ubuntu: apt-get install postgresql mariadb-server pgbouncer)"
+    packages = "postgresql mariadb-server pgbouncer redis-server"
+    message = f"{name} is not installed (Debian, Ubuntu: apt-get install {packages})"
     if os.environ.get("CI"):
         pytest.fail(message)
     pytest.skip(message)
