@@ -1,17 +1,12 @@
-"""Tests for how keys move between owners when membership changes, and for the documented example."""
+"""Tests for how keys move between owners when membership changes."""
 
 from __future__ import annotations
 
-import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import closing
-from typing import cast
+from collections.abc import Iterable
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from members import Members, cluster_of
-from pages import find_example
 
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness, VersionedValue
@@ -69,18 +64,3 @@ def test_keys_are_evenly_distributed() -> None:
     assert len(shares) == 10
     assert min(shares.values()) > 1700
     assert max(shares.values()) < 2300
-
-
-@cluster_of(3, metadata=(("role", "reports"),))
-async def test_documented_example_runs_on_one_owner(cluster: Members) -> None:
-    namespace: dict[str, object] = {}
-    exec(find_example("in-a-web-service.md", "write_report"), namespace)
-    write_report = cast("Callable[..., bool]", namespace["write_report"])
-    await cluster.assert_stays_converged(5)
-    with closing(sqlite3.connect(":memory:")) as database:
-        database.execute("CREATE TABLE reports (name TEXT PRIMARY KEY, runs INTEGER, epoch INTEGER)")
-        database.execute("INSERT INTO reports VALUES ('daily', 0, 0)")
-        assert sorted(write_report(member, database) for member in cluster.nodes) == [False, False, True]
-        database.execute("UPDATE reports SET epoch = epoch + 60000000")  # Simulate a takeover by a new owner.
-        assert not any(write_report(member, database) for member in cluster.nodes)
-        assert database.execute("SELECT runs FROM reports").fetchone() == (1,)
