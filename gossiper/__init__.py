@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from gossiper.core.owners import Owner
     from gossiper.errors import (
         ConfigError,
+        DeliveryError,
         GossipError,
         JoinError,
         LifecycleError,
@@ -57,6 +58,7 @@ __all__ = [
     "ApplicationState",
     "AsyncGossiper",
     "ConfigError",
+    "DeliveryError",
     "EndpointAlive",
     "EndpointDead",
     "EndpointForgotten",

@@ -76,7 +76,8 @@ class GossipConfig:
         seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
             ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
             finds no member at the other seeds. Default: none.
-        seed_reload_seconds: The interval at which seed files and DNS names are reloaded. Default: 60.
+        seed_reload_seconds: The interval at which seed files and DNS names are reloaded. Reloads are more frequent
+            during and after startup, and while this node has no live peer. Default: 60.
         shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
             cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
             Default: 30 gossip intervals, but at least 10 seconds.
@@ -113,7 +114,8 @@ class GossipConfig:
         min_members: The number of live members, including this one, below which this node does not lead. Set it to a
             majority of a fixed cluster, so that the smaller side of a partition has no leader. Default: 1.
         rpc_timeout_seconds: The deadline for one request. Default: one gossip interval, but at least 2 seconds.
-        shutdown_grace_seconds: How long to wait for peers to acknowledge the shutdown announcement. Default: 2.
+        shutdown_grace_seconds: How long to wait for peers to acknowledge the shutdown announcement, and the last
+            broadcasts, answers and published values. Default: 2.
         allowed_networks: The networks (such as ``10.0.0.0/8``), host names and domains that members may belong to.
             Other endpoints are never stored or contacted, whichever peer reports them. Seeds are always contacted.
             Default: only loopback if this node advertises a loopback address, otherwise unrestricted.

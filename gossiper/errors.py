@@ -33,6 +33,13 @@ class PublishError(GossipError):
     """A value, user event or query cannot be published, because it is invalid or exceeds a limit."""
 
 
+class DeliveryError(GossipError):
+    """Gossip has stopped, but no peer acknowledged some broadcasts, answers or published values.
+
+    Unlike the other errors, it does not undo the call: the node has stopped, left or disabled gossip as requested.
+    """
+
+
 class LifecycleError(GossipError):
     """The operation is not allowed in the node's current state."""
 

@@ -45,8 +45,9 @@ KEY_BYTES_MAX: Final = 256
 VALUE_BYTES_MAX: Final = 16 * 1024
 #: The maximum total size of one endpoint's states, which must fit in a single message.
 ENDPOINT_STATES_BYTES_MAX: Final = 256 * 1024
-#: The part of that total reserved for managed keys such as STATUS and HEALTH. The reason in HEALTH may be as long as
-#: any value, and the other keys take about 2 kB together.
+#: The maximum size of the reason in HEALTH. A longer one is truncated, because every change is pushed to all nodes.
+HEALTH_REASON_BYTES_MAX: Final = 256
+#: The part of an endpoint's total that is reserved for managed keys such as STATUS and HEALTH.
 MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 4 * 1024
 
 # -- leadership --------------------------------------------------------------------------------------------------------

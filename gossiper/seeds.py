@@ -11,12 +11,16 @@
 
 Each source is reloaded atomically. If a file has an invalid line or a name fails to resolve, the error is logged and
 the source keeps its previous seeds.
+
+A source is often out of date when nodes start, or when all peers have moved. Reloads are therefore frequent after
+startup and after the node has lost its last peer, and then back off.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 import stat
 from collections.abc import Awaitable, Callable, Iterable
@@ -40,6 +44,10 @@ SEED_SOURCES_MAX: Final = 64
 SEED_FILE_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The minimum reload interval, which prevents busy polling.
 RELOAD_INTERVAL_SECONDS_MIN: Final = 1.0
+#: The delay before the next reload, as a fraction of the time since the node started or lost its last peer.
+RELOAD_BACKOFF_FRACTION: Final = 0.25
+#: The maximum time between reloads while the node has no live peer.
+ALONE_RELOAD_SECONDS_MAX: Final = 10.0
 #: The jitter as a fraction of the reload interval, so that nodes started together do not keep reloading in lockstep.
 RELOAD_JITTER_FRACTION: Final = 0.1
 #: The maximum number of invalid lines reported for one file.
@@ -103,11 +111,34 @@ class Seeds:
         """The current seeds, without duplicates."""
         return tuple(dict.fromkeys(seed for entry_seeds in self._seeds_by_entry.values() for seed in entry_seeds))
 
-    async def run(self) -> None:
-        """Reload the sources periodically until the task is canceled."""
+    @property
+    def has_sources(self) -> bool:
+        """Whether any entry is a file or a DNS name, so that a reload can change the seeds."""
+        return bool(self._sources)
+
+    async def run(self, is_alone: Callable[[], bool] | None = None) -> None:
+        """Reload the sources periodically until the task is canceled.
+
+        Args:
+            is_alone: A function that returns True while the node has no live peer. Without it, all reloads are
+                ``interval_seconds`` apart.
+        """
+        loop = asyncio.get_running_loop()
+        searching_since = loop.time()
         while True:
             jitter = self._rng.uniform(-RELOAD_JITTER_FRACTION, RELOAD_JITTER_FRACTION)
-            await asyncio.sleep(self._interval_seconds * (1 + jitter))
+            if is_alone is None or not self._sources:
+                await asyncio.sleep(self._interval_seconds * (1 + jitter))
+            else:
+                was_alone = is_alone()
+                seconds = min(compute_backoff_seconds(loop.time() - searching_since), self._interval_seconds)
+                seconds = min(seconds, ALONE_RELOAD_SECONDS_MAX) if was_alone else seconds
+                poll_count = math.ceil(seconds / RELOAD_INTERVAL_SECONDS_MIN)
+                for _ in range(poll_count):
+                    await asyncio.sleep(seconds * (1 + jitter) / poll_count)
+                    if is_alone() and not was_alone:
+                        searching_since = loop.time()
+                        break
             await self.reload()
 
     async def reload(self) -> ReloadResult:
@@ -147,6 +178,11 @@ class Seeds:
             return f"{entry}: got {len(seeds)} seeds, but at most {SEEDS_MAX} are allowed"
         self._seeds_by_entry[entry] = seeds
         return ""
+
+
+def compute_backoff_seconds(searched_seconds: float) -> float:
+    """Return the delay before the next reload for a node that has looked for peers for ``searched_seconds``."""
+    return max(RELOAD_INTERVAL_SECONDS_MIN, RELOAD_BACKOFF_FRACTION * searched_seconds)
 
 
 def parse_entries(entries: Iterable[str]) -> dict[str, tuple[str, ...] | _SourceReader]:

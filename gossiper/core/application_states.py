@@ -32,7 +32,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from gossiper.limits import KEY_BYTES_MAX
+from gossiper.limits import HEALTH_REASON_BYTES_MAX, KEY_BYTES_MAX
 
 
 class ApplicationState(StrEnum):
@@ -161,6 +161,17 @@ def parse_status(value: str | None) -> str:
 def can_transition(current: str, target: str) -> bool:
     """Return True if a node may change its status from ``current`` to ``target``."""
     return current in TRANSITIONS and target in TRANSITIONS[Status(current)]
+
+
+def format_health(*, serving: bool, reason: str) -> str:
+    """Return the HEALTH value. Any ``reason`` is accepted: it is made one printable line and truncated."""
+    if serving:
+        return "serving"
+    line = " ".join(str(reason).split())[: HEALTH_REASON_BYTES_MAX + 1]
+    encoded = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in line).encode()
+    if len(encoded) > HEALTH_REASON_BYTES_MAX:
+        encoded = encoded[: HEALTH_REASON_BYTES_MAX - len("...")] + b"..."
+    return f"not_serving,{encoded.decode(errors='ignore')}"
 
 
 def format_left_status(wall_seconds: float) -> str:

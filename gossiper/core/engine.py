@@ -33,10 +33,13 @@ from gossiper.core.application_states import (
     SILENT_STATUSES,
     ApplicationState,
     Status,
+    format_health,
     format_left_status,
     parse_status,
 )
 from gossiper.core.diagnostics import Diagnostics
+from gossiper.core.dissemination.handover import Handover
+from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import FANOUT_DEFAULT, TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
@@ -56,6 +59,7 @@ from gossiper.core.effects import (
     LeaveRequested,
     Notify,
     Publish,
+    Published,
     QueryRequested,
     QueryResponseRequested,
     RemoveRequested,
@@ -120,6 +124,8 @@ SEED_ALIAS_PROBABILITY: Final = 0.5
 PROBES_IN_FLIGHT_MAX: Final = 8
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 64
+#: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
+NEW_SEEDS_CONTACTED_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,6 +141,8 @@ class EngineConfig:
     seeds: tuple[str, ...] = ()
     known_peers: Mapping[str, str] = field(default_factory=dict)
     """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
+    reported_peers: Mapping[str, bool] = field(default_factory=dict)
+    """The members that the shadow round reported as running, and whether each of them replied itself."""
     saved_peers: tuple[SavedPeer, ...] = ()
     """The peers whose details, such as host id and generation, were saved on disk by an earlier run."""
     found_members: bool = False
@@ -190,7 +198,11 @@ class GossipEngine:
             quiet_keys=config.quiet_keys,
         )
         self._diagnostics = Diagnostics(self.state, interval_seconds)
-        self.user_events = UserEvents(self.state, self._rumours, rng, self.monitors)
+        self._recipients = Recipients(self.state, config.reported_peers, interval_seconds, rng)
+        self._handover = Handover(self.state, self._recipients, config.push_fanout or FANOUT_DEFAULT)
+        self.user_events = UserEvents(
+            self.state, self._rumours, rng, self.monitors, recipients=self._recipients, handover=self._handover
+        )
         supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self._participation = Participation(
             self.state, interval_seconds, found_members=config.found_members, has_other_seeds=config.has_other_seeds
@@ -262,10 +274,19 @@ class GossipEngine:
         if changes and not self.stopped and not isinstance(event, LeaveRequested):
             source, hops = _get_origin(event)
             self._rumours.queue_changes(changes, source=source, hops=hops)
+        if changes:
+            self._recipients.handle_events(changes)
+            self.user_events.review_targets()
+        self._record_publishes(effects)
         effects += self._send_rumours()
         effects += self._report_rejections(event)
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
         return [*map(Notify, (*changes, *leader_changes)), *map(self._address_to_receiver, effects)]
+
+    def _record_publishes(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Published):
+                self._handover.record_publish(effect.version)
 
     def _report_rejections(self, event: EngineEvent) -> list[Effect]:
         """Return the metrics for rejected message entries, and a warning if any were forged."""
@@ -308,8 +329,7 @@ class GossipEngine:
                 self._enable(generation)
                 return []
             case SeedsChanged(seeds):
-                self._set_seeds(seeds)
-                return []
+                return self._change_seeds(seeds)
             case CandidacyRequested() | HigherTokenReported() | JobCompleted():
                 self.leadership.handle_command(event)
                 return []
@@ -383,16 +403,19 @@ class GossipEngine:
         now = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self._wake_at <= now:
             self._wake_at = math.inf
-        if self.stopped:
-            return []
         effects: list[Effect] = []
-        if self._rumours.due <= now:
+        if self._rumours.due <= now and not self.stopped:
             effects += self._rumours.send()
             effects += [Count("gossiper_pushes_total", "", len(effects))] if effects else []
         if self._rumours.dropped_count:
             effects.append(Count("gossiper_rumours_dropped_total", "", self._rumours.dropped_count))
             self._rumours.dropped_count = 0
-        due = min(self.monitors.due, self._rumours.due, self.user_events.due, self.leadership.due)
+        self._handover.record_sends(effects)
+        if self._handover.due <= now:
+            effects += self._handover.step()
+        due = min(self._handover.due, self.user_events.due)
+        if not self.stopped:
+            due = min(due, self.monitors.due, self._rumours.due, self.leadership.due)
         if due < self._wake_at:
             self._wake_at = due
             effects.append(WakeAt(due))
@@ -424,6 +447,8 @@ class GossipEngine:
         state = self.state
         match request:
             case GossipDigestSyn():
+                if request.sender.generation == SHADOW_GENERATION:
+                    self._recipients.record_newcomer(request.sender.endpoint)
                 return self._digests.handle_syn(request)
             case GossipDigestAck2():
                 if request.hops:
@@ -461,6 +486,8 @@ class GossipEngine:
         slot = table.find_slot(peer)
         if slot is None or self._is_last_seed(peer):
             return effect
+        if isinstance(request, GossipDigestAck2) and not request.states and peer in self._recipients.newcomers:
+            return effect  # The table may still hold the previous node at this address.
         compact = request.compact if isinstance(request, GossipDigestSyn) else None
         if compact is not None and table.liveness[slot] == LivenessCode.ALIVE:
             return effect
@@ -548,6 +575,7 @@ class GossipEngine:
         if isinstance(request, EchoRequest) and isinstance(reply, EchoReply):
             return self._handle_probe_reply(peer, request, reply)
         if isinstance(request, GossipDigestAck2) and isinstance(reply, GossipDigestAck2Reply):
+            self.user_events.handle_reply(peer, request)
             for state in request.states:
                 if state.endpoint == self.config.endpoint and state.from_version == 0:
                     self.state.record_peer_knowledge(peer, state.generation, state.states_version)
@@ -569,7 +597,7 @@ class GossipEngine:
 
     def _handle_send_failure(self, event: SendFailed) -> list[Effect]:
         if isinstance(event.request, GossipDigestAck2):
-            self.user_events.handle_send_failure(event.peer, event.request)
+            self.user_events.handle_send_failure(event.peer, event.request, event.reason)
         effects = self._diagnostics.record_failure(event.peer, event.request, event.reason)
         slot = self.state.table.find_slot(event.peer)
         if slot is not None and isinstance(event.request, EchoRequest):
@@ -605,8 +633,7 @@ class GossipEngine:
                     )
                 return [*self.local.change_status(status, {})]
             case HealthChangeRequested(serving, reason):
-                health = "serving" if serving else f"not_serving,{reason}"
-                self.local.publish_managed({ApplicationState.HEALTH: health})
+                self.local.publish_managed({ApplicationState.HEALTH: format_health(serving=serving, reason=reason)})
                 return []
             case LeaveRequested():
                 # Leaving before NORMAL withdraws REPLACES, so the dead node is not forgotten.
@@ -643,15 +670,19 @@ class GossipEngine:
             effects += self.local.change_status(f"{Status.SHUTDOWN},true", {})
             effects += self._announce()
         self.local.stopped = True
-        return effects
+        self._record_publishes(effects)
+        self._handover.close(has_left=self.local.status == Status.LEFT)
+        self._handover.record_sends(effects)
+        # Events go first, so that peers normally receive them before they learn that their sender has stopped.
+        return [*self._handover.step(), *effects]
 
     def _announce(self) -> list[Effect]:
-        """Return messages that push the full local state to live peers before this node stops gossiping."""
+        """Return messages that push the full local state to its peers before this node stops gossiping."""
         announcement = GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
-        live_peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
-        return [
-            Send(peer, announcement) for peer in self._rng.sample(live_peers, min(len(live_peers), ANNOUNCE_PEERS_MAX))
-        ]
+        peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
+        peers = self._rng.sample(peers, min(len(peers), ANNOUNCE_PEERS_MAX))
+        # A node that has just started has not marked any peer alive.
+        return [Send(peer, announcement) for peer in peers or self._recipients.rank()[:FANOUT_DEFAULT]]
 
     def _enable(self, generation: int) -> None:
         if not self.stopped:
@@ -666,6 +697,14 @@ class GossipEngine:
         self._last_round_at, self._round_due = now, math.inf
         self._no_conviction_until = now + self.config.local_pause_seconds
         self._participation.rejoin()
+
+    def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:
+        """Contact new seeds that are not known members at once, because they may belong to a separate cluster."""
+        old_seeds = set(self._seeds)
+        self._set_seeds(seeds)
+        strangers = [seed for seed in self._seeds if seed not in old_seeds and seed not in self.state.table]
+        count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
+        return [Send(seed, self._digests.build_syn(seed)) for seed in self._rng.sample(strangers, count)]
 
     def _set_seeds(self, seeds: Iterable[str]) -> None:
         self._seeds = tuple(dict.fromkeys(seeds))

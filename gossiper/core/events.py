@@ -179,9 +179,6 @@ class EndpointTrusted:
 class EndpointRestarted:
     """An endpoint started a new generation. ``EndpointAlive`` follows once it replies to a probe.
 
-    Removing a node also gives it a new generation, although its process does not restart. In that case, ``new.status``
-    shows the removal and ``EndpointAlive`` does not follow.
-
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
         old: The last view of the previous generation.

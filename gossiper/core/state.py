@@ -379,7 +379,7 @@ class ClusterState:
             self._events.append(EndpointJoined(state.endpoint, new))
         elif old.host_id is not None and new.host_id is not None and old.host_id != new.host_id:
             self._events.append(EndpointReplaced(state.endpoint, old, new))
-        else:
+        elif new.get(ApplicationState.REMOVED_BY) is None:
             self._events.append(EndpointRestarted(state.endpoint, old, new))
         if old.alive and new.liveness is Liveness.DOWN:
             self._events.append(EndpointDead(state.endpoint, old, new, new.status))

@@ -425,10 +425,10 @@ class GossiperBase:
 
         Args:
             serving: Whether the application can serve requests.
-            reason: A human-readable explanation of why it cannot.
+            reason: A human-readable explanation of why it cannot. Any text is accepted: it is made one printable
+                line, and truncated to 256 bytes.
 
         Raises:
-            PublishError: ``reason`` is not a valid value or exceeds a limit. The health was not changed.
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """

@@ -31,7 +31,7 @@ from gossiper.core.messages import (
     Sender,
     UserEvent,
 )
-from gossiper.errors import LifecycleError, PublishError, TransportError
+from gossiper.errors import DeliveryError, LifecycleError, PublishError, TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
 from gossiper.limits import QUERY_TIMEOUT_MS_MAX
@@ -153,9 +153,12 @@ class AsyncGossiper(GossiperBase):
         await self.start()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, error_type: object, *_: object) -> None:
         """Stop the gossiper, unless this is a forked child that is exiting."""
-        if not is_forked():
+        if is_forked():
+            return
+        # The error is logged too, and must not hide an exception of the application.
+        with contextlib.suppress(*(DeliveryError,) if error_type else ()):
             await self.stop()
 
     async def start(self) -> None:
@@ -177,7 +180,13 @@ class AsyncGossiper(GossiperBase):
         except asyncio.CancelledError:
             await self.stop()  # wait until all resources are released
             raise
+        if not self._loop.is_protocol_thread():
+            atexit.register(self._stop_at_exit, os.getpid())
         self._jobs.start()
+
+    def _stop_at_exit(self, owner_pid: int) -> None:
+        if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
+            self._loop.wait(self._runner.stop)
 
     def _register_service(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
         from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
@@ -185,12 +194,17 @@ class AsyncGossiper(GossiperBase):
         service(cast("grpc.aio.Server", ApplicationServer(server, self._application_loop)))
 
     async def stop(self) -> None:
-        """Announce the shutdown to live peers and release all resources.
+        """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
         announcement, and for event callbacks. It is idempotent.
         If startup is still in progress, :meth:`start` raises ``NotRunningError`` and no announcement is sent.
+        A gossiper with its own thread is also stopped at interpreter exit.
+
+        Raises:
+            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
         """
+        atexit.unregister(self._stop_at_exit)
         # A job that stops its own member is cancelled, which must not interrupt the shutdown.
         stopping = asyncio.ensure_future(self._stop_after_jobs(asyncio.current_task()))
         await asyncio.shield(stopping)
@@ -341,6 +355,7 @@ class AsyncGossiper(GossiperBase):
 
         The event reaches all connected nodes within a few network delays. Nodes that join or reconnect later do not
         receive it, so use :meth:`publish` for lasting state. This method waits only if too many events are in flight.
+        The event is sent again until peers acknowledge it, and :meth:`stop` delivers it or raises ``DeliveryError``.
 
         Args:
             name: The name of the event, 1 to 256 bytes.
@@ -391,6 +406,7 @@ class AsyncGossiper(GossiperBase):
             The live peers that confirmed the departure in time, and those that did not.
 
         Raises:
+            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The node has left.
             LifecycleError: This node is not a member of the cluster.
             NotRunningError: The gossiper has not been started or is stopping.
         """
@@ -407,6 +423,8 @@ class AsyncGossiper(GossiperBase):
             informed_peers, uninformed_peers = engine.split_peers_by_ack(version)
         finally:
             runner.dispatch(ShutdownRequested())
+        if runner.running:
+            await runner.disable_gossip()
         return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
 
     @_in_protocol_loop
@@ -414,6 +432,7 @@ class AsyncGossiper(GossiperBase):
         """Mark this node as not serving and announce its shutdown. The process keeps running without gossip.
 
         Raises:
+            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. Gossip is disabled.
             NotRunningError: Gossip is already disabled.
         """
         self.set_health(serving=False, reason="draining")
@@ -424,6 +443,7 @@ class AsyncGossiper(GossiperBase):
         """Announce a shutdown and stop gossiping until :meth:`enable_gossip` is called.
 
         Raises:
+            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. Gossip is disabled.
             LifecycleError: This node is joining or has left, so gossip could not be enabled again.
             NotRunningError: The gossiper has not been started or is stopping.
         """
@@ -630,9 +650,12 @@ class Gossiper(GossiperBase):
         self.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
         """Stop the gossiper, unless this is a forked child that is exiting."""
-        if not is_forked():
+        if is_forked():
+            return
+        # The error is logged too, and must not hide an exception of the application.
+        with contextlib.suppress(*(DeliveryError,) if error_type else ()):
             self.stop()
 
     def report_progress(self, *, within_seconds: float = 10.0) -> None:
@@ -665,18 +688,23 @@ class Gossiper(GossiperBase):
         self._jobs.start()
 
     def stop(self) -> None:
-        """Announce the shutdown to live peers and release all resources.
+        """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
         announcement, and for event callbacks. It is idempotent.
+
+        Raises:
+            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
         """
         check_not_forked()
         atexit.unregister(self._stop_at_exit)
         try:
             self._jobs.end_leader_jobs()
         finally:
-            self._stop()
-        self._jobs.finish_callbacks()
+            try:
+                self._stop()
+            finally:
+                self._jobs.finish_callbacks()
 
     def run_periodically(self, role: str, function: Callable[[int], object], *, interval_seconds: float) -> None:
         """Run ``function(token)`` once per period, on the one member that leads ``role``.

@@ -58,6 +58,7 @@ from gossiper.core.quarantine import round_seen_time
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
+    DeliveryError,
     GossipError,
     LocalStateError,
     NotRunningError,
@@ -90,6 +91,8 @@ Clock = Callable[[], Now]
 
 #: How often the peers file is checked for changes and saved, in gossip intervals.
 PEERS_SAVE_PERIOD_INTERVALS: Final = 2
+#: How often a stopping node checks whether its last messages have been acknowledged.
+DELIVERY_POLL_SECONDS: Final = 0.01
 
 
 def system_clock() -> Now:
@@ -156,6 +159,8 @@ class ProtocolRunner:
         self._tasks: asyncio.TaskGroup | None = None
         self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
+        self._losses: list[str] = []
+        """Descriptions of what no peer acknowledged when gossip stopped, until a caller has been told."""
         self._last_ticket = 0
         """The id of the latest publish or query request, which the engine returns along with the result."""
         self._pending_publishes: dict[int, asyncio.Future[int]] = {}
@@ -215,6 +220,7 @@ class ProtocolRunner:
         await asyncio.shield(asyncio.wait([self._main_task]))
         if self._startup_result is not None and not self._main_task.cancelled():
             self._main_task.result()
+        self._raise_losses()
 
     async def abort(self) -> None:
         """Stop immediately without notifying peers, to simulate a crash."""
@@ -286,7 +292,7 @@ class ProtocolRunner:
             self._tasks = tasks
             timers = [
                 tasks.create_task(self._run_rounds(), name="gossip rounds"),
-                tasks.create_task(self.seeds.run(), name="gossip seeds"),
+                tasks.create_task(self.seeds.run(self._is_alone), name="gossip seeds"),
                 tasks.create_task(self._store_peers_periodically(), name="gossip peers"),
             ]
             if self.watchdog is not None:
@@ -307,8 +313,27 @@ class ProtocolRunner:
         earlier_tasks = set(self._send_tasks)
         self.dispatch(ShutdownRequested())
         announcements = self._send_tasks - earlier_tasks
-        if announcements:
-            await asyncio.wait(announcements, timeout=self.config.shutdown_grace_seconds)
+        user_events = self.engine.user_events
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.config.shutdown_grace_seconds):
+                if announcements:
+                    await asyncio.wait(announcements)
+                while self.engine.stopped and not user_events.is_idle:  # noqa: ASYNC110 - polls the engine
+                    await asyncio.sleep(DELIVERY_POLL_SECONDS)
+        if self.engine.stopped and (losses := user_events.finish()):
+            self._losses += losses
+            logger.warning("undelivered: no peer acknowledged %s", " and ".join(losses))
+
+    def _raise_losses(self) -> None:
+        losses, self._losses = self._losses, []
+        if losses:
+            raise DeliveryError(
+                f"gossip has stopped, but no peer acknowledged {' and '.join(losses)} within "
+                f"{self.config.shutdown_grace_seconds:g} s (shutdown_grace_seconds); the peers may be unreachable"
+            )
+
+    def _is_alone(self) -> bool:
+        return not len(self.engine.state.live_slots())
 
     async def _run_rounds(self) -> None:
         interval_seconds = self.config.interval_seconds
@@ -418,6 +443,7 @@ class ProtocolRunner:
             raise NotRunningError("the gossiper is not running")
         await self._announce_shutdown()
         self._fail_pending_publishes("gossip was disabled before the values were published")
+        self._raise_losses()
 
     async def enable_gossip(self) -> None:
         """Resume gossiping with a new generation, which is persisted before it is sent to any peer."""

@@ -30,7 +30,7 @@ from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, Trans
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 from gossiper.member.persistence import Identity, MemberFiles, decode_saved_peers, restore_departed_members
 from gossiper.member.port_scan import PortScan
-from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, ReloadResult, Seeds
+from gossiper.seeds import ALONE_RELOAD_SECONDS_MAX, ReloadResult, Seeds, compute_backoff_seconds
 from gossiper.transport.base import Handler, Transport
 from peerkit.logs import get_logger
 
@@ -121,6 +121,7 @@ class Startup:
                 build_engine_config(self._config, endpoint),
                 seeds=self._seeds.seeds,
                 known_peers={**shadow.config.known_peers, **verdict.peers},
+                reported_peers=verdict.running_peers,
                 saved_peers=saved_peers,
                 signatures=signatures,
                 found_members=not verdict.is_alone,
@@ -188,7 +189,7 @@ class Startup:
         scan = PortScan(shadow)
         try:
             async with asyncio.TaskGroup() as tasks:
-                pending_tasks = [tasks.create_task(self._reload_failed_seeds(shadow))]
+                pending_tasks = [tasks.create_task(self._reload_seeds(shadow))]
                 while (verdict := shadow.decide(self._clock())) is None:
                     for index, (peer, syn) in enumerate(shadow.poll(self._clock())):
                         # Give each SYN a unique timestamp, so that this node can recognize one that loops back to it.
@@ -215,11 +216,17 @@ class Startup:
             logger.warning("%s", verdict.clock_warning)
         return verdict
 
-    async def _reload_failed_seeds(self, shadow: ShadowRound) -> None:
-        while shadow.config.seed_errors:
-            await asyncio.sleep(RELOAD_INTERVAL_SECONDS_MIN)
-            _update_seeds(shadow, await self._seeds.reload())
-            if shadow.config.seeds and not shadow.config.seed_errors:
+    async def _reload_seeds(self, shadow: ShadowRound) -> None:
+        """Look up the seeds again until a member replies, because a name or file may be missing or out of date."""
+        started_at = self._clock().monotonic
+        while self._seeds.has_sources and not shadow.has_reply:
+            had_errors = bool(shadow.config.seed_errors)
+            waited_seconds = 0.0 if had_errors else self._clock().monotonic - started_at
+            await asyncio.sleep(min(compute_backoff_seconds(waited_seconds), ALONE_RELOAD_SECONDS_MAX))
+            result = await self._seeds.reload()
+            if had_errors or result.added or result.removed:
+                _update_seeds(shadow, result)
+            if had_errors and shadow.config.seeds and not result.errors:
                 shadow.restart_timers(self._clock())
             self._progress_event.set()
 
@@ -239,6 +246,8 @@ class Startup:
                 return
         except TransportError as error:
             shadow.handle_failure(peer, error)
+            if error.reason == "deadline" and not shadow.has_reply:
+                await self._transport.disconnect(peer)  # a host name may resolve to another address by now
         except Exception as error:
             # This is a bug in the transport. Other peers may still be reachable.
             logger.exception("internal_error shadow_round peer=%s", peer)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Self
 
+from gossiper import DeliveryError
 from gossiper.config import GossipConfig
 from gossiper.member.gossiper import Gossiper
 from gossiper.testing.cluster import ClusterBase
@@ -134,7 +136,8 @@ class BlockingCluster(ClusterBase[Gossiper]):
         errors: list[Exception] = []
         while self._nodes:
             try:
-                self._nodes.popitem()[1].stop()
+                with suppress(DeliveryError):  # the test may have ended during a partition
+                    self._nodes.popitem()[1].stop()
             except Exception as error:  # noqa: BLE001 - the remaining nodes must still be stopped
                 errors.append(error)
         self._finish_closing(errors)

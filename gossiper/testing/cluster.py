@@ -12,6 +12,7 @@ import random
 import tempfile
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
@@ -20,7 +21,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.endpoints import expand_port_range
 from gossiper.core.events import EndpointView
 from gossiper.core.versions import Now
-from gossiper.errors import LifecycleError
+from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.arguments import check_endpoint, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
@@ -381,7 +382,8 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
             endpoint, gossiper = self._nodes.popitem()
             self.network.resume(endpoint)
             try:
-                await gossiper.stop()
+                with suppress(DeliveryError):  # the test may have ended during a partition
+                    await gossiper.stop()
             except Exception as error:  # noqa: BLE001 - the remaining nodes must still be stopped
                 errors.append(error)
         self._finish_closing(errors)

@@ -22,6 +22,7 @@ from antientropy.service import RepairService
 from gossiper import (
     ApplicationState,
     AsyncGossiper,
+    DeliveryError,
     EndpointAlive,
     EndpointRestarted,
     GossipError,
@@ -362,7 +363,8 @@ class KvStoreNode:
             if self._announcer is not None and not all(task.done() for task in self._background_tasks):
                 await self._announcer.publish_checkpoint()
             # Stop the gossiper first, so that peers learn of the shutdown and stop sending rows to this node.
-            await self.gossiper.stop()
+            with suppress(DeliveryError):  # it is logged, and the resources must still be released
+                await self.gossiper.stop()
         await self._exit_stack.aclose()
 
     async def _publish_not_ready(self) -> None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from gossiper import GossipError
+from gossiper import DeliveryError, GossipError
 from gossiper.core.application_states import GONE_STATUSES
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
@@ -278,7 +278,8 @@ async def disable(world: World, machine: Machine, _rng: Random, seconds: float) 
     if gossiper is None or process is None:
         return
     try:
-        await process.run(gossiper.disable_gossip())
+        with suppress(DeliveryError):
+            await process.run(gossiper.disable_gossip())
         await world.hold_fault(seconds)
         await process.run(gossiper.enable_gossip())
     except (GossipError, KilledError) as error:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import shutil
 import uuid
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, Protocol
 
-from gossiper import AsyncGossiper, GossipConfig, GossipError
+from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.tls.ca import issue_certificate
@@ -151,7 +152,8 @@ class Machine:
             if node is None or process is None:
                 return
             self._resume_if_paused(process)
-            await process.run(node.stop())
+            with suppress(DeliveryError):
+                await process.run(node.stop())
             self.network.kill(self.endpoint)
             await process.cancel_tasks()
             process.alive = False

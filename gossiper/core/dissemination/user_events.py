@@ -1,8 +1,8 @@
 """User events and queries, which applications broadcast to the cluster.
 
-Both spread as rumours and never appear in digests, so a partitioned node misses them. Responses go directly to the node
-that sent the query, and are retried until it accepts them or the query times out. The gossiper itself responds to
-queries for an opinion and for a peer view (``VIEW_QUERY_NAME``).
+Both spread as rumours, which ``handover`` repeats if needed. They never appear in digests, so a partitioned node misses
+them. Responses go directly to the node that sent the query, and are retried until it accepts them or the query times
+out. The gossiper itself responds to queries for an opinion and for a peer view (``VIEW_QUERY_NAME``).
 
 These invariants hold:
 
@@ -19,10 +19,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import Final
 
+from gossiper.core.dissemination.handover import ABSENT_REASONS, Handover
 from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, encode_view
+from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.effects import (
     Broadcast,
@@ -38,6 +41,7 @@ from gossiper.core.events import matches
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.messages import GossipDigestAck2, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
 from gossiper.errors import PublishError
 from gossiper.limits import (
     GENERATION_AHEAD_SECONDS_MAX,
@@ -68,10 +72,12 @@ class _OutgoingQuery:
     """A query sent by this node that is still awaiting responses."""
 
     ticket: int
-    generation: int
+    query: Query
     deadline: float
     pending_peers: set[str]
     """The targets that have not responded yet."""
+    presumed_peers: set[str]
+    """The pending peers that were not marked alive. They may turn out to be down, or not to match the query."""
     responders: set[str] = field(default_factory=set)
 
 
@@ -83,17 +89,31 @@ class _IncomingQuery:
     answer: QueryAnswer | None = None
     due: float = math.inf
     """The time at which to send the response, or infinity if no response is waiting to be sent."""
+    is_owed: bool = False
+    """Whether the application has responded, and the sender of the query has not acknowledged the response."""
 
 
 class UserEvents:
     """Handles user events and queries. The caller must call ``step`` again at the monotonic time ``due``."""
 
-    def __init__(self, state: ClusterState, rumours: Rumours, rng: Random, monitors: Monitors) -> None:
+    def __init__(
+        self,
+        state: ClusterState,
+        rumours: Rumours,
+        rng: Random,
+        monitors: Monitors,
+        *,
+        recipients: Recipients,
+        handover: Handover,
+    ) -> None:
         self.due = math.inf
         self.lamport_time = 0
         """The highest Lamport time that this node has seen."""
         self._state = state
         self._rumours = rumours
+        self._recipients = recipients
+        self._handover = handover
+        self._is_closing = False
         self._rng = rng
         self._monitors = monitors
         self._replay_windows: dict[str, tuple[int, int, int]] = {}
@@ -106,7 +126,12 @@ class UserEvents:
     @property
     def has_room(self) -> bool:
         """Whether the outgoing queue has room for another user event."""
-        return self._rumours.has_room
+        return self._rumours.has_room and self._handover.has_room
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no event, response or published value is waiting for an acknowledgment."""
+        return self._handover.is_idle and not self._count_owed_responses()
 
     # -- user events -------------------------------------------------------------------------------------------------
 
@@ -127,6 +152,7 @@ class UserEvents:
         self.lamport_time += 1
         stamped_event = replace(user_event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
         self._rumours.queue_user_event(stamped_event)
+        self._handover.add_event(stamped_event)
         if isinstance(event, QueryRequested) and isinstance(stamped_event, Query):
             self._register_outgoing(stamped_event, event.ticket)
         return self._deliver(stamped_event)
@@ -142,6 +168,7 @@ class UserEvents:
             elif event.endpoint != self._state.endpoint and self._record_if_new(event):
                 self.lamport_time = max(self.lamport_time, event.lamport_time)
                 self._rumours.queue_user_event(event, source=message.sender.endpoint, hops=message.hops)
+                self._handover.add_event(event, source=message.sender.endpoint, hops=message.hops)
                 effects += self._deliver(event)
         for answer in message.answers:
             effects += self._handle_response(answer)
@@ -181,21 +208,47 @@ class UserEvents:
         targets = {self._state.table.get_endpoint(slot) for slot in slots if self._is_target(query, slot)}
         if not query.where:
             targets.update(query.endpoints)
+        presumed_peers: set[str] = set()
         if _is_internal(query):
             targets -= {self._state.endpoint, query.opinion_of}
+        else:
+            presumed_peers = set(filter(partial(self._may_be_target, query), self._recipients.list_all())) - targets
+            targets |= presumed_peers
         now = self._state.now.monotonic
         deadline = now + query.timeout_ms / 1000 if targets else now
-        self._outgoing_queries[query.lamport_time] = _OutgoingQuery(ticket, query.generation, deadline, targets)
+        self._outgoing_queries[query.lamport_time] = _OutgoingQuery(ticket, query, deadline, targets, presumed_peers)
         self._schedule()
+
+    def _may_be_target(self, query: Query, peer: str) -> bool:
+        """Return True if ``peer`` matches ``query``, or if its current values are unknown."""
+        table = self._state.table
+        slot = table.find_slot(peer)
+        if slot is None or table.liveness[slot] == LivenessCode.DOWN:
+            return not query.endpoints or peer in query.endpoints
+        return self._is_target(query, slot)
+
+    def review_targets(self) -> None:
+        """Stop waiting for presumed targets that have turned out to be down or not to match."""
+        outgoing_queries = [outgoing for outgoing in self._outgoing_queries.values() if outgoing.presumed_peers]
+        recipients = set(self._recipients.list_all() if outgoing_queries else ())
+        for outgoing in outgoing_queries:
+            matches = set(filter(partial(self._may_be_target, outgoing.query), outgoing.presumed_peers & recipients))
+            self._drop_targets(outgoing, outgoing.presumed_peers - matches)
+
+    def _drop_targets(self, outgoing_query: _OutgoingQuery, peers: set[str]) -> None:
+        outgoing_query.presumed_peers -= peers
+        outgoing_query.pending_peers -= peers
+        if not outgoing_query.pending_peers:
+            self.due = outgoing_query.deadline = self._state.now.monotonic
 
     def _handle_response(self, answer: QueryAnswer) -> list[Effect]:
         outgoing_query = self._outgoing_queries.get(answer.lamport_time)
         is_known_peer = self._state.table.find_slot(answer.peer) is not None
         if (
             outgoing_query is None
-            or outgoing_query.generation != answer.generation
+            or outgoing_query.query.generation != answer.generation
             or answer.peer in outgoing_query.responders
-            or not is_known_peer
+            or not (is_known_peer or answer.peer in outgoing_query.presumed_peers)
         ):
             return []
         outgoing_query.responders.add(answer.peer)
@@ -247,6 +300,7 @@ class UserEvents:
         incoming_query.answer = answer
         if query.endpoint == self._state.endpoint:
             return self._handle_response(answer)
+        incoming_query.is_owed = not _is_internal(query)
         spread_seconds = min(
             len(self._state.live_slots()) / RESPONSES_PER_SECOND,
             RESPONSE_SPREAD_FRACTION_MAX * (incoming_query.deadline - now),
@@ -255,11 +309,24 @@ class UserEvents:
         self._schedule()
         return []
 
-    def handle_send_failure(self, peer: str, message: GossipDigestAck2) -> None:
-        """Schedule a retry for the responses in a message that could not be delivered to ``peer``."""
+    def handle_reply(self, peer: str, message: GossipDigestAck2) -> None:
+        """Record that ``peer`` has accepted ``message``."""
+        self._handover.handle_reply(peer, message)
         for answer in message.answers:
             incoming_query = self._incoming_queries.get((peer, answer.generation, answer.lamport_time))
             if incoming_query is not None:
+                incoming_query.is_owed = False
+
+    def handle_send_failure(self, peer: str, message: GossipDigestAck2, reason: str) -> None:
+        """Schedule a retry for the events and responses in a message that could not be delivered to ``peer``."""
+        self._handover.handle_send_failure(peer, message, reason)
+        for outgoing_query in self._outgoing_queries.values() if reason in ABSENT_REASONS else ():
+            if peer in outgoing_query.presumed_peers and outgoing_query.query in message.user_events:
+                self._drop_targets(outgoing_query, {peer})
+        for answer in message.answers:
+            incoming_query = self._incoming_queries.get((peer, answer.generation, answer.lamport_time))
+            if incoming_query is not None:
+                incoming_query.is_owed &= not (self._is_closing and reason in ABSENT_REASONS)
                 incoming_query.due = self._state.now.monotonic + RETRY_SECONDS
                 self._schedule()
 
@@ -273,7 +340,7 @@ class UserEvents:
             if incoming_query.answer is None or incoming_query.due > now:
                 continue
             incoming_query.due = math.inf
-            if self._state.table.find_slot(peer) is not None:
+            if peer in self._state.table or peer in self._recipients.newcomers:
                 effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(incoming_query.answer,))))
             elif now < incoming_query.deadline:
                 incoming_query.due = now + RETRY_SECONDS  # The sender may have just joined, and will be known soon.
@@ -286,11 +353,27 @@ class UserEvents:
         return effects
 
     def close(self) -> list[Effect]:
-        """Discard incoming queries and finish outgoing ones when gossip stops."""
-        self._incoming_queries.clear()
+        """Finish outgoing queries and make the application's responses due when gossip stops."""
+        self._is_closing = True
+        self._incoming_queries = {key: query for key, query in self._incoming_queries.items() if query.is_owed}
+        for incoming_query in self._incoming_queries.values():
+            if incoming_query.due < math.inf:
+                incoming_query.due = self._state.now.monotonic
         effects: list[Effect] = [self._finish_query(time) for time in list(self._outgoing_queries)]
         self._schedule()
         return effects
+
+    def finish(self) -> list[str]:
+        """Give up what ``close`` could not deliver, and return a description of each kind of loss."""
+        response_count = self._count_owed_responses()
+        self._is_closing = False
+        self._incoming_queries.clear()
+        self._schedule()
+        return [*self._handover.finish(), *([f"{response_count} answer(s)"] if response_count else [])]
+
+    def _count_owed_responses(self) -> int:
+        now = self._state.now.monotonic
+        return sum(query.is_owed and now < query.deadline for query in self._incoming_queries.values())
 
     def _schedule(self) -> None:
         response_times = (

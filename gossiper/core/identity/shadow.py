@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from gossiper.core.application_states import (
+    DEAD_STATUSES,
     GONE_STATUSES,
     JOINED_STATUSES,
     PROOF_KEYS,
@@ -100,6 +101,8 @@ class ShadowResult:
     """True if no member replied, in which case this node starts a new cluster."""
     peers: Mapping[str, str]
     """The host ids of the discovered peers, by endpoint. An unknown host id is an empty string."""
+    running_peers: Mapping[str, bool] = field(default_factory=dict)
+    """The discovered peers that have not announced a stop, and whether each of them replied itself."""
     clock_ahead_seconds: float | None = None
     """The median amount by which the local clock is ahead of the peers' clocks, or None if no peer replied."""
     clock_warning: str = ""
@@ -168,6 +171,11 @@ class ShadowRound:
         seeds, known_peers = self.config.seeds, self.config.known_peers
         seeds_may_reply = self._round_count < 2 and not all(map(self._is_absent, seeds))
         return seeds if seeds_may_reply else tuple(dict.fromkeys((*seeds, *known_peers)))
+
+    @property
+    def has_reply(self) -> bool:
+        """Whether a member has replied."""
+        return bool(self._complete_ack_count) or self._is_incomplete
 
     def restart_timers(self, now: Now) -> None:
         """Restart the timers, so that seeds that were discovered late get the full time to reply."""
@@ -494,6 +502,11 @@ class ShadowRound:
                 endpoint: peer.host_id or ""
                 for endpoint, peer in sorted(self._peers.items())
                 if endpoint != config.endpoint
+            },
+            running_peers={
+                endpoint: endpoint in self._clock_offsets
+                for endpoint, peer in sorted(self._peers.items())
+                if endpoint != config.endpoint and peer.status not in STOPPED_STATUSES | DEAD_STATUSES
             },
             clock_ahead_seconds=self._clock_ahead_seconds(),
             clock_warning=self._format_clock_warning(),

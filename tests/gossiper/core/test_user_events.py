@@ -158,7 +158,7 @@ def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
     assert len(get_received_events(cluster, D)) < QUEUED_USER_EVENTS_MAX
     cluster.advance_time(1.0)
     dropped = sum(effect.amount for effect in cluster.effects if isinstance(effect, Count) and "dropped" in effect.name)
-    assert len(get_received_events(cluster, D)) == QUEUED_USER_EVENTS_MAX + 100 - dropped
+    assert len(get_received_events(cluster, D)) == QUEUED_USER_EVENTS_MAX + 100  # the excess is sent later
     assert 0 < dropped <= 100
 
 

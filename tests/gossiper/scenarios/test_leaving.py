@@ -150,7 +150,7 @@ async def test_removed_member_can_only_return_as_new_node(cluster: Members) -> N
     with pytest.raises(JoinError, match=f"removed .*{a.host_id}"):
         await cluster.restart(c)
     await cluster.assert_view_stays(c, "down", "removed", seconds=30)
-    assert cluster.get_events(b, c) == ["joined", "alive", "dead: convicted", "restarted", "removed"]
+    assert cluster.get_events(b, c) == ["joined", "alive", "dead: convicted", "removed"]
     await cluster.start_node(c.endpoint, data_dir=None, host_id=NEW_HOST_ID)
     await cluster.converged()
 
@@ -167,7 +167,7 @@ async def test_member_that_restarts_before_learning_of_its_removal_stays(cluster
     c = await cluster.restart(c)
     await cluster.wait_for_view(c, "alive", by=[b])
     await cluster.heal()
-    assert cluster.get_events(d, c)[-4:] == ["restarted", "removed", "restarted", "alive"]
+    assert cluster.get_events(d, c)[-3:] == ["removed", "restarted", "alive"]
 
 
 @pytest.mark.parametrize("departure", ["left", "removed"])

@@ -196,7 +196,7 @@ async def test_data_directory_is_unlocked_when_transport_fails_to_stop(
 
 @cluster_of(0)
 async def test_internal_error_is_reported_as_stop_reason(cluster: Members, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fail() -> None:
+    async def fail(*_: object) -> None:
         await asyncio.sleep(5)
         raise ZeroDivisionError
 

@@ -1,0 +1,86 @@
+"""The peers that may be running, and should therefore receive what this node broadcasts.
+
+Rumours go to the peers that are marked alive. Marking takes a few round trips, during which a member that has just
+started would neither reach anybody nor be reached. Two more groups close that gap:
+
+* Reported peers: the members that this node learned of in its own shadow round, until their states arrive.
+* Newcomers: the nodes whose shadow round this node has answered recently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from random import Random
+from typing import Final
+
+import numpy as np
+
+from gossiper.core.events import EndpointDead, Event
+from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
+
+#: The number of gossip intervals for which a node is a newcomer after its last shadow request.
+NEWCOMER_INTERVALS: Final = 5
+#: The maximum number of newcomers. The oldest is dropped first, because the cluster probably knows it by then.
+NEWCOMERS_MAX: Final = 16
+
+
+class Recipients:
+    """Tracks the peers that may be running.
+
+    Args:
+        state: The local view of the cluster.
+        reported_peers: The members that the shadow round reported as running, and whether each of them replied itself.
+        interval_seconds: The gossip interval.
+        rng: The source of randomness for :meth:`rank`.
+    """
+
+    def __init__(
+        self, state: ClusterState, reported_peers: Mapping[str, bool], interval_seconds: float, rng: Random
+    ) -> None:
+        self._state = state
+        self._reported_peers = reported_peers
+        self._newcomer_seconds = NEWCOMER_INTERVALS * interval_seconds
+        self._rng = rng
+        self._newcomers: dict[str, float] = {}
+        """The monotonic time until which each endpoint is a newcomer, oldest first."""
+
+    def record_newcomer(self, endpoint: str) -> None:
+        """Record that ``endpoint`` is starting and has asked this node about the cluster."""
+        self._newcomers.pop(endpoint, None)
+        self._newcomers[endpoint] = self._state.now.monotonic + self._newcomer_seconds
+        if len(self._newcomers) > NEWCOMERS_MAX:
+            del self._newcomers[next(iter(self._newcomers))]
+
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Forget the newcomers that have stopped. The conviction of an earlier run at that address does not count."""
+        for event in events:
+            if isinstance(event, EndpointDead) and event.reason != "convicted":
+                self._newcomers.pop(event.endpoint, None)
+
+    @property
+    def newcomers(self) -> list[str]:
+        """The nodes that have started recently, and that other members may not know yet."""
+        return [endpoint for endpoint, until in self._newcomers.items() if self._state.now.monotonic < until]
+
+    def list_all(self) -> list[str]:
+        """Return all peers that may be running."""
+        table = self._state.table
+        is_running = table.in_use & (table.liveness != LivenessCode.DOWN)
+        is_running[self._state.local_slot] = False
+        known_peers = map(table.get_endpoint, np.flatnonzero(is_running).tolist())
+        reported_peers = (
+            peer
+            for peer in self._reported_peers
+            if (slot := table.find_slot(peer)) is not None and not table.generation[slot]
+        )
+        return list(dict.fromkeys((*known_peers, *reported_peers, *self.newcomers)))
+
+    def rank(self) -> list[str]:
+        """Return all peers that may be running in random order, but with those that are known to reply first."""
+        peers = self.list_all()
+        live_peers = set(map(self._state.table.get_endpoint, self._state.live_slots().tolist()))
+        return sorted(
+            self._rng.sample(peers, len(peers)),
+            key=lambda peer: (peer not in live_peers, not live_peers and not self._reported_peers.get(peer)),
+        )
