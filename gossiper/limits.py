@@ -11,6 +11,13 @@ from typing import Final
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The maximum size of the states in one message, leaving half of it for digests. Other states go in the next exchange.
 STATES_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 2
+#: The size of the states in one message to a peer whose link has not been measured. The largest value fits, and
+#: it takes 0.6 s at 256 kbit/s.
+BUDGET_BYTES_DEFAULT: Final = 20 * 1024
+#: The size to which a slow link can shrink the states in one message. It takes 0.25 s at 64 kbit/s.
+BUDGET_BYTES_MIN: Final = 2 * 1024
+#: The maximum number of states that a node receives in pieces at the same time. Together they take at most 4 MB.
+TRANSFERS_MAX: Final = 16
 #: The maximum number of states in one message. Applying this many takes about 0.1 s. Others go in the next exchange.
 STATES_PER_MESSAGE_MAX: Final = 4_096
 #: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
@@ -37,7 +44,7 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 
 # -- application states ------------------------------------------------------------------------------------------------
 
-#: The maximum number of application states per endpoint. Tombstones count until they are purged.
+#: The maximum number of application states per endpoint. The oldest tombstones are purged to stay within it.
 STATES_PER_ENDPOINT_MAX: Final = 256
 KEY_BYTES_MAX: Final = 256
 #: The maximum size of one value. Gossip carries metadata, not bulk data. Cassandra's 32 KiB limit was hit by accident

@@ -41,6 +41,8 @@ class ReplyReceived:
     peer: str
     request: Request
     reply: Reply
+    deadline_fraction: float = 0.0
+    """The duration of the call, as a fraction of the configured deadline."""
 
 
 @dataclass(frozen=True, slots=True)

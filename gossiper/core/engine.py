@@ -79,6 +79,7 @@ from gossiper.core.effects import (
 from gossiper.core.endpoints import Networks
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PeerSelector
+from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
@@ -163,9 +164,22 @@ class GossipEngine:
     """The gossip state machine of one node. ``state`` may be read between calls to ``handle``."""
 
     def __init__(
-        self, config: EngineConfig, *, generation: int, values: Mapping[str, str | None], rng: Random, now: Now
+        self,
+        config: EngineConfig,
+        *,
+        generation: int,
+        values: Mapping[str, str | None],
+        rng: Random,
+        now: Now,
+        transfers: Transfers | None = None,
     ) -> None:
-        """Create an engine that publishes ``values`` in ``generation``, which must already be persisted."""
+        """Create an engine that publishes ``values`` in ``generation``, which must already be persisted.
+
+        ``transfers`` holds the large states that the shadow round has received, and what it learned about the links.
+
+        Raises:
+            LifecycleError: If ``values`` has a status in which a node cannot start.
+        """
         status = parse_status(values.get(ApplicationState.STATUS))
         if status not in INITIAL_STATUSES:
             expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
@@ -207,10 +221,13 @@ class GossipEngine:
         self._participation = Participation(
             self.state, interval_seconds, found_members=config.found_members, has_other_seeds=config.has_other_seeds
         )
+        if transfers is not None and transfers.cursors:
+            transfers.renew(now.monotonic)
+            self._participation.record_transfer()
         self._participation.update()
         self.owners = Owners(self.state, self._participation)
         self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
-        self._digests = DigestExchange(self.state, compact=supports_compact)
+        self._digests = DigestExchange(self.state, compact=supports_compact, transfers=transfers)
         self._peer_selector = PeerSelector(config.partners, rng)
         self._rng = rng
         self._last_round_at = now.monotonic
@@ -310,7 +327,7 @@ class GossipEngine:
             case RequestReceived(request):
                 return self._handle_request(request)
             case ReplyReceived():
-                return self._handle_reply(event)
+                return [*self._digests.record_reply(event), *self._handle_reply(event)]
             case SendFailed():
                 return self._handle_send_failure(event)
             case ConnectionLost(peer):
@@ -361,6 +378,7 @@ class GossipEngine:
         # With failure_detection='heartbeats' no monitor timer runs, but peers still send suspicions to evaluate.
         self._rumours.queue_suspicions(self.monitors.decide())
         state.remove_expired()
+        self._digests.transfers.drop_unused(now, self.config.interval_ms / 1000)
         self.leadership.start_round()
         effects += self._diagnostics.check()
         effects += self.local.persist_if_due()
@@ -455,7 +473,9 @@ class GossipEngine:
                     self._rumours.record_duplicate(request)
                 else:
                     self.monitors.handle_indirect_ack(request)
-                new_count = state.apply(request.states, request.sender.endpoint, solicited=False)
+                if request.partial_states:
+                    self._participation.record_transfer()
+                new_count = state.apply(self._digests.assemble(request), request.sender.endpoint, solicited=False)
                 effects: list[Effect] = [SendReply(GossipDigestAck2Reply(new_count))]
                 if request.suspicions:
                     effects += self._handle_suspicions(request)
@@ -483,6 +503,10 @@ class GossipEngine:
         if not isinstance(effect, Send) or not isinstance(effect.request, GossipDigestSyn | GossipDigestAck2):
             return effect
         peer, request, table = effect.peer, effect.request, self.state.table
+        if isinstance(request, GossipDigestAck2) and request.states:
+            is_final = self.stopped or bool(table.is_stopped[self.state.local_slot])
+            request = self._digests.fit_push(peer, request, is_final=is_final)
+            effect = Send(peer, request)
         slot = table.find_slot(peer)
         if slot is None or self._is_last_seed(peer):
             return effect
@@ -569,15 +593,20 @@ class GossipEngine:
         if isinstance(request, GossipDigestSyn) and isinstance(reply, GossipDigestAck):
             if self.stopped or reply.sender.generation == SHADOW_GENERATION:
                 return []
-            self._participation.record_exchange()
+            if reply.deferred or reply.partial_states:
+                self._participation.record_transfer()
+            if not reply.deferred:
+                self._participation.record_exchange()
             # A seed name may resolve to many nodes, so continue with the node that replied.
             return self._digests.handle_ack(reply.sender.endpoint, request, reply)
         if isinstance(request, EchoRequest) and isinstance(reply, EchoReply):
             return self._handle_probe_reply(peer, request, reply)
         if isinstance(request, GossipDigestAck2) and isinstance(reply, GossipDigestAck2Reply):
             self.user_events.handle_reply(peer, request)
+            slot = self.state.table.find_slot(peer)
+            acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
             for state in request.states:
-                if state.endpoint == self.config.endpoint and state.from_version == 0:
+                if state.endpoint == self.config.endpoint and state.from_version <= acked_version:
                     self.state.record_peer_knowledge(peer, state.generation, state.states_version)
             return [Count("gossiper_push_news_total", "", reply.updated_count)] if reply.updated_count else []
         return []
@@ -598,6 +627,8 @@ class GossipEngine:
     def _handle_send_failure(self, event: SendFailed) -> list[Effect]:
         if isinstance(event.request, GossipDigestAck2):
             self.user_events.handle_send_failure(event.peer, event.request, event.reason)
+        if event.reason == "deadline" and isinstance(event.request, GossipDigestSyn | GossipDigestAck2):
+            self._digests.transfers.record_timeout(event.peer, self.state.now.monotonic)
         effects = self._diagnostics.record_failure(event.peer, event.request, event.reason)
         slot = self.state.table.find_slot(event.peer)
         if slot is not None and isinstance(event.request, EchoRequest):

@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossiper.core.versions import tick_of
+from gossiper.limits import BUDGET_BYTES_DEFAULT, ENDPOINT_STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 
 #: The version of the gossip protocol that this code implements.
 PROTOCOL_VERSION: Final = 1
@@ -188,6 +189,36 @@ class EndpointState:
         return next((value.value for name, value in self.values if name == key and not value.deleted), None)
 
 
+def is_within_state_limits(values: Mapping[str, VersionedValue]) -> bool:
+    """Return True if peers accept this many values and bytes, including tombstones, for one endpoint."""
+    return (
+        len(values) <= STATES_PER_ENDPOINT_MAX
+        and sum(len(key) + len(value.value.encode()) for key, value in values.items()) <= ENDPOINT_STATES_BYTES_MAX
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class PartialState:
+    """A delta whose values each hold only a piece of their text, which may be empty. See ``exchange.transfers``."""
+
+    state: EndpointState
+    offsets: tuple[int, ...]
+    """The position of each piece in its text, in characters."""
+    lengths: tuple[int, ...]
+    """The length of each whole text, in characters."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """The first character that a node lacks of a state, whose values are ordered by (version, key)."""
+
+    endpoint: str
+    generation: int
+    version: int
+    key: str
+    offset: int
+
+
 class Signatures(Protocol):
     """The interface for signing and verifying published states. It is only used with TLS.
 
@@ -258,6 +289,9 @@ class GossipDigestSyn:
     """Data that the initiator keeps in order to interpret the ACK. It is not sent on the wire."""
     receiver: str = ""
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
+    budget_bytes: int = BUDGET_BYTES_DEFAULT
+    """The size to which the states in the ACK are limited."""
+    cursors: tuple[Cursor, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,6 +308,8 @@ class GossipDigestAck:
     deferred: int = 0
     """The number of endpoint states that did not fit in the message."""
     compact: CompactAnswer | None = None
+    partial_states: tuple[PartialState, ...] = ()
+    cursors: tuple[Cursor, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,6 +474,7 @@ class GossipDigestAck2:
     answers: tuple[QueryAnswer, ...] = ()
     receiver: str = ""
     """The host id of the intended receiver, as in :class:`GossipDigestSyn`."""
+    partial_states: tuple[PartialState, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

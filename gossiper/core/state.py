@@ -78,6 +78,7 @@ from gossiper.core.messages import (
     Signatures,
     Slots,
     VersionedValue,
+    is_within_state_limits,
 )
 from gossiper.core.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
 from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
@@ -202,6 +203,11 @@ class ClusterState:
         if self.signatures is not None:
             full_state = self.signatures.sign(table.build_state(slot, 0))
             table.set_states(slot, dict(full_state.values), self.now.wall_ms)
+        # Deleted keys must not use up the limits, so the oldest tombstones give way.
+        while not is_within_state_limits(table.states[slot]) and (
+            versions := [value.version for value in table.states[slot].values() if value.deleted]
+        ):
+            self.purge_tombstones(min(versions))
         self._apply_replacements()
 
     def has_new_certificate(self) -> bool:
@@ -418,15 +424,19 @@ class ClusterState:
         old_states, known_version = table.states[slot], int(table.states_version[slot])
         full_state = merge_delta(old_states, known_version, state)
         merged_states = dict(full_state.values)
+        states = merged_states
+        gc_version = max(int(table.gc_version[slot]), state.gc_version)
+        if gc_version <= full_state.states_version:
+            # The owner has purged these tombstones, and everything up to that version is known (invariant 4).
+            states = {key: v for key, v in states.items() if not (v.deleted and v.version <= gc_version)}
+        if states != old_states and not is_within_state_limits(states):
+            # Deltas with gaps have added keys without removing others. Peers would reject the relayed state.
+            self.rejected["too_large"] += 1
+            return False
         old = self._get_notified_view(slot)
         if known_version < full_state.states_version:
             table.advance_states_version(slot, full_state.states_version)
-        table.gc_version[slot] = max(int(table.gc_version[slot]), state.gc_version)
-        states = merged_states
-        gc_version = int(table.gc_version[slot])
-        if gc_version <= int(table.states_version[slot]):
-            # The owner has purged these tombstones, and everything up to that version is known (invariant 4).
-            states = {key: v for key, v in states.items() if not (v.deleted and v.version <= gc_version)}
+        table.gc_version[slot] = gc_version
         if states != old_states:
             self._change_states(slot, states, old)
         if merged_states == old_states:

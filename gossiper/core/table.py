@@ -34,16 +34,12 @@ from gossiper.core.messages import (
     States,
     VersionedValue,
 )
-from gossiper.limits import STATES_BYTES_MAX, STATES_PER_MESSAGE_MAX
 
 _INITIAL_SLOT_COUNT: Final = 16
 NEVER: Final = -np.inf
 NO_EXPIRY: Final = np.iinfo(np.int64).max
 #: The ``received_from`` value of a heartbeat that came from the endpoint itself, or that has not been received yet.
 NO_PEER: Final = -1
-#: Generous estimates of the protobuf encoding overhead for one value and for one endpoint state.
-_VALUE_OVERHEAD_BYTES: Final = 24
-_STATE_OVERHEAD_BYTES: Final = 64
 
 _Number = TypeVar("_Number", bound=np.generic)
 
@@ -395,28 +391,6 @@ class EndpointTable:
             gc_version=int(self.gc_version[slot]),
             reset=reset,
         )
-
-    def build_states(
-        self, requests: list[tuple[int, int]], bytes_max: int = STATES_BYTES_MAX
-    ) -> tuple[tuple[EndpointState, ...], int]:
-        """Build as many of the requested (slot, from_version) states as fit in ``bytes_max``, but at least one.
-
-        Deferred states are not lost. The digests still differ, so the next exchange requests them again.
-
-        Returns:
-            The states that fit, and the number of states that were deferred.
-        """
-        states: list[EndpointState] = []
-        remaining_bytes = bytes_max
-        for slot, from_version in requests[: STATES_PER_MESSAGE_MAX - 1]:  # An ACK may add one rejection notice.
-            state = self.build_state(slot, from_version)
-            remaining_bytes -= _STATE_OVERHEAD_BYTES + len(state.endpoint)
-            for key, value in state.values:
-                remaining_bytes -= _VALUE_OVERHEAD_BYTES + len(key.encode()) + len(value.value.encode())
-            if remaining_bytes < 0 and states:
-                break
-            states.append(state)
-        return tuple(states), len(requests) - len(states)
 
     # -- silence -----------------------------------------------------------------------------------------------------
 

@@ -604,8 +604,10 @@ class ProtocolRunner:
         event: EngineEvent
         try:
             timeout_seconds = self.config.exchange_timeout_seconds * self.engine.monitors.health.multiplier
+            sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)
-            event = ReplyReceived(peer, request, reply)
+            deadline_fraction = (self.clock().monotonic - sent_at) / self.config.exchange_timeout_seconds
+            event = ReplyReceived(peer, request, reply, deadline_fraction)
         except TransportError as error:
             if not error.retriable:
                 self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")

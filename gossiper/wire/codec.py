@@ -27,6 +27,7 @@ from google.protobuf.message import Message as ProtobufMessage
 from gossiper import limits
 from gossiper.core.messages import (
     CompactDigests,
+    Cursor,
     DigestColumns,
     EchoReply,
     EchoRequest,
@@ -39,6 +40,7 @@ from gossiper.core.messages import (
     IndirectEchoRequest,
     Int64Column,
     Message,
+    PartialState,
     Reply,
     Request,
     Sender,
@@ -93,7 +95,11 @@ def encode(message: Message) -> bytes:
     match message:
         case GossipDigestSyn():
             wire = gossip_pb2.GossipDigestSyn(
-                sender=_encode_sender(message.sender), as_of_ms=message.as_of_ms, receiver=message.receiver
+                sender=_encode_sender(message.sender),
+                as_of_ms=message.as_of_ms,
+                receiver=message.receiver,
+                budget_bytes=0 if message.budget_bytes == limits.BUDGET_BYTES_DEFAULT else message.budget_bytes,
+                cursors=map(_encode_cursor, message.cursors),
             )
             _add_digests(wire.digests, message.digests)
             if message.compact is not None:
@@ -104,6 +110,8 @@ def encode(message: Message) -> bytes:
                 as_of_ms=message.as_of_ms,
                 states=map(_encode_state, message.states),
                 deferred=message.deferred,
+                partial_states=map(_encode_partial_state, message.partial_states),
+                cursors=map(_encode_cursor, message.cursors),
             )
             _add_digests(wire.requests, message.requests)
             _add_digests(wire.heartbeats, message.heartbeats)
@@ -117,6 +125,7 @@ def encode(message: Message) -> bytes:
                 suspicions=map(_encode_suspicion, message.suspicions),
                 user_events=map(encode_user_event, message.user_events),
                 answers=map(encode_query_reply, message.answers),
+                partial_states=map(_encode_partial_state, message.partial_states),
                 receiver=message.receiver,
             )
         case GossipDigestAck2Reply():
@@ -186,6 +195,20 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
     )
 
 
+def _encode_partial_state(partial: PartialState) -> gossip_pb2.PartialState:
+    return gossip_pb2.PartialState(state=_encode_state(partial.state), offsets=partial.offsets, lengths=partial.lengths)
+
+
+def _encode_cursor(cursor: Cursor) -> gossip_pb2.Cursor:
+    return gossip_pb2.Cursor(
+        endpoint=cursor.endpoint,
+        generation=cursor.generation,
+        version=cursor.version,
+        key=cursor.key,
+        offset=cursor.offset,
+    )
+
+
 def _encode_suspicion(suspicion: Suspicion) -> gossip_pb2.Suspicion:
     return gossip_pb2.Suspicion(
         endpoint=suspicion.endpoint,
@@ -205,7 +228,16 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
     as_of_ms = check_number("as_of_ms", wire.as_of_ms)
     compact = decode_compact_digests(wire.compact, as_of_ms) if wire.HasField("compact") else None
     digests = _decode_digests("digests", wire.digests)
-    return GossipDigestSyn(sender, as_of_ms, digests, compact, receiver=_decode_receiver(wire))
+    budget_bytes = wire.budget_bytes or limits.BUDGET_BYTES_DEFAULT
+    return GossipDigestSyn(
+        sender,
+        as_of_ms,
+        digests,
+        compact,
+        receiver=_decode_receiver(wire),
+        budget_bytes=min(max(budget_bytes, limits.BUDGET_BYTES_MIN), limits.STATES_BYTES_MAX),
+        cursors=_decode_cursors(wire.cursors),
+    )
 
 
 def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> GossipDigestAck:
@@ -223,6 +255,8 @@ def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> Gossip
         decode_compact_reply(wire.compact, syn_digests)
         if syn_digests is not None and wire.HasField("compact")
         else None,
+        _decode_partial_states(wire.partial_states),
+        _decode_cursors(wire.cursors),
     )
 
 
@@ -242,6 +276,7 @@ def decode_ack2(data: bytes) -> GossipDigestAck2:
         decode_user_events(wire.user_events),
         decode_query_replies(sender.endpoint, wire.answers),
         _decode_receiver(wire),
+        _decode_partial_states(wire.partial_states),
     )
 
 
@@ -393,6 +428,40 @@ def _decode_suspicions(wire: Sequence[gossip_pb2.Suspicion]) -> tuple[Suspicion,
 def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointState, ...]:
     endpoints = _decode_endpoints("states", wire)
     return tuple(_decode_state(endpoint, state) for endpoint, state in zip(endpoints, wire, strict=True))
+
+
+def _decode_partial_states(wire: Sequence[gossip_pb2.PartialState]) -> tuple[PartialState, ...]:
+    if not wire:
+        return ()
+    if len(wire) > limits.TRANSFERS_MAX:
+        reject("too_large", f"got {len(wire)} partial states, but the limit is {limits.TRANSFERS_MAX}")
+    states = _decode_states([item.state for item in wire])
+    for state, item in zip(states, wire, strict=True):
+        if not len(state.values) == len(item.offsets) == len(item.lengths):
+            reject("invalid_field", f"the partial state of {state.endpoint} needs one offset and length per value")
+        for (key, value), offset, length in zip(state.values, item.offsets, item.lengths, strict=True):
+            if not offset + len(value.value) <= length <= (0 if value.deleted else limits.VALUE_BYTES_MAX):
+                reject("invalid_field", f"the piece of {key} of {state.endpoint} does not fit its length {length}")
+    return tuple(
+        PartialState(state, tuple(item.offsets), tuple(item.lengths)) for state, item in zip(states, wire, strict=True)
+    )
+
+
+def _decode_cursors(wire: Sequence[gossip_pb2.Cursor]) -> tuple[Cursor, ...]:
+    if len(wire) > limits.TRANSFERS_MAX:
+        reject("too_large", f"got {len(wire)} cursors, but the limit is {limits.TRANSFERS_MAX}")
+    for item in wire:
+        check_size("the key of a cursor", len(item.key.encode()), limits.KEY_BYTES_MAX)
+    return tuple(
+        Cursor(
+            check_endpoint(item.endpoint),
+            check_number("generation of a cursor", item.generation, "invalid_generation"),
+            check_number("version of a cursor", item.version),
+            item.key,
+            item.offset,
+        )
+        for item in wire
+    )
 
 
 def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:

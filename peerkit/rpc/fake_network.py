@@ -114,6 +114,9 @@ class MemoryNetwork:
         self._servers: dict[str, dict[str, _Server]] = {}
         self._cut_links: set[Link] = set()
         self._delays: dict[Link, float] = {}
+        self._bandwidths: dict[str, float] = {}
+        self._busy_until: dict[tuple[str, bool], float] = {}
+        """The time at which the queue of a limited endpoint is empty, by endpoint and whether it is outgoing."""
         self._deferred_actions: dict[str, list[Callable[[], None]]] = {}
         """The pending sends and deliveries of each hung endpoint, which run when it resumes."""
         self._calls: dict[Callable[[Exception], None], Link] = {}
@@ -145,6 +148,34 @@ class MemoryNetwork:
             both: Whether to delay the opposite direction too.
         """
         self._delays.update(dict.fromkeys(_get_links(source, target, both), seconds))
+
+    def limit_bandwidth(self, endpoint: str, bytes_per_second: float | None) -> None:
+        """Limit the rate at which an endpoint sends, and the rate at which it receives.
+
+        Messages queue behind each other, and use the link even if their call has already timed out.
+
+        Args:
+            endpoint: The endpoint whose link is slow.
+            bytes_per_second: The rate in each direction, or None to remove the limit.
+
+        Raises:
+            ValueError: If the rate is not positive.
+        """
+        if bytes_per_second is None:
+            self._bandwidths.pop(endpoint, None)
+        elif bytes_per_second > 0:
+            self._bandwidths[endpoint] = bytes_per_second
+        else:
+            raise ValueError(f"bytes_per_second must be positive or None, got {bytes_per_second}")
+
+    def _queue_message(self, crossing: Crossing) -> float:
+        """Return the seconds until a message has passed the bandwidth limits of both endpoints."""
+        now = passed_at = asyncio.get_running_loop().time()
+        for queue in ((crossing.origin, True), (crossing.destination, False)):
+            if (rate := self._bandwidths.get(queue[0])) is not None:
+                passed_at = max(passed_at, self._busy_until.get(queue, now)) + len(crossing.data) / rate
+                self._busy_until[queue] = passed_at
+        return passed_at - now
 
     def heal(self, source: str, target: str, *, both: bool = True) -> None:
         """Undo :meth:`cut` and :meth:`delay` on a link. Messages that were already dropped are not delivered.
@@ -270,7 +301,7 @@ class MemoryNetwork:
         self.message_bytes[link] += len(crossing.data)
         if link in self._cut_links:
             return
-        seconds = self._delays.get(link, 0.0)
+        seconds = self._delays.get(link, 0.0) + (self._queue_message(crossing) if self._bandwidths else 0.0)
         fault = None if self.faults is None else self.faults(crossing)
         if fault is not None:
             if fault.kind is FaultKind.KILL:

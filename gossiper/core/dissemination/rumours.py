@@ -280,7 +280,8 @@ class Rumours:
             for endpoint, item in rumours.items()
             if isinstance(endpoint, str)
         ]
-        states, _ = table.build_states([(slot, version) for slot, version in requests if slot is not None])
+        # The engine cuts the message down to the budget of each receiver.
+        states = tuple(table.build_state(slot, version) for slot, version in requests if slot is not None)
         return GossipDigestAck2(
             self._state.sender,
             states,

@@ -27,12 +27,13 @@ An exchange that falls back from compact to plain digests is counted under both 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
 
-from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
+from gossiper.core.effects import Count, Effect, ReplyReceived, Send, SendReply, Warn
 from gossiper.core.exchange.compact import (
     EMPTY_COLUMN,
     NO_SLOTS,
@@ -43,19 +44,22 @@ from gossiper.core.exchange.compact import (
     compare_reply,
 )
 from gossiper.core.exchange.roster import Rosters, compute_cut
+from gossiper.core.exchange.transfers import Batch, Transfers, measure_state, pack_states
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     CompactAnswer,
+    Cursor,
     DigestColumns,
     EndpointState,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
+    PartialState,
     Slots,
 )
 from gossiper.core.quarantine import build_rejection_state, build_saved_state
 from gossiper.core.state import ClusterState
-from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX
+from gossiper.limits import BUDGET_BYTES_MIN, GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX, TRANSFERS_MAX
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -150,7 +154,8 @@ def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple
 class DigestExchange:
     """The initiator and responder logic of the digest exchange."""
 
-    def __init__(self, state: ClusterState, *, compact: bool) -> None:
+    def __init__(self, state: ClusterState, *, compact: bool, transfers: Transfers | None = None) -> None:
+        self.transfers = transfers or Transfers()
         self._state = state
         self._table = state.table
         self._compact = compact
@@ -167,12 +172,104 @@ class DigestExchange:
             if len(roster):
                 compact, context = build_compact(self._table, roster, as_of_ms)
                 digests = self._table.build_digests(roster.uncovered_slots)
-                return GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context)
-        return self.build_plain_syn()
+                return self._add_hints(peer, GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context))
+        return self._add_hints(peer, self.build_plain_syn())
 
     def build_plain_syn(self) -> GossipDigestSyn:
         """Build a SYN with plain digests of all endpoints."""
         return GossipDigestSyn(self._state.sender, self._state.now.wall_ms, self._table.build_digests())
+
+    def _add_hints(self, peer: str, syn: GossipDigestSyn) -> GossipDigestSyn:
+        budget_bytes, cursors = self.transfers.get_budget(peer), self._collect_cursors()
+        return (
+            replace(syn, budget_bytes=budget_bytes, cursors=cursors)
+            if cursors or budget_bytes != syn.budget_bytes
+            else syn
+        )
+
+    # -- states ------------------------------------------------------------------------------------------------------
+
+    def _collect_cursors(self) -> tuple[Cursor, ...]:
+        """Return the cursors of the transfers, after dropping those that a whole state has overtaken."""
+        for cursor in self.transfers.cursors:
+            if self._has_version(cursor.endpoint, cursor.generation, cursor.version):
+                self.transfers.drop(cursor.endpoint)
+        return self.transfers.cursors
+
+    def _has_version(self, endpoint: str, generation: int, version: int) -> bool:
+        table, slot = self._table, self._table.find_slot(endpoint)
+        return slot is not None and (int(table.generation[slot]), int(table.states_version[slot])) >= (
+            generation,
+            version,
+        )
+
+    def _pack(self, requests: list[tuple[int, int]], budget_bytes: int, cursors: tuple[Cursor, ...]) -> Batch:
+        """Build the (slot, from_version) states that fit one message. The next exchange requests the rest again."""
+        if not requests:
+            return Batch((), (), 0)
+        table, local_slot = self._table, self._state.local_slot
+        started_slots = {table.find_slot(cursor.endpoint) for cursor in cursors}
+        has_room = len(cursors) < TRANSFERS_MAX
+
+        def rank(slot: int, from_version: int) -> int:
+            # News must not wait behind a long transfer. Each peer then sends its own state, so that they do not all
+            # send the same one. A receiver that has no room for another transfer must finish those that it has begun.
+            size = sum(len(value.value) for value in table.states[slot].values() if value.version > from_version)
+            if size <= BUDGET_BYTES_MIN // 2 and has_room and slot not in started_slots:
+                return 0
+            return 1 if slot == local_slot and (has_room or slot in started_slots) else 3 - (slot in started_slots)
+
+        states = (table.build_state(*request) for request in sorted(requests, key=lambda request: rank(*request)))
+        return pack_states(states, len(requests), budget_bytes, cursors)
+
+    def assemble(self, message: GossipDigestAck | GossipDigestAck2) -> tuple[EndpointState, ...]:
+        """Return the whole states in ``message``, including those whose last missing piece it contains."""
+        return (*message.states, *self._assemble(message.partial_states, message.sender.endpoint))
+
+    def _assemble(self, partial_states: Iterable[PartialState], sender: str) -> Iterable[EndpointState]:
+        table = self._table
+        for partial_state in partial_states:
+            header, slot = partial_state.state, table.find_slot(partial_state.state.endpoint)
+            known_values, known_version = {}, 0
+            if slot is not None and header.generation == int(table.generation[slot]):
+                known_values, known_version = table.states[slot], int(table.states_version[slot])
+                self._state.apply_heartbeats(np.array([slot]), np.array([header.heartbeat]), sender)
+            if self._has_version(header.endpoint, header.generation, header.latest_version):
+                continue
+            state = self.transfers.receive(partial_state, known_values, self._state.now.monotonic)
+            if state is not None:
+                if state.from_version <= known_version:
+                    self.transfers.drop(state.endpoint)
+                yield state
+
+    def fit_push(self, peer: str, push: GossipDigestAck2, *, is_final: bool) -> GossipDigestAck2:
+        """Return ``push`` cut down to the budget of ``peer``. ``is_final`` is True if this node is stopping."""
+        if not (push.hops or is_final) or sum(map(measure_state, push.states)) <= BUDGET_BYTES_MIN:
+            return push
+        table, slot = self._table, self._table.find_slot(peer)
+        if is_final and [state.endpoint for state in push.states] == [self._state.endpoint]:
+            # No exchange will deliver the rest, so omit only what the peer has acknowledged.
+            acked_version = 0 if slot is None else int(table.acked_local_version[slot])
+            from_version = min(acked_version, push.states[0].states_version)
+            return replace(push, states=(table.build_state(self._state.local_slot, from_version),))
+        if not push.hops or sum(map(measure_state, push.states)) <= self.transfers.get_budget(peer):
+            return push
+        # Several peers send the same rumour at once, so each sends only enough for the short values, such as STATUS.
+        batch = pack_states(sorted(push.states, key=measure_state), len(push.states), BUDGET_BYTES_MIN)
+        return replace(push, states=batch.states, partial_states=batch.partial_states)
+
+    def record_reply(self, event: ReplyReceived) -> list[Warn]:
+        """Adapt the budget of a peer if it limited the states in the request or the reply."""
+        request, reply = event.request, event.reply
+        if isinstance(reply, GossipDigestAck):
+            is_full = bool(reply.deferred)
+        elif isinstance(request, GossipDigestAck2):
+            states = (*request.states, *(partial.state for partial in request.partial_states))
+            is_full = 2 * sum(map(measure_state, states)) > self.transfers.get_budget(event.peer)
+        else:
+            is_full = False
+        now = self._state.now.monotonic
+        return self.transfers.record_full_message(event.peer, event.deadline_fraction, now) if is_full else []
 
     # -- ACK ---------------------------------------------------------------------------------------------------------
 
@@ -224,20 +321,19 @@ class DigestExchange:
     ) -> list[Effect]:
         requests, deferred_saved_count = plain_differences.requests, 0
         if syn.sender.generation == SHADOW_GENERATION:
-            # A starting node has no state to offer, and needs the cluster's record of its own endpoint first.
+            # A starting node has no state to offer.
             requests = DigestColumns.empty()
             sender_slot = self._table.find_slot(syn.sender.endpoint)
             # It treats every endpoint in the reply as confirmed, so omit those that may be fabricated.
             is_genuine = self._table.is_confirmed | self._table.has_dead_status
             states_to_send = [pair for pair in states_to_send if pair[0] == sender_slot or is_genuine[pair[0]]]
-            states_to_send.sort(key=lambda pair: pair[0] != sender_slot)
-        states, deferred_count = self._table.build_states(states_to_send)
+        states, partial_states, deferred_count = self._pack(states_to_send, syn.budget_bytes, syn.cursors)
         if syn.sender.generation == SHADOW_GENERATION:
             saved_states, deferred_saved_count = self._build_saved_states(
                 syn, 0 if deferred_count else STATES_PER_MESSAGE_MAX - 1 - len(states)
             )
             states += saved_states
-        states += self._build_rejection(syn, states)
+        states += self._build_rejection(syn, (*states, *(partial.state for partial in partial_states)))
         heartbeats = self._table.build_digests(plain_differences.heartbeats_to_send)
         ack = GossipDigestAck(
             self._state.sender,
@@ -247,6 +343,8 @@ class DigestExchange:
             states,
             deferred_count + deferred_saved_count,
             compact_reply,
+            partial_states,
+            self._collect_cursors() if syn.sender.generation != SHADOW_GENERATION else (),
         )
         return [SendReply(ack), *_count_deferred_states(deferred_count)]
 
@@ -282,7 +380,7 @@ class DigestExchange:
     def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Apply an ACK. Return effects that send any requested states, and a plain SYN if differences remain."""
         state, context = self._state, syn.context
-        state.apply(ack.states, ack.sender.endpoint)
+        state.apply(self.assemble(ack), ack.sender.endpoint)
         if len(ack.heartbeats):
             slots = self._table.find_slots(ack.heartbeats.endpoints)
             is_current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
@@ -295,14 +393,21 @@ class DigestExchange:
             state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, ack.sender.endpoint)
             states_to_send = differences.states_to_send + states_to_send
             kind, differs = "compact", ack.compact.differs
-        states, deferred_count = self._table.build_states(states_to_send)
+        budget_bytes = self.transfers.get_budget(peer)
+        states, partial_states, deferred_count = self._pack(states_to_send, budget_bytes, ack.cursors)
         effects: list[Effect] = []
-        if states:
-            effects.append(Send(peer, GossipDigestAck2(state.sender, states)))
+        if states or partial_states:
+            effects.append(Send(peer, GossipDigestAck2(state.sender, states, partial_states=partial_states)))
         effects += _count_deferred_states(deferred_count)
         effects.append(Count("gossiper_exchanges_total", kind, label_name="kind"))
         if differs:
-            effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.build_plain_syn())]
+            effects += [
+                Count("gossiper_exchanges_ended_plain_total"),
+                Send(peer, self._add_hints(peer, self.build_plain_syn())),
+            ]
+        elif ack.deferred and budget_bytes > syn.budget_bytes:
+            # The link is fast, so do not wait for the next round. This ends when the budget stops growing.
+            effects.append(Send(peer, self.build_syn(peer)))
         return effects
 
     def _record_peer_knowledge(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> None:

@@ -55,7 +55,8 @@ from gossiper.limits import (
     VALUE_BYTES_MAX,
 )
 
-#: The number of ticks for which tombstones are kept (a day at 1 s). Peers that were away longer receive the full state.
+#: The number of ticks for which tombstones are kept (a day at 1 s), unless they exceed the limits of a state first.
+#: Peers that have missed a purged tombstone receive the full state.
 TOMBSTONE_TICKS: Final = 86_400
 #: The number of intervals to wait before retrying a failed write of the generation.
 PERSIST_RETRY_INTERVALS: Final = 5
@@ -330,7 +331,7 @@ class LocalEndpoint:
         return [Published(event.ticket, version) for event in pending_requests]
 
     def _collect_counted_values(self) -> dict[str, str | None]:
-        """Return all values that count toward the limits, including tombstones and pending values."""
+        """Return all values that count toward the limits, including pending ones. None marks a deleted key."""
         states = self._state.table.states[self._state.local_slot]
         existing_values: dict[str, str | None] = {key: None if v.deleted else v.value for key, v in states.items()}
         for pending_request in self._pending_requests:
@@ -366,7 +367,7 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
             raise PublishError(
                 f"the value of {key} is too large: expected at most {VALUE_BYTES_MAX} bytes, got {len(value.encode())}"
             )
-    all_values = {**existing, **values}
+    all_values = {key: value for key, value in {**existing, **values}.items() if value is not None}
     # Managed keys have their own budget, so that a node can always announce that it is draining or leaving.
     managed_values = {key: value for key, value in all_values.items() if key in MANAGED_KEYS}
     application_values = {key: value for key, value in all_values.items() if key not in MANAGED_KEYS}
@@ -374,7 +375,7 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
     if len(application_values) > states_max:
         raise PublishError(
             f"too many application states: expected at most {states_max}, got {len(application_values)}; "
-            f"deleted keys still count for {TOMBSTONE_TICKS} gossip intervals"
+            "delete keys that are no longer needed"
         )
     _check_size(application_values, ENDPOINT_STATES_BYTES_MAX - MANAGED_STATES_BYTES_MAX, "the application states")
     _check_size(managed_values, MANAGED_STATES_BYTES_MAX, "the states managed by the gossiper")

@@ -10,6 +10,7 @@ accept a reply that lists this node without a host id (CASSANDRA-16588).
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,7 @@ from gossiper.core.application_states import (
     parse_replaces,
     parse_status,
 )
+from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     SHADOW_GENERATION,
@@ -36,6 +38,7 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Sender,
     Signatures,
+    VersionedValue,
 )
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.state import merge_delta
@@ -49,6 +52,8 @@ RETRY_INTERVALS: Final = 5
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
 #: The number of intervals without a new heartbeat after which a node is dead. Its last heartbeats spread in less time.
 STALL_INTERVALS: Final = 10
+#: The factor by which a round may exceed its timeout while the states keep arriving over a slow link.
+TRANSFER_TIMEOUT_FACTOR: Final = 20
 #: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
 CLOCK_SKEW_WARNING_SECONDS: Final = 60
 #: The maximum number of peers that a message about clock skew lists.
@@ -151,6 +156,14 @@ class ShadowRound:
         self._complete_ack_count = 0
         self._is_incomplete = False
         """Whether the last ACK deferred states that did not fit."""
+        self.transfers = Transfers()
+        self.link_warning = ""
+        """A warning about a slow link for the operator, or an empty string."""
+        self.source: str | None = None
+        """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
+        self._is_source_due = False
+        self._progressed_at = -math.inf
+        """The time of the last incomplete ACK that brought something new."""
         self._starting_peers: dict[str, str] = {}
         """A mapping from contacted address to advertised endpoint for peers that are in their own shadow round."""
         self._has_seed_alias = False
@@ -190,7 +203,11 @@ class ShadowRound:
         if not self._is_tracking_heartbeats() and not self._is_incomplete and not self._starting_peers:
             wait_seconds *= RETRY_INTERVALS
         has_contacted_all = self._sent_to.issuperset(self.targets)
-        if self._sent_at is not None and has_contacted_all and now.monotonic - self._sent_at < wait_seconds:
+        if self.source is not None:
+            if not self._is_source_due:
+                return []
+            self._is_source_due = False
+        elif self._sent_at is not None and has_contacted_all and now.monotonic - self._sent_at < wait_seconds:
             return []
         self._sent_at = now.monotonic
         self._round_count += 1
@@ -202,15 +219,23 @@ class ShadowRound:
                 for endpoint, peer in sorted({**self._saved_peers, **self._peers}.items())
             ]
         )
-        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests)
+        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests, cursors=self.transfers.cursors)
         return [
             # Any node at a seed address is acceptable, so those SYNs name no receiver.
-            (peer, syn if peer in config.seeds else replace(syn, receiver=config.known_peers.get(peer, "")))
-            for peer in self.targets
+            (
+                peer,
+                replace(
+                    syn,
+                    receiver="" if peer in config.seeds else config.known_peers.get(peer, ""),
+                    budget_bytes=self.transfers.get_budget(peer),
+                ),
+            )
+            for peer in (self.targets if self.source is None else (self.source,))
         ]
 
-    def handle_ack(self, peer: str, ack: GossipDigestAck, now: Now) -> None:
+    def handle_ack(self, peer: str, ack: GossipDigestAck, now: Now, deadline_fraction: float = 0.0) -> None:
         """Process an ACK. ``peer`` is the address that was contacted, which may differ from the advertised one."""
+        self.source = None if self.source == peer else self.source
         if ack.sender.cluster_name != self.config.cluster_name:
             return
         if ack.as_of_ms:
@@ -219,19 +244,42 @@ class ShadowRound:
             self._has_seed_alias |= ack.sender.endpoint != peer
             self._record_starting_peer(peer, ack.sender.endpoint)
             return
-        self._complete_ack_count += not ack.deferred
-        self._is_incomplete = ack.deferred > 0
+        progress = self._count_progress()
+        assembled = [
+            self.transfers.receive(partial, self._get_values(partial.state), now.monotonic)
+            for partial in ack.partial_states
+        ]
+        self._is_incomplete = ack.deferred > 0 or None in assembled
+        self._complete_ack_count += not self._is_incomplete
         for state in ack.states:
+            self.transfers.keep(state, now.monotonic)
+        for state in (*ack.states, *filter(None, assembled)):
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
                 self._merge_state(state, now)
+        if self._is_incomplete:
+            for warning in self.transfers.record_full_message(peer, deadline_fraction, now.monotonic):
+                self.link_warning = warning.text
+            if self._count_progress() > progress:
+                self._progressed_at = now.monotonic
+                if self.source is None and not self._complete_ack_count:
+                    self.source, self._is_source_due = peer, True
         for index, endpoint in enumerate(ack.heartbeats.endpoints):
             known_node = self._peers.get(endpoint)
             if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
                 known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
 
+    def _count_progress(self) -> int:
+        return self.transfers.progress_count + len(self._peers) + len(self._saved_peers)
+
+    def _get_values(self, state: EndpointState) -> dict[str, VersionedValue]:
+        """Return the values that are already known for the endpoint and generation of ``state``."""
+        node = self._peers.get(state.endpoint)
+        return dict(node.state.values) if node is not None and node.state.generation == state.generation else {}
+
     def handle_failure(self, peer: str, error: TransportError) -> None:
         """Record that a SYN to ``peer`` failed."""
         self._starting_peers.pop(peer, None)
+        self.source = None if self.source == peer else self.source
         self._failures[peer] = error
 
     def handle_request(self, sender: Sender) -> None:
@@ -303,12 +351,27 @@ class ShadowRound:
                 raise JoinError(f"cannot replace {config.replace}: there is no seed to contact; configure `seeds`")
             return self._build_result(is_alone=True)
         if not self._complete_ack_count:
-            return self._decide_without_replies(now)
+            return None if self._is_receiving(now) else self._decide_without_replies(now)
         if local_record is not None and local_record.host_id is None and not local_record.is_gone:
             if now.monotonic - self._started_at < config.timeout_seconds:
                 return None
             raise JoinError(f"cannot join: the cluster knows {config.endpoint}, but no peer reported its host id")
         return self._join_unless_taken(now) if config.replace is None else self._decide_replacement(config.replace, now)
+
+    def _is_receiving(self, now: Now) -> bool:
+        """Return True if a member has recently sent a part of the states, and the rest is worth waiting for.
+
+        Raises:
+            JoinError: If the states take too long. This node must not start a cluster of its own instead.
+        """
+        timeout_seconds, waited_seconds = self.config.timeout_seconds, now.monotonic - self._started_at
+        is_receiving = now.monotonic - self._progressed_at < timeout_seconds
+        if is_receiving and waited_seconds >= TRANSFER_TIMEOUT_FACTOR * timeout_seconds:
+            raise JoinError(
+                f"the members' states have not all arrived in {waited_seconds:.0f} s, because the link is too slow "
+                "for them; publish smaller values, or raise `shadow_timeout_seconds`"
+            )
+        return is_receiving
 
     def _decide_without_replies(self, now: Now) -> ShadowResult | None:
         """Decide whether to start a new cluster, keep waiting or fail when no member has replied."""

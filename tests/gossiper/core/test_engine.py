@@ -82,13 +82,14 @@ def test_invalid_publish_is_rejected_without_changes(values: dict[str, str], key
     assert cluster.get_view(A) == before
 
 
-def test_tombstones_count_toward_state_limit() -> None:
+def test_tombstones_do_not_count_toward_state_limit() -> None:
     cluster = Cluster(1)
     cluster.run(1)
     cluster.dispatch(A, Publish({f"k{n}": "" for n in range(240)}, 1))
     cluster.dispatch(A, Publish({f"k{n}": None for n in range(240)}, 2))
+    cluster.dispatch(A, Publish({f"new{n}": "" for n in range(200)}, 3))
     with pytest.raises(PublishError, match="application states"):
-        cluster.dispatch(A, Publish({f"new{n}": "" for n in range(10)}, 3))
+        cluster.dispatch(A, Publish({f"more{n}": "" for n in range(50)}, 4))
 
 
 def test_shutdown_flushes_pending_values() -> None:
@@ -162,17 +163,6 @@ def test_request_for_older_generation_returns_full_state() -> None:
     assert resolve_requests(engine.state, newer_request) == []
 
 
-def test_states_are_truncated_to_byte_budget() -> None:
-    cluster = Cluster(30)
-    cluster.run(15)
-    engine = cluster.engines[A]
-    requests = [(int(slot), 0) for slot in engine.state.table.used_slots()]
-    states, omitted_count = engine.state.table.build_states(requests, bytes_max=500)
-    assert 0 < len(states) < 30
-    assert omitted_count == 30 - len(states)
-    assert len(engine.state.table.build_states(requests, bytes_max=1)[0]) == 1, "at least one state should be sent"
-
-
 def test_tick_version_and_generation_arithmetic() -> None:
     assert next_tick(5, 100.0, 1.0) == 100, "the tick should catch up after a pause"
     assert next_tick(100, 0.0, 1.0) == 101, "the tick should always advance"
@@ -189,7 +179,7 @@ def test_ack2_reply_reports_whether_states_were_new() -> None:
     cluster.run(4)
     engine = cluster.engines[B]
     cluster.dispatch(B, Publish({"a": "1"}, 1))
-    states, _ = engine.state.table.build_states([(engine.state.local_slot, 0)])
+    states = (engine.state.table.build_state(engine.state.local_slot, 0),)
     push = GossipDigestAck2(Sender("test", 1, B, engine.generation), states)
     for expected in (1, 0):
         replies = [

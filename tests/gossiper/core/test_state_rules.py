@@ -129,6 +129,16 @@ def test_the_sender_of_each_heartbeat_is_recorded(node: StateDriver) -> None:
         assert node.table.received_from[node.slot()] == expected
 
 
+def test_deltas_with_gaps_cannot_grow_a_state_beyond_what_peers_accept(node: StateDriver) -> None:
+    node.add_member(A)
+    for version, updated_count in ((30, 1), (40, 0)):
+        values: dict[str, str | VersionedValue] = {f"job{version}.{n}": "running" for n in range(200)}
+        assert node.apply(A, values, version, from_version=version - 1) == updated_count
+    assert len(node.export(A).values) == 201
+    assert node.apply(A, {"STATUS": "NORMAL", "last": "1"}, 50, gc_version=45, reset=True) == 1
+    assert {key for key, _ in node.export(A).values} == {"STATUS", "last"}
+
+
 def test_a_change_event_lists_the_changed_keys_with_status_first(node: StateDriver) -> None:
     node.add_member(A, same="1", deleted="1")
     old = node.view()
