@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import runpy
 import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -172,6 +174,17 @@ def test_django_runs_one_job_and_invalidates_all_caches_while_recycling(shop: Sh
 
     shop.check_job(get_prices)
     shop.check_invalidation(get_prices, lambda price: CLIENT.put(url, content=price, timeout=30).raise_for_status())
+
+
+def test_database_rejects_a_lower_token_and_reports_the_highest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE", str(tmp_path / "db"))
+    database, member = runpy.run_path(str(EXAMPLES / "shop_database.py")), Mock()
+    for token in (5, 5, 7, 5, 8):
+        database["write_report"](member, token)
+    assert database["execute"]("SELECT token FROM reports") == [5, 5, 7, 8]
+    member.report_higher_token.assert_called_once_with("report", 7)
 
 
 def test_guide_quotes_the_examples() -> None:
