@@ -6,6 +6,10 @@ replicas of each range and whether they are alive.
 
 from __future__ import annotations
 
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
 import asyncio
 import time
 import uuid

@@ -5,6 +5,10 @@ Anyone who can reach that listener can remove nodes from the cluster, so keep it
 
 from __future__ import annotations
 
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
 import asyncio
 import dataclasses
 import functools

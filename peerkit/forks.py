@@ -13,8 +13,10 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -28,6 +30,8 @@ Address: TypeAlias = tuple[str, int] | str
 FORK_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 #: The values of the variable that gRPC reads as false.
 _FALSE_VALUES: Final = frozenset({"0", "f", "false", "n", "no"})
+#: The first version of grpcio that is known to read the variable on first use. Version 1.80 reads it on import.
+_LATE_READING_VERSION: Final = (1, 86)
 #: The names of gRPC's native threads.
 _GRPC_THREAD_NAMES: Final = frozenset({"event_engine", "grpc_global_tim", "lifeguard"})
 #: The number of descriptors that a child examines if it cannot list the open ones.
@@ -38,6 +42,24 @@ _addresses: Final[dict[int, frozenset[Address]]] = {}
 #: The reason why gRPC's fork handlers are active. The next fork removes and logs it.
 _pending_warnings: Final[list[str]] = []
 _is_grpc_initialized = False
+
+
+def import_grpc() -> None:
+    """Import gRPC, with its fork handlers disabled in the versions that decide on import."""
+    if FORK_VARIABLE in os.environ:
+        return
+    if (grpc := sys.modules.get("grpc")) is None:
+        _call_without_fork_handlers(lambda: import_module("grpc"))
+    elif tuple(map(int, grpc.__version__.split(".")[:2])) < _LATE_READING_VERSION:
+        _pending_warnings[:] = [f"grpcio {grpc.__version__} was imported before the node was created"]
+
+
+def _call_without_fork_handlers(function: Callable[[], object]) -> None:
+    os.putenv(FORK_VARIABLE, "0")
+    try:
+        function()
+    finally:
+        os.unsetenv(FORK_VARIABLE)
 
 
 def initialize_grpc(initialize: Callable[[], object]) -> None:
@@ -52,16 +74,12 @@ def initialize_grpc(initialize: Callable[[], object]) -> None:
     setting = os.environ.get(FORK_VARIABLE)
     if setting is not None:
         if setting.lower() not in _FALSE_VALUES:
-            _pending_warnings.append(f"{FORK_VARIABLE} is {setting!r}")
+            _pending_warnings[:] = [f"{FORK_VARIABLE} is {setting!r}"]
         initialize()
     else:
         if _has_grpc_threads():
-            _pending_warnings.append("gRPC was used before the node started")
-        os.putenv(FORK_VARIABLE, "0")
-        try:
-            initialize()
-        finally:
-            os.unsetenv(FORK_VARIABLE)
+            _pending_warnings[:] = ["gRPC was used before the node started"]
+        _call_without_fork_handlers(initialize)
     _is_grpc_initialized = True
 
 
@@ -118,10 +136,10 @@ def _get_local_address(descriptor: int) -> Address | None:
 def _drop_inherited_sockets() -> None:
     """Drop the node's sockets in a new child. It inspects the descriptors, so it finds even the newest connection."""
     addresses = frozenset[Address]().union(*_addresses.values())
-    _addresses.clear()
-    _pending_warnings.clear()
     if not addresses:
         return
+    _addresses.clear()
+    _pending_warnings.clear()
     try:
         descriptors = [int(path.name) for path in Path("/dev/fd").iterdir()]
     except OSError:
@@ -148,6 +166,8 @@ def _replace_with_null(descriptor: int) -> None:
 
 
 def _warn_about_fork_handlers() -> None:
+    if not _is_grpc_initialized:
+        return
     with suppress(IndexError):
         logger.warning(
             "this process forked while gRPC's fork handlers are active, because %s. They can crash the child; set %s=0 "

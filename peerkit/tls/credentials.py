@@ -9,6 +9,10 @@ holder as ``spiffe://CLUSTER/node/HOST_ID``, ``spiffe://CLUSTER/client/NAME`` or
 
 from __future__ import annotations
 
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
 import asyncio
 import ipaddress
 import logging

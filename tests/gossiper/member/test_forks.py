@@ -133,8 +133,9 @@ def test_child_keeps_the_sockets_of_the_application_and_no_other_listener() -> N
 
 
 FORK_TWICE = """
-import os, sys, grpc
+import os, sys
 from gossiper import Gossiper, GossipConfig
+import gossiper.transport.grpc, grpc
 
 channel = grpc.insecure_channel("127.0.0.1:1") if sys.argv[1] == "used" else None
 with Gossiper(GossipConfig.local()):
@@ -159,6 +160,19 @@ def test_active_fork_handlers_are_respected_and_reported_once(usage: str, settin
     result = run("-c", FORK_TWICE, usage, **({FORK_VARIABLE: setting} if setting else {}))
     assert result.stderr.count("fork handlers are active") == warning_count
     assert result.stdout.strip() == setting
+
+
+@pytest.mark.parametrize("module", ["gossiper.transport.grpc", "peerkit.tls.credentials", "antientropy.service"])
+def test_variable_is_set_while_grpc_is_imported(module: str) -> None:
+    """Older versions of grpcio read the variable on import."""
+    program = f"""
+import sys
+events = []
+sys.addaudithook(lambda event, arguments: event in ("import", "os.putenv") and events.append(arguments[0]))
+import {module}
+assert events.index(b"{FORK_VARIABLE}") < events.index("grpc._cython.cygrpc")
+"""
+    run("-c", program)
 
 
 PRELOAD = """
