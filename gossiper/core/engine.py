@@ -473,9 +473,7 @@ class GossipEngine:
                     self._rumours.record_duplicate(request)
                 else:
                     self.monitors.handle_indirect_ack(request)
-                if request.partial_states:
-                    self._participation.record_transfer()
-                new_count = state.apply(self._digests.assemble(request), request.sender.endpoint, solicited=False)
+                new_count = self._apply_push(request)
                 effects: list[Effect] = [SendReply(GossipDigestAck2Reply(new_count))]
                 if request.suspicions:
                     effects += self._handle_suspicions(request)
@@ -493,6 +491,11 @@ class GossipEngine:
                 return [SendReply(EchoReply(state.sender, self.heartbeat, self.local.heartbeat_age_ms()))]
             case IndirectEchoRequest():
                 return [SendReply(IndirectEchoReply(state.sender)), *self.monitors.handle_indirect_probe(request)]
+
+    def _apply_push(self, push: GossipDigestAck2) -> int:
+        if push.partial_states:
+            self._participation.record_transfer()
+        return self.state.apply(self._digests.assemble(push), push.sender.endpoint, solicited=False)
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
         """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
