@@ -2,8 +2,8 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N gossip clusters, N / 20 key-value stores and N / 20 clusters with TLS, and checks that the memory use of
-real nodes stays constant over 50 * N requests.
+simulates N gossip clusters, N / 4 clusters with leaders, N / 20 key-value stores and N / 20 clusters with TLS, and
+checks that the memory use of real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -24,6 +24,8 @@ SEEDS = 20_000
 FUZZ_INPUTS = 1_000_000
 #: The number of gossip simulations per store or TLS simulation, which are more expensive.
 SEEDS_PER_STORE = 20
+#: The number of gossip simulations per simulation of leadership.
+SEEDS_PER_LEADERSHIP = 4
 #: The number of client requests per seed in the memory test, for a default total of one million.
 CALLS_PER_SEED = 50
 
@@ -45,6 +47,7 @@ def main() -> int:
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
         [*pytest, "tests/antientropy/tables/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],
+        [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
         *([*simulation, "--count", reduced_count, kind] for kind in ("--store", "--tls")),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import multiprocessing
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
+from statistics import fmean
 from typing import Any
 
 import click
@@ -18,6 +19,7 @@ from tests.simulation.run import run_seed
 @click.option("--seed", "first_seed", type=click.IntRange(0), default=0, show_default=True, help="First seed to run.")
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds.")
 @click.option("--store", is_flag=True, help="Simulate key-value store nodes, with replication and repair.")
+@click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
 @click.option("--tls", is_flag=True, help="Make members sign what they publish. Has no effect with --store.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
@@ -27,13 +29,18 @@ from tests.simulation.run import run_seed
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
     """Simulate clusters in virtual time, inject faults derived from a seed, and check invariants."""
+    if settings["leaders"] and (settings["store"] or settings["tls"]):
+        raise click.UsageError("--leaders cannot be combined with --store or --tls")
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()
+    measurements: defaultdict[str, list[float]] = defaultdict(list)
     failure_count = 0
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
         results = map(run_seed, options) if jobs == 1 else pool.map(run_seed, options)
         for seed_options, result in zip(options, results, strict=True):
             totals.update(result.counts)
+            for name, value in result.measurements.items():
+                measurements[name].append(value)
             if result.violation is None:
                 click.echo(
                     f"seed {seed_options.seed}: ok, {result.nodes} nodes, {result.messages} messages, "
@@ -47,6 +54,10 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
                 f"replay: {seed_options.command()}",
             )
             click.echo("\n".join(lines))
+    for name, values in sorted(measurements.items()):
+        click.echo(
+            f"{name} in {len(values)} seeds: min {min(values):.3f}, mean {fmean(values):.3f}, max {max(values):.3f}"
+        )
     counts = ", ".join(f"{number} {name}" for name, number in sorted(totals.items()))
     click.echo(f"{count} seeds, {failure_count} failed: {counts}")
     sys.exit(1 if failure_count else 0)

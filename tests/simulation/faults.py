@@ -135,6 +135,14 @@ async def partition(world: World, machine: Machine, rng: Random, seconds: float)
     world.network.cut_off(*groups, direction, heal=True)
 
 
+async def one_way_link(world: World, machine: Machine, rng: Random, seconds: float) -> None:
+    """Drop the messages from the machine to one other machine."""
+    link = [machine.endpoint], [rng.choice([other for other in world.machines if other is not machine]).endpoint]
+    world.network.cut_off(*link, "out")
+    await world.hold_fault(seconds)
+    world.network.cut_off(*link, "out", heal=True)
+
+
 async def links(world: World, _machine: Machine, rng: Random, seconds: float) -> None:
     """Make all links drop, delay and duplicate messages, with randomly chosen probabilities."""
     world.network.links = Links(
@@ -171,6 +179,16 @@ async def stop(world: World, machine: Machine, rng: Random, seconds: float) -> N
     """Stop the node gracefully, and restart it later."""
     await machine.stop()
     await _restart_later(world, machine, rng, seconds)
+
+
+async def recycle(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
+    """Stop or kill the node, and replace it at once with one that has no disk, and possibly a new address."""
+    await (machine.stop() if rng.random() < 0.5 else machine.crash(lose_writes=rng.random() < 0.5))
+    if machine.is_idle:
+        machine.reset_as_new_node()
+        if rng.random() < 0.5 and not world.is_seed(machine):
+            machine.move()
+        await world.revive(machine)
 
 
 async def _restart_later(world: World, machine: Machine, rng: Random, seconds: float) -> None:
@@ -216,6 +234,14 @@ async def clock(world: World, machine: Machine, rng: Random, _seconds: float) ->
     machine.clock.offset_seconds = rng.uniform(-seconds_max, seconds_max)
     if not world.options.store:
         machine.clock.drift = rng.choice([0.0, -1e-4, 1e-4, 0.01])
+
+
+async def wrong_year(world: World, machine: Machine, rng: Random, seconds: float) -> None:
+    """Set the machine's wall clock years ahead or back, and correct it later."""
+    machine.clock.offset_seconds = rng.choice([-1, 1]) * rng.uniform(1.0, 20.0) * 365 * 86_400
+    world.log(f"the clock of {machine.endpoint} is off by {machine.clock.offset_seconds:.0f} s")
+    await world.hold_fault(seconds)
+    machine.clock.offset_seconds = 0.0
 
 
 async def full_disk(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
@@ -393,7 +419,7 @@ def _do_others_have_all_rows(world: World, machine: Machine) -> bool:
 FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
-        *(partition, links, slow, crash, stop, pause, clock, full_disk),
+        *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
         *(publish, purge, disable, join, leave, remove, replace, replace_alive, half_writes, lose_rows),
     )
 }

@@ -62,6 +62,10 @@ class SimulatedNetwork(MemoryNetwork):
                 if direction != "out":
                     change(other, endpoint, both=False)
 
+    def is_cut(self, source: str, target: str) -> bool:
+        """Return True if all messages from ``source`` to ``target`` are dropped."""
+        return (source, target) in self._cut_links
+
     def _draw_fault(self, crossing: Crossing) -> Fault:
         rng, links = self._rng, self.links
         seconds = rng.uniform(*links.latency_seconds)

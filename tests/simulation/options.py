@@ -9,11 +9,14 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, NamedTuple
 
 NODES_MAX: Final = 100
+#: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
+SEEDS_PER_CHURN: Final = 8
+CHURN_NODES: Final = 7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,6 +26,8 @@ class Options:
     seed: int
     store: bool = False
     """Whether to run key-value store nodes instead of standalone gossipers."""
+    leaders: bool = False
+    """Whether to check leadership instead of the convergence of states."""
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
@@ -36,6 +41,7 @@ class Options:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
+        arguments += ["--leaders"] * self.leaders
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
@@ -79,6 +85,20 @@ STORE_RATES: Final[Mapping[str, Rate]] = {
     "replace_alive": Rate(0.3, 0.02, 0.1),
     "half_writes": Rate(0.4, 0.03, 0.15),
 }
+LEADER_RATES: Final[Mapping[str, Rate]] = {
+    "join": Rate(0.4, 0.01, 0.1),
+    "crash": Rate(0.6, 0.02, 0.2),
+    "stop": Rate(0.6, 0.02, 0.2),
+    "recycle": Rate(0.5, 0.05, 0.5),
+    "pause": Rate(0.5, 0.02, 0.2),
+    "disable": Rate(0.2, 0.01, 0.1),
+    "clock": Rate(0.5, 0.02, 0.2),
+    "wrong_year": Rate(0.4, 0.02, 0.2),
+    "partition": Rate(0.8, 0.03, 0.2),
+    "one_way_link": Rate(0.5, 0.03, 0.5),
+    "slow": Rate(0.3, 0.005, 0.05),
+    "links": Rate(0.5, 0.02, 0.2),
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +129,9 @@ class Swarm:
     repair_period_seconds: float
     clock_skew_seconds: float
     """The maximum initial clock offset. Clock bugs tend to appear when the skew is close to the latency of a call."""
+    min_members: int = 1
+    has_churn: bool = False
+    """Whether members are recycled on a healthy network, instead of the fault phase."""
 
 
 def draw_swarm(options: Options, rng: Random) -> Swarm:
@@ -119,10 +142,11 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         return rate_min * math.exp(exponent * math.log(rate_max / rate_min)) if selector < share else 0.0
 
     nodes = rng.choice([3, 3, 3, 4, 5] if options.store else [3, 4, 5, 6])
-    return Swarm(
+    rates = LEADER_RATES if options.leaders else STORE_RATES if options.store else GOSSIP_RATES
+    swarm = Swarm(
         nodes=options.nodes or nodes,
         seeds=rng.choice([1, 2, 3]),
-        rates={name: draw_rate(*bounds) for name, bounds in (STORE_RATES if options.store else GOSSIP_RATES).items()},
+        rates={name: draw_rate(*bounds) for name, bounds in rates.items()},
         clock_error_seconds_max=1.0 if options.store else rng.choice([2.0, 3_600.0]),
         fault_seconds_max=rng.choice([5.0, 25.0, 60.0]),
         stay_down_fraction=0.0 if options.store else rng.uniform(0.0, 0.3),
@@ -136,3 +160,9 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         repair_period_seconds=draw_rate(0.7, 5.0, 30.0),
         clock_skew_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
     )
+    if not options.leaders:
+        return swarm
+    if options.seed % SEEDS_PER_CHURN == 0:
+        # A sole seed that restarts without its disk knows nobody, and is a cluster of its own until it is found.
+        swarm = replace(swarm, has_churn=True, nodes=options.nodes or CHURN_NODES, seeds=max(2, swarm.seeds))
+    return replace(swarm, min_members=rng.choice([1, 1, 2, swarm.nodes // 2 + 1]))

@@ -7,7 +7,7 @@ import logging
 import tempfile
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -17,6 +17,7 @@ from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.clients import Clients
 from tests.simulation.convergence import choose_core, wait_for_convergence
 from tests.simulation.faults import heal, inject_faults
+from tests.simulation.leadership import run_leadership_phases
 from tests.simulation.observer import observe_engines
 from tests.simulation.options import Options
 from tests.simulation.process import ProcessRunner
@@ -38,6 +39,7 @@ class SeedResult:
     nodes: int
     counts: dict[str, int]
     """The number of faults and operations, by kind and outcome."""
+    measurements: dict[str, float]
     messages: int
     digest: str
     """A hash of the run. Identical runs have the same hash."""
@@ -53,7 +55,9 @@ def run_seed(options: Options) -> SeedResult:
         ProcessRunner(limit_seconds=options.seconds + _FINISH_TIMEOUT_SECONDS) as runner,
     ):
         world = World(options, Path(directory))
-        with observe_engines(world.owners, world.report) as world.observers:
+        with ExitStack() as stack:
+            if not options.leaders:
+                world.observers = stack.enter_context(observe_engines(world.owners, world.report))
             try:
                 runner.run(_run_until_violation(world))
             except* Violation as group:
@@ -64,6 +68,7 @@ def run_seed(options: Options) -> SeedResult:
             violation=world.violation,
             nodes=len(world.machines),
             counts=dict(sorted((world.counts + world.network.counts).items())),
+            measurements=world.measurements,
             messages=sum(world.network.messages.values()),
             digest=world.digest,
             trace=tuple(world.trace),
@@ -85,6 +90,15 @@ async def _run_phases(world: World) -> None:
     for _ in range(world.swarm.nodes):
         world.add_machine()
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
+    await (run_leadership_phases(world) if world.options.leaders else _run_state_phases(world))
+    await asyncio.gather(*(machine.stop() for machine in world.machines))
+    await world.network.close()
+    leaked_tasks = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+    if len(leaked_tasks) > 2:
+        world.report(Violation("leaked_task", "tasks still running after shutdown: " + ", ".join(sorted(leaked_tasks))))
+
+
+async def _run_state_phases(world: World) -> None:
     if not world.options.store:
         # Compact digests only cover generations that are at least a minute old.
         get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
@@ -99,11 +113,6 @@ async def _run_phases(world: World) -> None:
     await wait_for_convergence(world, core)
     if world.options.store:
         await clients.check_final_state()
-    await asyncio.gather(*(machine.stop() for machine in world.machines))
-    await world.network.close()
-    leaked_tasks = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
-    if len(leaked_tasks) > 2:
-        world.report(Violation("leaked_task", "tasks still running after shutdown: " + ", ".join(sorted(leaked_tasks))))
 
 
 def _get_first_violation(group: BaseExceptionGroup[Violation]) -> Violation:

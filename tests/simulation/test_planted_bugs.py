@@ -22,6 +22,7 @@ from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
 from gossiper.core.exchange import compact
 from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.leadership import Leadership
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
@@ -353,6 +354,38 @@ STORE_BUGS = (
 )
 
 
+LEADERSHIP_BUGS = (
+    PlantedBug(
+        "a member does not claim while it knows of a running leader",
+        2,
+        "leader_displaced",
+        SourcePatch(
+            Leadership,
+            "_decide",
+            ("(rival is not None and rival >", "(candidacy.term and rival is not None and rival >"),
+        ),
+    ),
+    PlantedBug(
+        "a random step keeps the terms of two sides of a partition apart",
+        2,
+        "token_shared",
+        SourcePatch(Leadership, "_claim", ("self._rng.randint(1, TERM_STEP_MAX)", "1")),
+    ),
+    PlantedBug(
+        "a leader that the store rejects claims again",
+        2,
+        "no_recovery",
+        SourcePatch(Leadership, "_decide", ("elif candidacy.highest_term > candidacy.term:", "elif False:")),
+    ),
+    PlantedBug(
+        "a leader steps down below min_members",
+        2,
+        "too_few_members",
+        SourcePatch(Leadership, "_is_eligible", ("self._min_members == 1 or", "True or")),
+    ),
+)
+
+
 @pytest.mark.parametrize("bug", GOSSIP_BUGS, ids=lambda bug: bug.safeguard)
 def test_planted_gossip_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
     assert_detected(bug, apply_patch, store=False)
@@ -363,14 +396,19 @@ def test_planted_store_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch)
     assert_detected(bug, apply_patch, store=True)
 
 
-def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool) -> None:
+@pytest.mark.parametrize("bug", LEADERSHIP_BUGS, ids=lambda bug: bug.safeguard)
+def test_planted_leadership_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
+    assert_detected(bug, apply_patch, store=False, leaders=True)
+
+
+def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool, leaders: bool = False) -> None:
     """Plant ``bug``, and fail unless a seed violates the expected invariant."""
     for patch in bug.patches:
         apply_patch(patch)
     outcomes: list[str] = []
     seconds = bug.seconds or (30 if store else 45)
     for seed in (bug.seed, *FALLBACK_SEEDS):
-        violation = run_seed(Options(seed=seed, store=store, seconds=seconds)).violation
+        violation = run_seed(Options(seed=seed, store=store, leaders=leaders, seconds=seconds)).violation
         if violation is not None and violation.invariant == bug.invariant:
             return
         outcomes.append(str(violation))

@@ -15,7 +15,7 @@ from antientropy.core.rows import Row
 from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
-from tests.simulation.options import GOSSIP_RATES, STORE_RATES, Options
+from tests.simulation.options import GOSSIP_RATES, LEADER_RATES, STORE_RATES, Options
 from tests.simulation.process import KilledError, Process, ProcessRunner
 from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
@@ -23,6 +23,8 @@ from tests.simulation.run import run_seed
 #: A small sample of seeds. ``make soak`` runs many more.
 GOSSIP_SEEDS = range(100, 108)
 STORE_SEEDS = range(1, 4)
+#: The first of these seeds recycles members, and the others inject faults.
+LEADER_SEEDS = (0, 2, 5, 9)
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -42,8 +44,16 @@ def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> No
     assert counts.get("put")
 
 
+@pytest.mark.parametrize("seed", LEADER_SEEDS)
+def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
+    counts = assert_no_violation(Options(seed=seed, leaders=True, seconds=30))
+    assert counts["tenures"] > 1
+    assert counts["writes accepted"]
+    assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
+
+
 def test_every_fault_has_a_rate() -> None:
-    assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys()
+    assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
 
 
 @pytest.mark.parametrize("kind", [[], ["--store"]], ids=["gossip", "store"])

@@ -19,6 +19,7 @@ from tests.simulation.options import Options, draw_swarm
 from tests.simulation.owners import Owners
 from tests.simulation.rows import Rows
 from tests.simulation.store import StoreMachine
+from tests.simulation.tenures import LeaderMachine, Tenures
 from tests.simulation.violation import Violation
 
 #: The number of trace lines that are shown with a violation.
@@ -49,6 +50,8 @@ class World:
         """The machines that will never run a node again."""
         self.counts: Counter[str] = Counter()
         """The number of faults and operations so far, by kind."""
+        self.measurements: dict[str, float] = {}
+        self.tenures = Tenures(self.report, self.log, self.counts)
         self.core: list[Machine] | None = None
         """The machines that are healed after the fault phase, or None until then."""
         self.violation: Violation | None = None
@@ -72,6 +75,11 @@ class World:
         line = f"{asyncio.get_running_loop().time() - START_MONOTONIC_SECONDS:9.3f} {line}"
         self._hash.update(line.encode())
         self.trace.append(line)
+
+    def measure(self, name: str, value: float) -> None:
+        """Record a measurement, whose range over all seeds is printed at the end."""
+        self.log(f"{name}: {value:.3f}")
+        self.measurements[name] = value
 
     @property
     def digest(self) -> str:
@@ -110,6 +118,11 @@ class World:
             }
             machine: Machine = StoreMachine(
                 number, self.network, directory, rng, settings, rows=self.rows, lmdb=self.options.lmdb
+            )
+        elif self.options.leaders:
+            settings |= gossip | {"min_members": self.swarm.min_members}
+            machine = LeaderMachine(
+                number, self.network, directory, rng, settings, tenures=self.tenures, report=self.report, log=self.log
             )
         else:
             machine = Machine(number, self.network, directory, rng, settings | gossip, ca_directory=self._ca_directory)
