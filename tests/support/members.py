@@ -174,7 +174,7 @@ class Members(MemoryCluster):
             DROP_FAULT if message.is_request and message.destination == endpoint else None
         )
 
-    async def heal(self) -> None:
+    async def heal(self) -> None:  # type: ignore[override]  # scenarios always wait for the result
         """Heal all links, and wait until the cluster has converged."""
         self.network.faults = None
         self.network.heal_all()
