@@ -20,6 +20,7 @@ from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
 from tests.simulation.store import StoreMachine
+from tests.simulation.tenures import LeaderMachine
 from tests.simulation.violation import Violation
 from tests.simulation.world import FaultPhaseEndedError, World
 
@@ -50,7 +51,7 @@ async def inject_faults(world: World, seconds: float) -> None:
         (kind,) = rng.choices(list(rates), list(rates.values()))
         duration_seconds = rng.uniform(1.0, world.swarm.fault_seconds_max)
         faults.append(
-            loop.create_task(_run_fault(world, kind, rng.choice(world.machines), rng, duration_seconds), name=kind)
+            loop.create_task(_run_fault(world, kind, _choose_victim(world, rng), rng, duration_seconds), name=kind)
         )
     await asyncio.sleep(deadline - loop.time())
     world.end_faults()
@@ -59,6 +60,12 @@ async def inject_faults(world: World, seconds: float) -> None:
         finished_faults, _ = await asyncio.wait(faults, timeout=_FAULT_DRAIN_SECONDS)
         for fault in finished_faults:
             fault.result()
+
+
+def _choose_victim(world: World, rng: Random) -> Machine:
+    """Choose a machine. Every second fault hits a leader if there is one, because few of the others change anything."""
+    leaders = [machine for machine in world.machines if isinstance(machine, LeaderMachine) and machine.is_leading]
+    return rng.choice(leaders if leaders and rng.random() < 0.5 else world.machines)
 
 
 async def _run_fault(world: World, kind: str, machine: Machine, rng: Random, seconds: float) -> None:

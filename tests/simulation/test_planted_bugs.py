@@ -357,8 +357,8 @@ STORE_BUGS = (
 LEADERSHIP_BUGS = (
     PlantedBug(
         "a member does not claim while it knows of a running leader",
-        2,
-        "leader_displaced",
+        18,
+        "no_first_leader",
         SourcePatch(
             Leadership,
             "_decide",
@@ -367,19 +367,19 @@ LEADERSHIP_BUGS = (
     ),
     PlantedBug(
         "a random step keeps the terms of two sides of a partition apart",
-        2,
+        49,
         "token_shared",
         SourcePatch(Leadership, "_claim", ("self._rng.randint(1, TERM_STEP_MAX)", "1")),
     ),
     PlantedBug(
         "a leader that the store rejects claims again",
-        2,
+        21,
         "no_recovery",
         SourcePatch(Leadership, "_decide", ("elif candidacy.highest_term > candidacy.term:", "elif False:")),
     ),
     PlantedBug(
         "a leader steps down below min_members",
-        2,
+        55,
         "too_few_members",
         SourcePatch(Leadership, "_is_eligible", ("self._min_members == 1 or", "True or")),
     ),

@@ -24,7 +24,7 @@ from tests.simulation.run import run_seed
 GOSSIP_SEEDS = range(100, 108)
 STORE_SEEDS = range(1, 4)
 #: The first of these seeds recycles members, and the others inject faults.
-LEADER_SEEDS = (0, 2, 5, 9)
+LEADER_SEEDS = (0, 18, 49, 55)
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
