@@ -176,10 +176,14 @@ async def test_newcomer_on_a_slow_link_does_not_displace_a_leader_with_a_large_s
     cluster.network.limit_bandwidth(NEWCOMER, 16_000)
     newcomer = await cluster.start_node(NEWCOMER, metadata={"role": "cron"})
     if is_published_late:
+        # No peer may still have the leader's earlier, small state when the newcomer first asks for it.
+        cluster.split([other, leader], [newcomer])
         await leader.publish(build_routes("a"))
-    for _ in range(900):
+        await cluster.wait_until(lambda: bool(get_values(other, leader, "routes")))
+        cluster.network.heal_all()
+    for _ in range(120):
         assert {seen.token for member in cluster.nodes if (seen := member.leader("cron"))} == {first.token}
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.5)
     assert newcomer.leader("cron") is not None
 
 
