@@ -542,7 +542,10 @@ def test_a_terminal_status_marks_a_member_down(node: StateDriver, status: str, g
     node.apply(A, {"STATUS": status, **({"REMOVED_BY": "b"} if name == "removed" else {})}, 20, generation=generation)
     node.state.handle_probe_reply(slot, generation, HEARTBEAT)
     new = node.view()
-    _, dead, *rest = node.state.drain_events()
+    events = [event for event in node.state.drain_events() if not isinstance(event, StateChanged)]
+    if generation > GENERATION and name != "removed":  # a removal is not a restart
+        assert isinstance(events.pop(0), EndpointRestarted)
+    dead, *rest = events
     assert isinstance(dead, EndpointDead)
     assert (dead.endpoint, dead.old.alive, dead.new, dead.reason) == (A, True, new, name)
     assert rest == {"LEFT": [EndpointLeft(A, old, new)], "removed": [EndpointRemoved(A, old, new, "b")]}.get(name, [])
