@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final
 
 from gossiper.core.identity.shadow import ShadowRound
@@ -33,6 +34,7 @@ class PortScan:
         prefix = shadow.config.endpoint.rpartition(":")[0] + ":"
         seeds = frozenset(seed for seed in shadow.config.seeds if seed.startswith(prefix))
         self._seeds = seeds if shadow.config.is_seed and len(seeds) > SEEDS_WITHOUT_SCAN_MAX else frozenset()
+        shadow.config = replace(shadow.config, waits_for_first_seed=bool(self._seeds))
         self._slots = asyncio.Semaphore(CALLS_IN_FLIGHT_MAX)
         self._pending_peers: set[str] = set()
 

@@ -76,6 +76,8 @@ class ShadowConfig:
     """The errors from seed providers that could not be read. Those providers may list additional members."""
     is_seed: bool = False
     """Whether this node may start a new cluster, because it is in the seed list or the list is empty."""
+    waits_for_first_seed: bool = False
+    """Whether a new node waits until the timeout for the first seed to start the cluster, whose search may be long."""
     replace: str | None = None
     """The host id or endpoint of the dead node that this node replaces."""
     replace_needs_majority: bool = False
@@ -388,6 +390,7 @@ class ShadowRound:
                 return self._build_result(is_alone=True)
             has_waited_enough = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
             has_waited_enough &= bool(self._starting_peers) or not self.unresponsive_targets
+            has_waited_enough &= was_member or not config.waits_for_first_seed
             # A seed that is also starting takes precedence.
             may_start = is_seed or (was_member and self._starting_peers.keys().isdisjoint(config.seeds))
             if has_waited_enough and (may_start or self._has_seed_alias):

@@ -83,7 +83,7 @@ async def test_clusters_share_their_ports_with_each_other_and_with_foreign_servi
                 await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize("silent_ports", [(), (7000,), (7001, 7002, 7003, 7050)])
+@pytest.mark.parametrize("silent_ports", [(), (7000, 7002, 7050), tuple(range(7048, 7064))])
 def test_workers_that_start_together_form_one_cluster_with_few_calls(
     silent_ports: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
