@@ -148,8 +148,8 @@ class EngineConfig:
     """The peers whose details, such as host id and generation, were saved on disk by an earlier run."""
     found_members: bool = False
     """Whether a member replied during the shadow round."""
-    has_other_seeds: bool = False
-    """Whether the configuration names a seed other than this node, or a source of seeds."""
+    search_intervals: int = 0
+    """How long this node searches for members before it leads alone, if none replied during the shadow round."""
     min_members: int = 1
     forget_seconds: float = math.inf
     push_fanout: int = FANOUT_DEFAULT
@@ -219,7 +219,7 @@ class GossipEngine:
         )
         supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self._participation = Participation(
-            self.state, interval_seconds, found_members=config.found_members, has_other_seeds=config.has_other_seeds
+            self.state, interval_seconds, found_members=config.found_members, search_intervals=config.search_intervals
         )
         if transfers is not None and transfers.cursors:
             transfers.renew(now.monotonic)

@@ -39,7 +39,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.participation import Participation
+from gossiper.core.participation import Participation, to_wait_seconds
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
@@ -280,9 +280,9 @@ class Leadership:
             running_until = -math.inf
         else:
             has_new_heartbeat = received_at > known_since
-            running_until = known_since + DISCOVERY_INTERVALS * self._interval_seconds
+            running_until = known_since + to_wait_seconds(DISCOVERY_INTERVALS, self._interval_seconds)
         if has_new_heartbeat:
-            running_until = received_at + HEARTBEAT_FRESH_INTERVALS * self._interval_seconds
+            running_until = received_at + to_wait_seconds(HEARTBEAT_FRESH_INTERVALS, self._interval_seconds)
         if now >= running_until - 1e-6:
             return False
         self.due = min(self.due, running_until)

@@ -16,6 +16,10 @@ from gossiper.core.state import ClusterState
 
 #: How long a node that has other seeds searches for members before it leads alone.
 ALONE_INTERVALS: Final = 10
+#: The same if all of its seeds are ports of its own host, where no name can be stale and no link can be down.
+LOCAL_ALONE_INTERVALS: Final = 3
+#: The shortest wait for a peer. A busy machine delays a new connection by a time that does not depend on the interval.
+WAIT_SECONDS_MIN: Final = 3.0
 #: How long a node waits for the states of the peers that it knows only by address, after its first exchange.
 SYNC_INTERVALS: Final = 5
 #: How long a joining node waits for the next piece of the states, in intervals or seconds, whichever is longer.
@@ -25,6 +29,11 @@ TRANSFER_SECONDS: Final = 10.0
 TRANSFER_WAITS_MAX: Final = 60
 #: How long a node that led alone keeps leading after it finds peers, although none of them has reached it.
 UNREACHED_INTERVALS: Final = 5
+
+
+def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
+    """Return the length of a wait for a peer, which is at least ``WAIT_SECONDS_MIN`` unless it is 0."""
+    return max(WAIT_SECONDS_MIN, intervals * interval_seconds) if intervals else 0.0
 
 
 class Participation:
@@ -39,13 +48,19 @@ class Participation:
     """
 
     def __init__(
-        self, state: ClusterState, interval_seconds: float, *, found_members: bool, has_other_seeds: bool
+        self, state: ClusterState, interval_seconds: float, *, found_members: bool, search_intervals: int
     ) -> None:
-        """Start joining. ``found_members`` is True if a member replied during the shadow round."""
+        """Start joining.
+
+        ``found_members`` is True if a member replied during the shadow round. Otherwise this node searches for
+        ``search_intervals`` before it leads alone.
+        """
         self._state = state
         self._interval_seconds = interval_seconds
         self._found_members = found_members
-        self._alone_at = state.now.monotonic + ALONE_INTERVALS * interval_seconds * (has_other_seeds or found_members)
+        self._alone_at = state.now.monotonic + to_wait_seconds(
+            ALONE_INTERVALS if found_members else search_intervals, interval_seconds
+        )
         """The time from which this node gives up waiting for other members."""
         self._synced_at = math.inf
         """The time from which this node gives up waiting for the remaining states."""
@@ -60,15 +75,16 @@ class Participation:
 
     def rejoin(self) -> None:
         """Require a new exchange before this node leads, because it has missed the claims made while it was silent."""
-        self._alone_at = self._state.now.monotonic + ALONE_INTERVALS * self._interval_seconds * (
-            len(self._state.table) > 1
-        )
+        search_intervals = ALONE_INTERVALS if len(self._state.table) > 1 else 0
+        self._alone_at = self._state.now.monotonic + to_wait_seconds(search_intervals, self._interval_seconds)
         self._synced_at, self._is_complete, self.may_lead = math.inf, False, False
         self._transfer_started_at, self._transfer_until = math.inf, -math.inf
 
     def record_exchange(self) -> None:
         """Record that a peer has replied to a SYN with the states that this node lacked."""
-        self._synced_at = min(self._synced_at, self._state.now.monotonic + SYNC_INTERVALS * self._interval_seconds)
+        self._synced_at = min(
+            self._synced_at, self._state.now.monotonic + to_wait_seconds(SYNC_INTERVALS, self._interval_seconds)
+        )
 
     def record_transfer(self) -> None:
         """Record that a peer has more states for this node than fit in one message. One of them may be a claim."""
@@ -112,7 +128,7 @@ class Participation:
         )
         is_synced = now >= gives_up_at or (has_exchanged and not np.any(table.in_use & (table.states_version == 0)))
         is_alone = not has_peers and now >= max(self._alone_at, self._transfer_until)
-        unreached_at = self._has_peers_since + UNREACHED_INTERVALS * self._interval_seconds
+        unreached_at = self._has_peers_since + to_wait_seconds(UNREACHED_INTERVALS, self._interval_seconds)
         self.has_joined = self.has_joined or is_synced or is_alone or not self._found_members
         self.is_visible = self._was_reached or not has_peers
         is_in_grace = self.may_lead and has_peers and (self._was_reached or now < unreached_at)

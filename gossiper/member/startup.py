@@ -25,6 +25,7 @@ from gossiper.core.failure_detector import NormalModel
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request, Signatures
+from gossiper.core.participation import ALONE_INTERVALS, LOCAL_ALONE_INTERVALS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
@@ -125,8 +126,7 @@ class Startup:
                 saved_peers=saved_peers,
                 signatures=signatures,
                 found_members=not verdict.is_alone,
-                has_other_seeds=bool(shadow.config.seeds or shadow.config.seed_errors or known_peers)
-                or any(seed.startswith(("dns:", "srv:", "file:")) for seed in self._config.seeds),
+                search_intervals=_choose_search_intervals(self._config, shadow.config),
             ),
             generation=generation,
             values=_build_initial_values(self._config, identity.host_id, endpoint, verdict),
@@ -269,6 +269,16 @@ class Startup:
                 shadow.handle_failure(peer, TransportError(message, reason="own_endpoint", retriable=False))
         finally:
             self._progress_event.set()
+
+
+def _choose_search_intervals(config: GossipConfig, shadow: ShadowConfig) -> int:
+    """Return the number of intervals for which a node that has found no member searches before it leads alone."""
+    hosts = {parse_endpoint(peer)[0] for peer in (*shadow.seeds, *shadow.known_peers)}
+    if any(seed.startswith(("dns:", "srv:", "file:")) for seed in config.seeds) or hosts - {
+        parse_endpoint(shadow.endpoint)[0]
+    }:
+        return ALONE_INTERVALS
+    return LOCAL_ALONE_INTERVALS if hosts else 0
 
 
 def _update_seeds(shadow: ShadowRound, result: ReloadResult) -> None:

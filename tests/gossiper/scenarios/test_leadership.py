@@ -22,7 +22,8 @@ def list_claims(cluster: Members) -> list[Leader]:
 
 
 def list_named(cluster: Members) -> set[tuple[str, int] | None]:
-    return {(leader := member.leader(ROLE)) and (leader.endpoint, leader.token) for member in cluster.nodes}
+    leaders = (member.leader(ROLE) for member in cluster.nodes)
+    return {None if leader is None else (leader.endpoint, leader.token) for leader in leaders}
 
 
 async def elect(cluster: Members) -> tuple[AsyncGossiper, int]:
@@ -151,10 +152,13 @@ async def test_minority_does_not_lead(cluster: Members) -> None:
     await cluster.heal()
 
 
+@pytest.mark.parametrize(("seed", "seconds"), [("10.0.0.2:7000", 11), ("10.0.0.1:7001", 4), ("10.0.0.1:7000", 1)])
 @cluster_of(0, metadata=WORKERS)
-async def test_member_with_other_seeds_searches_before_it_leads_alone(cluster: Members) -> None:
-    member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", "10.0.0.2:7000"))
-    await asyncio.sleep(10.9)
+async def test_member_with_other_seeds_searches_before_it_leads_alone(
+    cluster: Members, seed: str, seconds: int
+) -> None:
+    member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", seed))
+    await asyncio.sleep(seconds - 0.1)
     assert member.leader(ROLE) is None
     await asyncio.sleep(0.2)
     assert list_claims(cluster)
