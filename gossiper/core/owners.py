@@ -102,7 +102,7 @@ class Owners:
         self._participation = participation
         self._unreachable: dict[str, int] = {}
         """The generation of each endpoint whose liveness is unknown and that has failed to reply to a probe."""
-        self._candidates: dict[tuple[Where, bool | None], Candidates] = {}
+        self._candidates: dict[tuple[Where, bool | None], Candidates | None] = {}
         """The cached candidates by filter. A membership change replaces the whole dict."""
 
     def find_owners(
@@ -128,6 +128,7 @@ class Owners:
         if candidates is None:
             if len(cache) >= FILTERS_MAX:
                 cache.clear()
+            cache[where, serving] = None  # From now on, a change of a key in this filter discards the dict.
             candidates = Candidates(
                 view for view in members() if self._is_available(view) and _is_candidate(view, where, serving=serving)
             )

@@ -6,6 +6,9 @@ import asyncio
 
 from members import Members, cluster_of
 
+from gossiper import EndpointView
+from gossiper.core.effects import Publish
+
 WORKERS = (("role", "worker"),)
 
 
@@ -62,3 +65,19 @@ async def test_member_that_nobody_can_reach_owns_nothing(cluster: Members) -> No
         node.endpoint for node in cluster.nodes if node is not new
     }
     await cluster.stop(new)
+
+
+@cluster_of(1, metadata=WORKERS)
+async def test_change_during_the_first_use_of_a_filter_is_not_cached(cluster: Members) -> None:
+    """Another thread calls ``owner``, and the protocol thread changes the filtered key in the middle of that call."""
+    (member,) = cluster.nodes
+
+    def list_members_before_change() -> tuple[EndpointView, ...]:
+        views = member.members()
+        member._runner.execute(Publish({"role": "other"}, 0))
+        return views
+
+    member._runner.engine.owners.find_owners(
+        "key", 1, where=(("role", "worker"),), serving=None, members=list_members_before_change, member=member.member
+    )
+    assert member.owner("key", where={"role": "worker"}) is None
