@@ -16,7 +16,6 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -49,7 +48,7 @@ def import_grpc() -> None:
     if FORK_VARIABLE in os.environ:
         return
     if (grpc := sys.modules.get("grpc")) is None:
-        _call_without_fork_handlers(lambda: import_module("grpc"))
+        _call_without_fork_handlers(lambda: __import__("grpc"))
     elif tuple(map(int, grpc.__version__.split(".")[:2])) < _LATE_READING_VERSION:
         _pending_warnings[:] = [f"grpcio {grpc.__version__} was imported before the node was created"]
 

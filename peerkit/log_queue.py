@@ -7,7 +7,6 @@ log directly, so simulations stay deterministic.
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import logging
 import os
@@ -112,6 +111,8 @@ def get_dropped_count() -> int:
 
 async def flush_logs() -> None:
     """Wait up to ``LOG_WAIT_SECONDS_MAX`` until the records of the current thread have been emitted."""
+    import asyncio  # noqa: PLC0415 - Commands import this module, and --help must not pay for asyncio.
+
     if is_deferring():
         done, deadline = _queue.mark(), time.monotonic() + LOG_WAIT_SECONDS_MAX
         while not done and time.monotonic() < deadline:  # noqa: ASYNC110 - the log thread may outlive this loop

@@ -228,6 +228,12 @@ class GossipEngine:
         self.owners = Owners(self.state, self._participation)
         self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
         self._digests = DigestExchange(self.state, compact=supports_compact, transfers=transfers)
+        self._first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
+        self.is_introduced = self._first_peer is None
+        """Whether a member has received this node's state, and has afterward reported the members that it knows.
+
+        Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
+        """
         self._peer_selector = PeerSelector(config.partners, rng)
         self._rng = rng
         self._last_round_at = now.monotonic
@@ -389,7 +395,10 @@ class GossipEngine:
         if aliases and self._rng.random() < SEED_ALIAS_PROBABILITY:
             # Pick only one. Aliases of members known by another address would otherwise be contacted in every round.
             seeds.append(self._rng.choice(aliases))
-        for peer in self._peer_selector.choose(state.live_slots().tolist(), state.unreachable_slots().tolist(), seeds):
+        peers = self._peer_selector.choose(state.live_slots().tolist(), state.unreachable_slots().tolist(), seeds)
+        # The first exchange is with a member that has just replied, because ``start`` waits for it.
+        first_peer, self._first_peer = self._first_peer, None
+        for peer in peers if first_peer is None else [first_peer]:
             endpoint = peer if isinstance(peer, str) else state.table.get_endpoint(peer)
             effects.append(Send(endpoint, self._digests.build_syn(endpoint)))
         return [*effects, Count("gossiper_rounds_total")]
@@ -601,18 +610,30 @@ class GossipEngine:
             if not reply.deferred:
                 self._participation.record_exchange()
             # A seed name may resolve to many nodes, so continue with the node that replied.
-            return self._digests.handle_ack(reply.sender.endpoint, request, reply)
+            effects = self._digests.handle_ack(reply.sender.endpoint, request, reply)
+            if not self.is_introduced:
+                slot = self.state.table.find_slot(reply.sender.endpoint)
+                self.is_introduced = slot is not None and bool(self.state.table.acked_local_version[slot])
+            return effects
         if isinstance(request, EchoRequest) and isinstance(reply, EchoReply):
             return self._handle_probe_reply(peer, request, reply)
         if isinstance(request, GossipDigestAck2) and isinstance(reply, GossipDigestAck2Reply):
-            self.user_events.handle_reply(peer, request)
-            slot = self.state.table.find_slot(peer)
-            acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
-            for state in request.states:
-                if state.endpoint == self.config.endpoint and state.from_version <= acked_version:
-                    self.state.record_peer_knowledge(peer, state.generation, state.states_version)
-            return [Count("gossiper_push_news_total", "", reply.updated_count)] if reply.updated_count else []
+            return self._handle_ack2_reply(peer, request, reply)
         return []
+
+    def _handle_ack2_reply(self, peer: str, request: GossipDigestAck2, reply: GossipDigestAck2Reply) -> list[Effect]:
+        self.user_events.handle_reply(peer, request)
+        slot = self.state.table.find_slot(peer)
+        acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
+        effects: list[Effect] = (
+            [Count("gossiper_push_news_total", "", reply.updated_count)] if reply.updated_count else []
+        )
+        for state in request.states:
+            if state.endpoint == self.config.endpoint and state.from_version <= acked_version:
+                self.state.record_peer_knowledge(peer, state.generation, state.states_version)
+                if not (self.is_introduced or acked_version or self.stopped):
+                    effects.append(Send(peer, self._digests.build_syn(peer)))
+        return effects
 
     def _handle_probe_reply(self, peer: str, request: EchoRequest, reply: EchoReply) -> list[Effect]:
         slot = self.state.table.find_slot(peer)

@@ -18,7 +18,6 @@ Ravishankar, 1998) for the order in which candidates claim.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -40,9 +39,10 @@ from gossiper.core.events import (
 )
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.participation import Participation, to_wait_seconds
+from gossiper.core.roles import format_role_numbers, is_valid_role, parse_role_numbers
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
-from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
+from gossiper.limits import ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
 #: The application state whose value makes a member a candidate for that role.
 ROLE_KEY: Final = "role"
@@ -66,29 +66,6 @@ RUN_AHEAD_MS_MAX: Final = 60_000
 _RELEVANT_KEYS: Final = frozenset(
     {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.JOB_RUNS, ApplicationState.STATUS, ApplicationState.HEALTH}
 )
-
-
-def parse_role_numbers(value: str | None) -> dict[str, int]:
-    """Return the number of each role in a LEADERSHIP or JOB_RUNS value. Malformed entries are ignored."""
-    try:
-        content = json.loads(value) if value else {}
-    except (RecursionError, ValueError):
-        return {}
-    items = content.items() if isinstance(content, dict) and len(content) <= ROLES_PER_MEMBER_MAX + 1 else ()
-    return {
-        role: number
-        for role, number in items
-        if is_valid_role(role) and type(number) is int and 0 <= number <= TOKEN_MAX
-    }
-
-
-def is_valid_role(role: str) -> bool:
-    """Return True if ``role`` can be the name of a role."""
-    return role.isprintable() and 0 < len(role.encode()) <= ROLE_BYTES_MAX
-
-
-def _format_role_numbers(numbers: Mapping[str, int]) -> str | None:
-    return json.dumps(numbers, ensure_ascii=False, separators=(",", ":"), sort_keys=True) if numbers else None
 
 
 @dataclass(slots=True)
@@ -196,14 +173,19 @@ class Leadership:
             self.publish_job_runs()
 
     def publish_job_runs(self) -> None:
-        """Publish the runs that a successor must know of."""
-        published = (
-            self._state.get_view(self._state.local_slot).get(ApplicationState.JOB_RUNS) if self.job_runs else None
-        )
-        led_roles = {role for role, candidacy in self._candidacies.items() if candidacy.claimed_at > -math.inf}
-        value = _format_role_numbers({role: run for role, run in self.job_runs.items() if run and role in led_roles})
-        if value and value != published:
-            self._local.publish_managed({ApplicationState.JOB_RUNS: value})
+        """Publish the runs that a successor must know of, together with those that this node has inherited."""
+        runs = {
+            role: wall_ms
+            for role, wall_ms in self.job_runs.items()
+            if wall_ms and role in self._candidacies and self._candidacies[role].claimed_at > -math.inf
+        }
+        if not runs:
+            return
+        published = parse_role_numbers(self._state.get_view(self._state.local_slot).get(ApplicationState.JOB_RUNS))
+        inherited = [(role, wall_ms) for role, wall_ms in published.items() if role not in runs]
+        runs |= inherited[: ROLES_PER_MEMBER_MAX - len(runs)]
+        if runs != published:
+            self._local.publish_managed({ApplicationState.JOB_RUNS: format_role_numbers(runs)})
 
     def step(self) -> tuple[list[LeaderChanged], list[Effect]]:
         """Make or withdraw the local claims that are due, and return the changes of leaders and other effects."""
@@ -228,7 +210,7 @@ class Leadership:
             for role, candidacy in self._candidacies.items()
             if candidacy.term or role in self.job_runs
         }
-        value = _format_role_numbers(terms)
+        value = format_role_numbers(terms)
         is_final = self._local.stopped or state.table.is_stopped[state.local_slot]
         if value != local_view.get(ApplicationState.LEADERSHIP) and not is_final:
             self._local.publish_managed({ApplicationState.LEADERSHIP: value})

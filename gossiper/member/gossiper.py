@@ -204,17 +204,16 @@ class AsyncGossiper(GossiperBase):
         Raises:
             DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
         """
-        atexit.unregister(self._stop_at_exit)
-        # A job that stops its own member is cancelled, which must not interrupt the shutdown.
-        stopping = asyncio.ensure_future(self._stop_after_jobs(asyncio.current_task()))
-        await asyncio.shield(stopping)
+        await asyncio.shield(self._stop_after_jobs())  # The shutdown continues even if this call is cancelled.
 
-    async def _stop_after_jobs(self, caller: asyncio.Task[Any] | None) -> None:
+    async def _stop_after_jobs(self) -> None:
         await self._jobs.end_leader_jobs()
         try:
             await self._loop.run(self._runner.stop)
         finally:
-            await self._jobs.finish_callbacks(caller)
+            if not self._runner.running:  # Otherwise the event loop is closing, and the exit must finish the shutdown.
+                atexit.unregister(self._stop_at_exit)
+            await self._jobs.finish_callbacks()
 
     async def abort(self) -> None:
         """Stop immediately to simulate a crash in tests.
@@ -697,13 +696,14 @@ class Gossiper(GossiperBase):
             DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
         """
         check_not_forked()
-        atexit.unregister(self._stop_at_exit)
         try:
             self._jobs.end_leader_jobs()
         finally:
             try:
                 self._stop()
             finally:
+                if not self._runner.running:  # Otherwise this call was interrupted, and the exit must finish it.
+                    atexit.unregister(self._stop_at_exit)
                 self._jobs.finish_callbacks()
 
     def run_periodically(self, role: str, function: Callable[[int], object], *, interval_seconds: float) -> None:

@@ -12,12 +12,14 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
 from gossiper.core.effects import CandidacyRequested, JobCompleted
 from gossiper.core.events import LeaderChanged
-from gossiper.core.leadership import RUN_AHEAD_MS_MAX, is_valid_role
+from gossiper.core.leadership import RUN_AHEAD_MS_MAX
+from gossiper.core.roles import is_valid_role
 from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX
 from gossiper.member.arguments import check_number, check_seconds
@@ -97,6 +99,9 @@ class _Job:
     @property
     def name(self) -> str:
         return "event callback" if self.role is None else f"job {self.role!r}"
+
+
+_current_job: Final[ContextVar[_Job]] = ContextVar("current_job")
 
 
 class _TenureTracker:
@@ -266,7 +271,9 @@ class ThreadJobs(_Jobs):
 
     def _call(self, job: _Job, argument: object) -> bool:
         try:
-            job.function(argument)
+            if inspect.iscoroutine(result := job.function(argument)):
+                result.close()
+                raise TypeError("it returned a coroutine, which Gossiper cannot await; use AsyncGossiper")  # noqa: TRY301
         except BaseException as error:  # noqa: BLE001 - Even SystemExit must not leave a leader that does nothing.
             self._report_failure(job, error)
             return False
@@ -323,6 +330,8 @@ class TaskJobs(_Jobs):
         self._tasks: dict[asyncio.Task[None], _Job] = {}
         self._running_jobs: set[_Job] = set()
         """The periodic jobs that are in the middle of a run."""
+        self._stopping_job: _Job | None = None
+        """The job that called ``stop``, which must neither be waited for nor be cancelled."""
         self._application_loop: asyncio.AbstractEventLoop
 
     def start(self) -> None:
@@ -342,6 +351,7 @@ class TaskJobs(_Jobs):
         self._application_loop.call_soon_threadsafe(create_task)
 
     async def _call(self, job: _Job, argument: object) -> bool:
+        _current_job.set(job)
         try:
             if isinstance(result := job.function(argument), Awaitable):
                 await result
@@ -361,12 +371,13 @@ class TaskJobs(_Jobs):
         served, work = None, set[asyncio.Task[None]]()
         try:
             async for _ in tracker.changes:
-                if tracker.tenure is served:
+                if tracker.tenure is served or tracker.changes.is_closed:
                     continue
                 await _cancel(work)
                 served = tracker.tenure
                 work = set() if served is None else {asyncio.create_task(self._serve(job, served))}
-            if job in self._running_jobs:  # The member is stopping, and cancels this task after the grace period.
+            # The member is stopping, and cancels this task after the grace period.
+            if work and (job in self._running_jobs or job is self._stopping_job):
                 await asyncio.wait(work)
         finally:
             await _cancel(work)
@@ -390,16 +401,18 @@ class TaskJobs(_Jobs):
 
     async def end_leader_jobs(self) -> None:
         """End the tenures, and give the running jobs the grace period to finish before a successor takes over."""
+        self._stopping_job = self._stopping_job or _current_job.get(None)
         self._end_tenures()
         await self._wait([task for task, job in self._tasks.items() if job.role is not None])
 
-    async def finish_callbacks(self, caller: asyncio.Task[Any] | None) -> None:
-        """Give the callbacks other than ``caller`` the grace period to handle the remaining events."""
-        await self._wait([task for task, job in self._tasks.items() if job.role is None and task is not caller])
+    async def finish_callbacks(self) -> None:
+        """Give the callbacks of a stopped member the grace period to handle the remaining events."""
+        await self._wait([task for task, job in self._tasks.items() if job.role is None])
 
     async def _wait(self, tasks: list[asyncio.Task[None]]) -> None:
         loop = asyncio.get_running_loop()
-        if others := [task for task in tasks if task.get_loop() is loop and not task.done()]:
+        others = [task for task in tasks if self._tasks[task] is not self._stopping_job]
+        if others := [task for task in others if task.get_loop() is loop and not task.done()]:
             _, pending = await asyncio.wait(others, timeout=self._runner.config.shutdown_grace_seconds)
             for task in pending:
                 logger.warning("the task %r is still running after shutdown_grace_seconds", task.get_name())
@@ -435,9 +448,8 @@ def check_period(interval_seconds: float) -> float:
         TypeError: It is not a number.
         ValueError: It is out of range.
     """
-    interval_seconds = check_number("interval_seconds", interval_seconds)
-    if not PERIOD_SECONDS_MIN <= interval_seconds <= PERIOD_SECONDS_MAX:
+    if not PERIOD_SECONDS_MIN <= check_number("interval_seconds", interval_seconds) <= PERIOD_SECONDS_MAX:
         raise ValueError(
             f"interval_seconds must be between {PERIOD_SECONDS_MIN} and {PERIOD_SECONDS_MAX}, got {interval_seconds}"
         )
-    return interval_seconds
+    return float(interval_seconds)

@@ -155,6 +155,7 @@ class ProtocolRunner:
         self._startup_result: StartupResult | None = None
         self._main_task: asyncio.Task[None] | None = None
         self._startup_done = asyncio.Event()
+        self._introduction_done = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
         self._send_tasks: set[asyncio.Task[None]] = set()
@@ -198,6 +199,7 @@ class ProtocolRunner:
         self.access.loop = asyncio.get_running_loop()
         main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
         main_task.add_done_callback(lambda _: self._startup_done.set())
+        main_task.add_done_callback(lambda _: self._introduction_done.set())
         try:
             await self._startup_done.wait()
         except asyncio.CancelledError:
@@ -208,6 +210,10 @@ class ProtocolRunner:
             if self._stop_requested.is_set() or main_task.cancelled():
                 raise NotRunningError("the gossiper was stopped while it was starting")
             main_task.result()
+        # The application may stop the member through which this one joined as soon as this call returns.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.config.exchange_timeout_seconds):
+                await self._introduction_done.wait()
 
     async def stop(self) -> None:
         """Announce the shutdown to peers and wait for the runner to stop."""
@@ -242,6 +248,8 @@ class ProtocolRunner:
             await self._join()
             self.running = True
             self._startup_done.set()
+            if self.engine.is_introduced:
+                self._introduction_done.set()
             await self._gossip()
             await self._store_peers()
         except Exception as error:
@@ -596,7 +604,11 @@ class ProtocolRunner:
         if self._tasks is None:
             work.close()
             return
-        task = self._tasks.create_task(work, name=name)
+        try:
+            task = self._tasks.create_task(work, name=name)
+        except RuntimeError:  # The runner was cancelled, and its task group is shutting down.
+            work.close()
+            return
         self._send_tasks.add(task)
         task.add_done_callback(self._send_tasks.discard)
 
@@ -623,3 +635,5 @@ class ProtocolRunner:
             if not self._in_flight[request_key]:
                 del self._in_flight[request_key]
         self.dispatch(event)
+        if self.engine.is_introduced:
+            self._introduction_done.set()

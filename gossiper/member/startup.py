@@ -428,6 +428,8 @@ def _build_initial_values(
         ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
         ApplicationState.STATUS: f"{status},true" if status == Status.HIBERNATE else status,
     }
+    if verdict.job_runs is not None:
+        values[ApplicationState.JOB_RUNS] = verdict.job_runs
     if verdict.replaces is not None:
         values[ApplicationState.REPLACES] = verdict.replaces
     return values

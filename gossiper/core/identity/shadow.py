@@ -41,6 +41,7 @@ from gossiper.core.messages import (
     VersionedValue,
 )
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
+from gossiper.core.roles import merge_job_runs
 from gossiper.core.state import merge_delta
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, JoinError, TransportError
@@ -108,6 +109,8 @@ class ShadowResult:
     """True if no member replied, in which case this node starts a new cluster."""
     peers: Mapping[str, str]
     """The host ids of the discovered peers, by endpoint. An unknown host id is an empty string."""
+    job_runs: str | None = None
+    """The value of JOB_RUNS to inherit from the earlier runs that this node replaces in its peers' views."""
     running_peers: Mapping[str, bool] = field(default_factory=dict)
     """The discovered peers that have not announced a stop, and whether each of them replied itself."""
     clock_ahead_seconds: float | None = None
@@ -562,6 +565,11 @@ class ShadowRound:
                 key: value.value for key, value in last_values if not value.deleted and key not in PROOF_KEYS
             },
             replaces=self._build_replaces(replaces),
+            job_runs=merge_job_runs(
+                peer.state.get(ApplicationState.JOB_RUNS)
+                for peer in all_nodes
+                if peer.host_id == config.host_id or peer.state.endpoint == config.endpoint
+            ),
             is_replacement=replaces is not None,
             is_alone=is_alone,
             peers={

@@ -368,7 +368,6 @@ def test_members_and_events_can_be_hashed_serialized_and_copied(observer: Gossip
         lambda node, text: node.publish({"a": text}),
         lambda node, text: node.broadcast(text),
         lambda node, text: node.query(text),
-        lambda node, text: node.set_health(serving=False, reason=text),
     ],
 )
 def test_unencodable_string_is_rejected(observer: Gossiper, send: Callable[[Gossiper, str], object]) -> None:

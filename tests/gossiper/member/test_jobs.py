@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from members import Members, cluster_of
 
 from gossiper import (
     AsyncGossiper,
+    EndpointDead,
     Event,
     GossipConfig,
     Gossiper,
@@ -211,3 +213,71 @@ def test_roles_are_distinct_and_limited() -> None:
     for role, word in (("role 0", "already"), ("another", "at most")):
         with pytest.raises(LifecycleError, match=word):
             member.run_while_leader(role, print)
+
+
+@pytest.mark.parametrize("keeps_identity", [True, False])
+@cluster_of(1)
+async def test_run_is_remembered_across_restarts_at_the_same_address(cluster: Members, *, keeps_identity: bool) -> None:
+    runs: list[int] = []
+
+    async def run(token: int) -> None:
+        runs.append(token)
+
+    for number, has_job in enumerate((True, True, False, True)):
+        identity = {} if keeps_identity else {"data_dir": None, "host_id": None}
+        member = await cluster.start_node("10.0.0.9:7000", **identity)
+        if has_job:
+            member.run_periodically("job", run, interval_seconds=86_400)
+        await asyncio.sleep(5)
+        assert len(runs) == 1, number
+        await cluster.stop(member)
+
+
+@pytest.mark.parametrize("is_periodic", [True, False])
+@cluster_of(1)
+async def test_job_can_stop_its_own_member(cluster: Members, *, is_periodic: bool) -> None:
+    (member,), durations, clock = cluster.nodes, [], asyncio.get_running_loop().time
+
+    async def stop(_argument: object) -> None:
+        started_at = clock()
+        await member.stop()
+        durations.append(clock() - started_at)
+
+    if is_periodic:
+        member.run_periodically("job", stop, interval_seconds=1)
+    else:
+        member.run_while_leader("job", stop)
+    await asyncio.sleep(10)
+    assert durations == [pytest.approx(0, abs=0.5)]
+
+
+def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually: Callable[..., None]) -> None:
+    with Gossiper(GossipConfig.local()) as member:
+        member.run_periodically("job", lambda token: accept_token(token), interval_seconds=60)  # noqa: PLW0108
+        eventually(lambda: member.metrics.value("gossiper_job_failures_total"))
+
+
+@pytest.mark.process
+def test_exit_finishes_a_stop_that_was_cancelled(eventually: Callable[..., None]) -> None:
+    program = """
+import asyncio, sys
+from gossiper import AsyncGossiper, GossipConfig
+
+async def main():
+    member = AsyncGossiper(GossipConfig.local(seeds=(sys.argv[1],)))
+    await member.start()
+    for _ in range(50):
+        await member.broadcast("event")
+    stopping = asyncio.create_task(member.stop())
+    await asyncio.sleep(0)
+    stopping.cancel()
+
+asyncio.run(main())
+"""
+    with Gossiper(GossipConfig.local()) as peer:
+        events: list[Event] = []
+        peer.on_event(events.append)
+        subprocess.run([sys.executable, "-c", program, peer.endpoint], check=True, timeout=60)
+        eventually(lambda: any(isinstance(event, EndpointDead) for event in events))
+    assert sum(isinstance(event, UserEvent) for event in events) == 50
+    assert [event.reason for event in events if isinstance(event, EndpointDead)] == ["shutdown"]

@@ -8,7 +8,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, Leader, LeaderChanged
-from gossiper.core.leadership import parse_role_numbers
+from gossiper.core.roles import parse_role_numbers
 from gossiper.limits import TOKEN_MAX
 
 ROLE = "worker"
@@ -253,3 +253,15 @@ def test_claims_are_limited_in_number_and_size() -> None:
         return "{" + ",".join(f'"{number:064}": {2**53 - 1}' for number in range(count)) + "}"
 
     assert [len(parse_role_numbers(format_claims(count))) for count in (17, 18)] == [17, 0]
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+@cluster_of(1, metadata=WORKERS)
+async def test_members_stay_together_if_their_seed_goes_as_soon_as_they_have_started(
+    cluster: Members, *, is_clean: bool
+) -> None:
+    (seed,) = cluster.nodes
+    await asyncio.gather(*(cluster.start_node() for _ in range(3)))
+    await (cluster.stop if is_clean else cluster.kill)(seed)
+    await cluster.converged()
+    await elect(cluster)

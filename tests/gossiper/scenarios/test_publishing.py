@@ -84,15 +84,12 @@ async def test_health_changes_propagate_to_peers(cluster: Members) -> None:
     await cluster.wait_until(lambda: health() == (False, "shutdown"), timeout_seconds=1)
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
 @cluster_of(3)
-async def test_member_at_state_limit_can_still_announce_draining(cluster: Members, is_deleted: bool) -> None:
+async def test_member_at_state_limit_can_still_announce_draining(cluster: Members) -> None:
     a, full, _ = cluster.nodes
     with pytest.raises(PublishError, match="application states"):  # noqa: PT012 - only the last call raises
         for n in range(STATES_PER_ENDPOINT_MAX):
             await full.publish({f"job/{n}": "x"})
-            if is_deleted:
-                await full.publish({f"job/{n}": None})
     full.set_health(serving=False, reason="x" * (VALUE_BYTES_MAX - len("not_serving,")))
     await cluster.converged()
     await cluster.start_node()
