@@ -401,6 +401,9 @@ class GossipEngine:
         for peer in peers if first_peer is None else [first_peer]:
             endpoint = peer if isinstance(peer, str) else state.table.get_endpoint(peer)
             effects.append(Send(endpoint, self._digests.build_syn(endpoint)))
+            if self._participation.is_cut_off and self.leadership.has_resigned:
+                # If only the replies are lost, the SYN keeps this node alive, but no exchange delivers its resignation.
+                effects.append(Send(endpoint, self._build_announcement()))
         return [*effects, Count("gossiper_rounds_total")]
 
     def _detect_pause(self) -> None:
@@ -602,6 +605,7 @@ class GossipEngine:
             return self._handle_send_failure(SendFailed(peer, request, "cluster_mismatch"))
         if not isinstance(reply, GossipDigestAck2Reply) and not self.state.is_allowed(reply.sender.endpoint):
             return self._handle_send_failure(SendFailed(peer, request, "not_allowed"))
+        self._participation.record_reply()
         if isinstance(request, GossipDigestSyn) and isinstance(reply, GossipDigestAck):
             if self.stopped or reply.sender.generation == SHADOW_GENERATION:
                 return []
@@ -731,9 +735,12 @@ class GossipEngine:
         # Events go first, so that peers normally receive them before they learn that their sender has stopped.
         return [*self._handover.step(), *effects]
 
+    def _build_announcement(self) -> GossipDigestAck2:
+        return GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
+
     def _announce(self) -> list[Effect]:
         """Return messages that push the full local state to its peers before this node stops gossiping."""
-        announcement = GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
+        announcement = self._build_announcement()
         peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
         peers = self._rng.sample(peers, min(len(peers), ANNOUNCE_PEERS_MAX))
         # A node that has just started has not marked any peer alive.

@@ -109,6 +109,11 @@ class Leadership:
         """The time at which each claimant that was alive was marked down."""
         self._needs_step = True
 
+    @property
+    def has_resigned(self) -> bool:
+        """Whether this node has withdrawn its last claim for some role."""
+        return any(not candidacy.term and candidacy.claimed_at > -math.inf for candidacy in self._candidacies.values())
+
     # -- input -------------------------------------------------------------------------------------------------------
 
     def handle_command(self, command: CandidacyRequested | HigherTokenReported | JobCompleted) -> None:

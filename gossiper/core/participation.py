@@ -13,6 +13,7 @@ import numpy as np
 
 from gossiper.core.application_states import Status
 from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
 
 #: How long a node that has other seeds searches for members before it leads alone.
 ALONE_INTERVALS: Final = 10
@@ -29,6 +30,8 @@ TRANSFER_SECONDS: Final = 10.0
 TRANSFER_WAITS_MAX: Final = 60
 #: How long a node that led alone keeps leading after it finds peers, although none of them has reached it.
 UNREACHED_INTERVALS: Final = 5
+#: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
+SILENCE_INTERVALS: Final = 10
 
 
 def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
@@ -69,6 +72,8 @@ class Participation:
         self._transfer_until = -math.inf
         """The time until which this node waits for states that are known to be on their way."""
         self._was_reached = False
+        self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, interval_seconds)
+        self._replied_at = state.now.monotonic
         self._is_complete = False
         self.has_joined = self.is_visible = self.may_lead = self.has_changed = False
         self.due = math.inf
@@ -102,12 +107,28 @@ class Participation:
         """Record that a peer has reached this node at its advertised endpoint."""
         self._was_reached = True
 
+    def record_reply(self) -> None:
+        """Record that a peer has replied to a request, which shows that a link works in both directions."""
+        self._replied_at = self._state.now.monotonic
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no peer has replied for a long time. Messages may still pass in one direction."""
+        return self._state.now.monotonic - self._replied_at > self._silence_seconds
+
     def count_live_members(self) -> int:
-        """Return the number of members that are considered alive, including this node."""
+        """Return the number of members that this node is in contact with, directly or not, including itself.
+
+        Liveness alone is not enough. A node that cannot send still receives heartbeats, and a minority that needs a
+        majority to convict keeps its suspects for ever.
+        """
+        if self.is_cut_off:
+            return 1
         table = self._state.table
-        views = map(
-            self._state.get_view, np.flatnonzero(table.in_use & table.is_confirmed & ~table.is_stopped).tolist()
-        )
+        silences_seconds = self._state.now.monotonic - np.maximum(table.replied_at, table.generated_at)
+        is_silent = (table.liveness == LivenessCode.SUSPECT) & (silences_seconds > self._silence_seconds)
+        slots = np.flatnonzero(table.in_use & table.is_confirmed & ~table.is_stopped & ~is_silent)
+        views = map(self._state.get_view, slots.tolist())
         return sum(view.alive and view.status in (Status.NORMAL, Status.LEAVING) for view in views)
 
     def update(self) -> None:

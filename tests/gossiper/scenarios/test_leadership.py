@@ -152,6 +152,38 @@ async def test_minority_does_not_lead(cluster: Members) -> None:
     await cluster.heal()
 
 
+async def assert_cut_off_leader_is_replaced(cluster: Members, *, sends: bool, receives: bool) -> None:
+    old, _ = await elect(cluster)
+    others = [node for node in cluster.nodes if node is not old]
+    for other in others:
+        if not sends:
+            cluster.network.cut(old.endpoint, other.endpoint, both=False)
+        if not receives:
+            cluster.network.cut(other.endpoint, old.endpoint, both=False)
+    await asyncio.sleep(30)
+    (claim,) = list_claims(cluster)
+    assert claim.endpoint != old.endpoint
+    await assert_leader_stays(cluster, cluster.node(claim.endpoint), claim.token, 60)
+    await cluster.heal()
+
+
+@pytest.mark.parametrize(("sends", "receives"), [(True, False), (False, True), (False, False)])
+@cluster_of(3, metadata=WORKERS, min_members=2)
+async def test_leader_that_gets_no_replies_is_replaced(cluster: Members, *, sends: bool, receives: bool) -> None:
+    await assert_cut_off_leader_is_replaced(cluster, sends=sends, receives=receives)
+
+
+@cluster_of(5, metadata=WORKERS, min_members=3, conviction="majority")
+async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None:
+    old, _ = await elect(cluster)
+    other, *majority = (node for node in cluster.nodes if node is not old)
+    cluster.split([old, other], majority)
+    await asyncio.sleep(30)
+    assert len(old.members(alive=True)) >= 3, "the minority cannot convict the others"
+    assert not {claim.endpoint for claim in list_claims(cluster)} & {old.endpoint, other.endpoint}
+    await cluster.heal()
+
+
 @pytest.mark.parametrize(("seed", "seconds"), [("10.0.0.2:7000", 11), ("10.0.0.1:7001", 4), ("10.0.0.1:7000", 1)])
 @cluster_of(0, metadata=WORKERS)
 async def test_member_with_other_seeds_searches_before_it_leads_alone(
