@@ -342,10 +342,9 @@ class AsyncGossiper(GossiperBase):
         """
         values, expires_at_ms = arguments.check_values(values), 0
         if ttl_seconds is not None:
-            ttl_seconds = arguments.check_number("ttl_seconds", ttl_seconds)
-            if not 0 < ttl_seconds <= TTL_SECONDS_MAX:
+            if not 0 < arguments.check_number("ttl_seconds", ttl_seconds) <= TTL_SECONDS_MAX:
                 raise PublishError(f"ttl_seconds must be above 0 and at most {TTL_SECONDS_MAX}, got {ttl_seconds}")
-            expires_at_ms = round((self._runner.clock().wall + ttl_seconds) * 1000)
+            expires_at_ms = round((self._runner.clock().wall + float(ttl_seconds)) * 1000)
         return await self._runner.publish(values, expires_at_ms)
 
     @_in_protocol_loop

@@ -26,6 +26,7 @@ from gossiper.member.arguments import check_number, check_seconds
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription
+from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -251,7 +252,8 @@ class _Jobs:
 
     def _report_failure(self, job: _Job, error: BaseException) -> None:
         self._runner.metrics.increment("gossiper_job_failures_total")
-        logger.error("the %s raised an exception", job.name, exc_info=error)
+        with deferred_logging():
+            logger.error("the %s raised an exception", job.name, exc_info=error)
 
 
 class ThreadJobs(_Jobs):
@@ -317,7 +319,8 @@ class ThreadJobs(_Jobs):
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
                 if thread.is_alive() and self._threads.pop(thread, None) is not None:
-                    logger.warning("the thread %r is still running after shutdown_grace_seconds", thread.name)
+                    with deferred_logging():
+                        logger.warning("the thread %r is still running after shutdown_grace_seconds", thread.name)
 
 
 class TaskJobs(_Jobs):
@@ -415,7 +418,8 @@ class TaskJobs(_Jobs):
         if others := [task for task in others if task.get_loop() is loop and not task.done()]:
             _, pending = await asyncio.wait(others, timeout=self._runner.config.shutdown_grace_seconds)
             for task in pending:
-                logger.warning("the task %r is still running after shutdown_grace_seconds", task.get_name())
+                with deferred_logging():
+                    logger.warning("the task %r is still running after shutdown_grace_seconds", task.get_name())
                 task.cancel()
             if pending:
                 await asyncio.wait(pending, timeout=_CANCELLATION_SECONDS)

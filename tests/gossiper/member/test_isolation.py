@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -92,6 +93,35 @@ def test_blocked_handler_delays_neither_asyncio_errors_nor_the_stop(member: Goss
     finally:
         handler.release()
         logging.root.removeHandler(handler)
+        ProtocolLoop(own_thread=True).wait(log_queue.flush_logs)
+
+
+def test_blocked_handler_delays_neither_a_failing_job_nor_its_stop() -> None:
+    def fail_then_hang(_: int) -> None:
+        runs.append(None)
+        if len(runs) == 1:
+            raise ValueError("the job failed")
+        is_hanging.set()
+        released.wait()
+
+    runs: list[None] = []
+    is_hanging, released, handler = threading.Event(), threading.Event(), logging.StreamHandler()
+    member = Gossiper(replace(GossipConfig.local(), shutdown_grace_seconds=0.1))
+    member.run_periodically("report", fail_then_hang, interval_seconds=0.1)
+    stopper = threading.Thread(target=member.stop)
+    logging.root.addHandler(handler)
+    handler.acquire()
+    try:
+        member.start()
+        assert is_hanging.wait(WAIT_SECONDS)
+        stopper.start()
+        stopper.join(WAIT_SECONDS)
+        assert not stopper.is_alive()
+    finally:
+        released.set()
+        handler.release()
+        logging.root.removeHandler(handler)
+        member.stop()
         ProtocolLoop(own_thread=True).wait(log_queue.flush_logs)
 
 
