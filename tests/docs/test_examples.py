@@ -95,14 +95,14 @@ def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: E
     fleet = [programs.start(f"worker{number}", "worker_fleet.py", jobs) for number in range(3)]
 
     def kill(endpoint: str) -> None:
-        (worker,) = (worker for worker in fleet if worker.log.startswith(endpoint))
+        (worker,) = (worker for worker in fleet if f"{endpoint} runs the" in worker.log)
         worker.process.kill()
         fleet.remove(worker)
 
     def wait_for_progress() -> None:
-        log_sizes = [len(worker.log) for worker in fleet]
+        counts = [worker.log.count("runs the") for worker in fleet]
         eventually(
-            lambda: all(len(worker.log) > before for worker, before in zip(fleet, log_sizes, strict=True)),
+            lambda: all(worker.log.count("runs the") > count for worker, count in zip(fleet, counts, strict=True)),
             "every worker has run a job",
         )
 

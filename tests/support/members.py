@@ -285,6 +285,8 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:
             continue  # the member left or was removed before the subscription started
+        if isinstance(event, EndpointRestarted) and event.old.status in GONE_STATUSES:
+            generations.setdefault(endpoint, 0)  # such a member can also return
         assert (endpoint in generations) != isinstance(event, EndpointJoined), (
             f"missing or duplicate join event: {event}"
         )

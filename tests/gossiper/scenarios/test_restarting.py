@@ -98,11 +98,8 @@ async def test_clock_two_days_ahead_is_rejected_until_corrected(cluster: Members
         await cluster.restart(c)
     await cluster.start_node(c.endpoint, host_id=NEW_HOST_ID, data_dir=None, replace=c.host_id)
     await cluster.converged()
-    assert (
-        cluster.get_events(a, c)
-        == cluster.get_events(b, c)
-        == ["joined", "alive", "dead: shutdown", "replaced", "alive"]
-    )
+    expected_events = ["joined", "alive", "dead: shutdown", "replaced", "alive"]
+    await cluster.wait_until(lambda: cluster.get_events(a, c) == cluster.get_events(b, c) == expected_events)
 
 
 @cluster_of(3)

@@ -231,7 +231,8 @@ def test_differences_reports_liveness_version_and_generation() -> None:
             )
             await cluster.converged()
             await cluster.kill(second)
-            await cluster.restart(second)
+            cluster.network.cut(second.endpoint, first.endpoint)
+            await cluster.restart(second, seeds=(second.endpoint,))
             assert any(f"at generation {second.generation} " in line for line in cluster.differences())
 
     run(scenario())
