@@ -9,6 +9,7 @@ import dataclasses
 import difflib
 import math
 import os
+import re
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping
@@ -254,4 +255,5 @@ def _describe_types(field_types: list[_FieldType]) -> str:
 
 def _format_value(value: object) -> str:
     text = str(value).lower() if isinstance(value, bool) else repr(value)
-    return text if len(text) <= _DISPLAY_LENGTH_MAX else text[:_DISPLAY_LENGTH_MAX] + "..."
+    note = " (a lone surrogate is not valid Unicode)" if re.search(r"\\ud[89a-f]", text) else ""
+    return (text if len(text) <= _DISPLAY_LENGTH_MAX else text[:_DISPLAY_LENGTH_MAX] + "...") + note
