@@ -10,8 +10,8 @@ import asyncio
 import inspect
 import threading
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
@@ -148,6 +148,8 @@ class _Jobs:
         self._jobs: list[_Job] = []
         self._sources: list[Subscription | _TenureTracker] = []
         self._is_started = self._is_stopped = False
+        self._runs: dict[_Job, int] = {}
+        """The Unix time in milliseconds at which each periodic run that is in progress began."""
 
     def add_callback(self, callback: Callable[[Any], Any]) -> None:
         """Call ``callback`` for every event."""
@@ -229,6 +231,9 @@ class _Jobs:
         raise NotImplementedError
 
     def _end_tenures(self) -> None:
+        # A job that stops its own member cannot return before the handover, and every successor would repeat it.
+        if (job := _current_job.get(None)) in self._runs:
+            self._record_run(job, self._runs[job])
         with self._lock:
             self._is_stopped = True
             for source in self._sources:
@@ -246,6 +251,16 @@ class _Jobs:
         if now_ms // period_ms > last_run_ms // period_ms or last_run_ms - now_ms > min(period_ms, RUN_AHEAD_MS_MAX):
             return 0.0, now_ms
         return min(_CLOCK_CHECK_SECONDS, ((last_run_ms // period_ms + 1) * period_ms - now_ms + 1) / 1000), now_ms
+
+    @contextmanager
+    def _track_run(self, job: _Job, wall_ms: int) -> Iterator[None]:
+        """Record a periodic run when it ends, unless it is cancelled."""
+        self._runs[job] = wall_ms
+        try:
+            yield
+        finally:
+            del self._runs[job]
+        self._record_run(job, wall_ms)
 
     def _record_run(self, job: _Job, wall_ms: int) -> None:
         self._loop.call(self._runner.dispatch, JobCompleted(job.role or "", wall_ms))
@@ -272,6 +287,7 @@ class ThreadJobs(_Jobs):
         self._threads[thread] = job
 
     def _call(self, job: _Job, argument: object) -> bool:
+        _current_job.set(job)
         try:
             if inspect.iscoroutine(result := job.function(argument)):
                 result.close()
@@ -301,8 +317,8 @@ class ThreadJobs(_Jobs):
                 if delay_seconds:
                     tenure.sleep(delay_seconds)
                 else:
-                    self._call(job, tenure.token)
-                    self._record_run(job, now_ms)
+                    with self._track_run(job, now_ms):
+                        self._call(job, tenure.token)
 
     def end_leader_jobs(self) -> None:
         """End the tenures, and give the running jobs the grace period to finish before a successor takes over."""
@@ -331,8 +347,6 @@ class TaskJobs(_Jobs):
     def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop, subscribe: Callable[[], Subscription]) -> None:
         super().__init__(runner, loop, subscribe)
         self._tasks: dict[asyncio.Task[None], _Job] = {}
-        self._running_jobs: set[_Job] = set()
-        """The periodic jobs that are in the middle of a run."""
         self._stopping_job: _Job | None = None
         """The job that called ``stop``, which must neither be waited for nor be cancelled."""
         self._application_loop: asyncio.AbstractEventLoop
@@ -380,7 +394,7 @@ class TaskJobs(_Jobs):
                 served = tracker.tenure
                 work = set() if served is None else {asyncio.create_task(self._serve(job, served))}
             # The member is stopping, and cancels this task after the grace period.
-            if work and (job in self._running_jobs or job is self._stopping_job):
+            if work and (job in self._runs or job is self._stopping_job):
                 await asyncio.wait(work)
         finally:
             await _cancel(work)
@@ -394,12 +408,8 @@ class TaskJobs(_Jobs):
                 continue
             delay_seconds, now_ms = self._find_delay(job)
             if not delay_seconds:
-                self._running_jobs.add(job)
-                try:
+                with self._track_run(job, now_ms):
                     await self._call(job, tenure.token)
-                finally:
-                    self._running_jobs.discard(job)
-                self._record_run(job, now_ms)
             await asyncio.sleep(delay_seconds)
 
     async def end_leader_jobs(self) -> None:

@@ -251,6 +251,20 @@ async def test_job_can_stop_its_own_member(cluster: Members, *, is_periodic: boo
     assert durations == [pytest.approx(0, abs=0.5)]
 
 
+@cluster_of(3)
+async def test_job_that_stops_its_own_member_is_not_repeated(cluster: Members) -> None:
+    stopped: list[AsyncGossiper] = []
+
+    async def stop(member: AsyncGossiper, _token: int) -> None:
+        stopped.append(member)
+        await member.stop()
+
+    for member in cluster.nodes:
+        member.run_periodically("job", partial(stop, member), interval_seconds=365 * 86_400)
+    await asyncio.sleep(30)
+    assert len(stopped) == 1
+
+
 def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually: Callable[..., None]) -> None:
     with Gossiper(GossipConfig.local()) as member:
         member.run_periodically("job", lambda token: accept_token(token), interval_seconds=60)  # noqa: PLW0108
