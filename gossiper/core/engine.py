@@ -398,7 +398,10 @@ class GossipEngine:
         peers = self._peer_selector.choose(state.live_slots().tolist(), state.unreachable_slots().tolist(), seeds)
         # The first exchange is with a member that has just replied, because ``start`` waits for it.
         first_peer, self._first_peer = self._first_peer, None
-        for peer in peers if first_peer is None else [first_peer]:
+        peers = peers if first_peer is None else [first_peer]
+        if self.config.min_members > 1 and (last_peer := self._participation.peer_to_confirm) is not None:
+            peers = [*peers, last_peer]
+        for peer in peers:
             endpoint = peer if isinstance(peer, str) else state.table.get_endpoint(peer)
             effects.append(Send(endpoint, self._digests.build_syn(endpoint)))
             if self._participation.is_cut_off and self.leadership.has_resigned:
@@ -605,7 +608,7 @@ class GossipEngine:
             return self._handle_send_failure(SendFailed(peer, request, "cluster_mismatch"))
         if not isinstance(reply, GossipDigestAck2Reply) and not self.state.is_allowed(reply.sender.endpoint):
             return self._handle_send_failure(SendFailed(peer, request, "not_allowed"))
-        self._participation.record_reply()
+        self._participation.record_reply(peer)
         if isinstance(request, GossipDigestSyn) and isinstance(reply, GossipDigestAck):
             if self.stopped or reply.sender.generation == SHADOW_GENERATION:
                 return []
@@ -723,7 +726,7 @@ class GossipEngine:
         return [Send(removal_state.endpoint, GossipDigestAck2(self.state.sender, (removal_state,)))]
 
     def _shut_down(self) -> list[Effect]:
-        effects: list[Effect] = []
+        effects = self._rumours.flush()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
             effects += self.local.change_status(f"{Status.SHUTDOWN},true", {})

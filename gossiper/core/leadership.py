@@ -207,7 +207,7 @@ class Leadership:
             return [], []
         rivals = self._find_best_peer_claims()
         is_eligible = bool(self._candidacies) and self._is_eligible(local_view)
-        effects: list[Effect] = []
+        effects = [] if is_eligible else self._report_missing_members()
         for role, candidacy in self._candidacies.items():
             effects += self._decide(role, candidacy, rivals.get(role), is_eligible=is_eligible)
         terms = {
@@ -239,6 +239,15 @@ class Leadership:
         return self._participation.may_lead and (
             self._min_members == 1 or self._participation.count_live_members() >= self._min_members
         )
+
+    def _report_missing_members(self) -> list[Effect]:
+        """Return a warning if this node is about to resign because of ``min_members``."""
+        roles = ", ".join(repr(role) for role, candidacy in self._candidacies.items() if candidacy.term)
+        if not roles or self._local.stopped or self._min_members == 1:
+            return []
+        count = self._participation.count_live_members()
+        text = f"resigning from {roles}: in contact with {count} member(s), but min_members is {self._min_members}"
+        return [Warn("min_members", text)] if count < self._min_members else []
 
     def _find_best_peer_claims(self) -> dict[str, tuple[int, str]]:
         """Return the highest ``(term, endpoint)`` among the running peers' claims for each role."""

@@ -74,6 +74,7 @@ class Participation:
         self._was_reached = False
         self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, interval_seconds)
         self._replied_at = state.now.monotonic
+        self._last_peer: str | None = None
         self._is_complete = False
         self.has_joined = self.is_visible = self.may_lead = self.has_changed = False
         self.due = math.inf
@@ -107,9 +108,15 @@ class Participation:
         """Record that a peer has reached this node at its advertised endpoint."""
         self._was_reached = True
 
-    def record_reply(self) -> None:
+    def record_reply(self, peer: str) -> None:
         """Record that a peer has replied to a request, which shows that a link works in both directions."""
-        self._replied_at = self._state.now.monotonic
+        self._replied_at, self._last_peer = self._state.now.monotonic, peer
+
+    @property
+    def peer_to_confirm(self) -> str | None:
+        """The peer that replied last, if this node is about to count as cut off. Random choices can miss that peer."""
+        is_late = self._state.now.monotonic - self._replied_at > self._silence_seconds / 2
+        return self._last_peer if is_late and not self.is_cut_off else None
 
     @property
     def is_cut_off(self) -> bool:

@@ -27,6 +27,9 @@ from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
 
 #: The time after which an item is sent to further peers. It grows with the item's age until the node stops.
 RESEND_SECONDS: Final = 0.25
+#: The time after which a stopping node repeats the messages that are still in flight, because it cannot wait for their
+#: deadlines. It does so only once, so that it does not congest a slow link.
+CLOSING_RETRY_SECONDS: Final = 1.0
 #: The time after which an event is given up. It is longer than the detection of a failure.
 HANDOVER_SECONDS_MAX: Final = 30.0
 #: The maximum number of tracked events. Further events are only pushed once.
@@ -72,6 +75,7 @@ class Handover:
         """The generation and version of the application's last values, until a peer has acknowledged them."""
         self._next_step_at = 0.0
         self._is_closing = False
+        self._retry_at = math.inf
 
     @property
     def has_room(self) -> bool:
@@ -161,6 +165,10 @@ class Handover:
         now = self._state.now.monotonic
         self.due, self._next_step_at = math.inf, now + BATCH_SECONDS
         recipients = self._recipients.rank() if self._items else []
+        if self._is_closing and self._retry_at <= now + TIMER_TOLERANCE_SECONDS:
+            self._retry_at = math.inf
+            for progress in self._items.values():
+                progress.awaited_peers.clear()
         batches: dict[str, list[_Item]] = {}
         dropped_count = 0
         for item, progress in list(self._items.items()):
@@ -211,6 +219,7 @@ class Handover:
     def close(self, *, has_left: bool) -> None:
         """Send everything now, because gossip stops. That includes the local state, if no peer is known to have it."""
         self._is_closing, self._next_step_at = True, 0.0
+        self._retry_at = self._state.now.monotonic + CLOSING_RETRY_SECONDS
         generation, version = self._get_current_version()
         table = self._state.table
         acked_version = (generation, int(table.acked_local_version[table.in_use].max()))

@@ -221,6 +221,19 @@ class Rumours:
         self._schedule()
         return [Send(peer, message) for peer, message in messages]
 
+    def flush(self) -> list[Effect]:
+        """Return ``Send`` effects for the queued states of peers, whose only relay may be this stopping node."""
+        rumours: dict[Update, _Rumour] = {
+            update: rumour
+            for update, rumour in self._queue.items()
+            if isinstance(update, str) and update != self._state.endpoint
+        }
+        if not rumours:
+            return []
+        known_by = set.intersection(*(rumour.known_by for rumour in rumours.values()))
+        peers = [peer for peer in self._find_neighbors() if peer not in known_by]
+        return [Send(peer, self._build_message(rumours)) for peer in peers]
+
     def _schedule(self) -> None:
         due_times = [self._next_message_at] if self._queue or self._user_event_queue else []
         if self._neighbor_queue:

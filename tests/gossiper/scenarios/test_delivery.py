@@ -269,3 +269,32 @@ async def test_health_takes_effect_whatever_its_reason(cluster: Members, reason:
     view = b.member(a.endpoint)
     assert view is not None
     assert (view.serving, view.health_reason) == (False, expected)
+
+
+@pytest.mark.parametrize(("is_restored", "delay_seconds"), [(True, 0.05), (False, 0.002)])
+@cluster_of(3)
+async def test_items_survive_a_relay_that_stops(cluster: Members, delay_seconds: float, *, is_restored: bool) -> None:
+    """The sender cannot reach the third member, either because of a short outage of that member's links or for good."""
+    sender, relay, third = cluster.nodes
+    names: list[str] = []
+    third.on_event(lambda event: isinstance(event, UserEvent) and names.append(event.name))
+    await asyncio.sleep(2)
+    cluster.network.delay(sender.endpoint, relay.endpoint, 0.001)
+    cluster.network.cut(sender.endpoint, third.endpoint)
+    if is_restored:
+        cluster.network.cut(relay.endpoint, third.endpoint)
+        asyncio.get_running_loop().call_later(0.3, cluster.network.heal_all)
+
+    async def send() -> None:
+        await sender.broadcast("event")
+        await sender.publish({"key": "value"})
+        await cluster.stop(sender)
+
+    async def stop_relay() -> None:
+        await asyncio.sleep(delay_seconds)
+        await cluster.stop(relay)
+
+    await asyncio.gather(send(), stop_relay())
+    await asyncio.sleep(5)
+    view = third.member(sender.endpoint)
+    assert (names, view and view.metadata.get("key")) == (["event"], "value")

@@ -173,6 +173,23 @@ async def test_leader_that_gets_no_replies_is_replaced(cluster: Members, *, send
     await assert_cut_off_leader_is_replaced(cluster, sends=sends, receives=receives)
 
 
+@cluster_of(5, metadata=WORKERS, min_members=3, failure_detection="heartbeats")
+async def test_leader_that_reaches_its_majority_through_one_peer_stays(cluster: Members) -> None:
+    """Without monitors, only the randomly chosen peers of a round reply, and those can all be unreachable."""
+    leader, token = await elect(cluster)
+    for other in [node for node in cluster.nodes if node is not leader][1:]:
+        cluster.network.cut(leader.endpoint, other.endpoint)
+    await assert_leader_stays(cluster, leader, token, 300)
+    await cluster.heal()
+
+
+@cluster_of(2, metadata=WORKERS, min_members=2)
+async def test_leader_says_why_it_resigns(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
+    leader, _ = await elect(cluster)
+    await cluster.stop(next(node for node in cluster.nodes if node is not leader))
+    await cluster.wait_until(lambda: "in contact with 1 member(s), but min_members is 2" in caplog.text)
+
+
 @cluster_of(5, metadata=WORKERS, min_members=3, conviction="majority")
 async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None:
     old, _ = await elect(cluster)
