@@ -276,8 +276,6 @@ async def test_health_takes_effect_whatever_its_reason(cluster: Members, reason:
 async def test_items_survive_a_relay_that_stops(cluster: Members, delay_seconds: float, *, is_restored: bool) -> None:
     """The sender cannot reach the third member, either because of a short outage of that member's links or for good."""
     sender, relay, third = cluster.nodes
-    names: list[str] = []
-    third.on_event(lambda event: isinstance(event, UserEvent) and names.append(event.name))
     await asyncio.sleep(2)
     cluster.network.delay(sender.endpoint, relay.endpoint, 0.001)
     cluster.network.cut(sender.endpoint, third.endpoint)
@@ -297,4 +295,4 @@ async def test_items_survive_a_relay_that_stops(cluster: Members, delay_seconds:
     await asyncio.gather(send(), stop_relay())
     await asyncio.sleep(5)
     view = third.member(sender.endpoint)
-    assert (names, view and view.metadata.get("key")) == (["event"], "value")
+    assert (list_heard(cluster, third), view and view.metadata.get("key")) == (["event"], "value")
