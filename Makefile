@@ -18,7 +18,7 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run every check: lint, types, import contracts, generated code, all tests (about 10 min)
+test: setup-dev  ## Run every check: lint, types, import contracts, generated code, all tests (15 min on two cores)
 	@$(PYTHON_IN_VENV) -m scripts.check --tests -- $(ARGS)
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
