@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from gossiper.core.application_states import is_valid_key
 from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
-from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PARTNERS_MIN
 from gossiper.core.identity.local import check_values
 from gossiper.core.messages import States
 from gossiper.errors import ConfigError, ConfigTypeError, PublishError
-from gossiper.limits import CHANNELS_MAX, CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
+from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
 from gossiper.version import __version__
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
@@ -88,18 +87,17 @@ class GossipConfig:
             application stores data in quorums, because the minority side of a partition could otherwise replace nodes
             that are alive on the other side. Default: False.
         rejoin: Join even though this node has permanently left the cluster. Default: False.
-        interval_seconds: The time between gossip rounds. Default: 1.
-        push_fanout: The number of live peers to which a change is pushed immediately, without waiting for the next
+        interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
+            otherwise in every fifth. Default: 1.
+        push_fanout: The number of neighbors to which a change is pushed immediately, without waiting for the next
             round. With 0, changes spread only in rounds and crashes are detected later. Default: 4.
         quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
             Default: only LOAD.
-        partners: The size of the peer set from which each round's partner is chosen, so that connections can be reused.
-            One peer in the set is replaced every 60 rounds. 0 means all live peers. Default: 32.
         digest_form: The digest encoding: "compact", which is used with peers that support it, or "plain", for tools
             that only understand protobuf. Default: "compact".
-        failure_detection: With "monitors", a few peers probe each node and must agree that it is down. With
-            "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra.
-            Default: "monitors".
+        failure_detection: With "monitors", a few peers watch each node and must agree that it is down. With
+            "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra. That needs an
+            exchange in every interval, and one probe of every other node. Default: "monitors".
         monitors: The number of peers that monitor each node. Default: 4.
         conviction: The agreement required to mark a node DOWN. "monitors" requires three monitors, or all of them in a
             small cluster. "majority" requires more than half of all members, so that the minority side of a partition
@@ -166,7 +164,6 @@ class GossipConfig:
     interval_seconds: float = 1.0
     push_fanout: int = 4
     quiet_keys: tuple[str, ...] = ()
-    partners: int = PARTNERS_DEFAULT
     digest_form: str = "compact"
 
     # Failure detection
@@ -248,8 +245,6 @@ class GossipConfig:
             value = getattr(self, key)
             if value is not None and not minimum <= value <= maximum:
                 errors.append(f"{key}: must be between {minimum} and {maximum}, got {value}")
-        if self.partners and not PARTNERS_MIN <= self.partners <= CHANNELS_MAX:
-            errors.append(f"partners: must be 0 or between {PARTNERS_MIN} and {CHANNELS_MAX}, got {self.partners}")
         try:
             Networks(self.allowed_networks)
         except ValueError as error:

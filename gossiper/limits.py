@@ -24,9 +24,14 @@ STATES_PER_MESSAGE_MAX: Final = 4_096
 INTEGER_MAX: Final = 2**62
 #: The maximum hop count of a rumour. About 7 hops reach 10,000 endpoints, so a rumour at this limit is looping.
 HOPS_MAX: Final = 64
-#: The maximum number of suspicions in one message. It covers four monitors for each of fifty simultaneous failures, and
-#: the rest follows in the next message.
+#: The maximum number of convictions, suspects or targets of an indirect probe in one message.
 SUSPICIONS_PER_MESSAGE_MAX: Final = 256
+#: The maximum number of observers that one conviction lists. It is a majority of 127 members.
+OBSERVERS_MAX: Final = 64
+#: The maximum local health score, as in Lifeguard.
+HEALTH_SCORE_MAX: Final = 8
+#: The maximum number of heartbeats that one ``WatchRequest`` subscribes to.
+WATCH_HEARTBEATS_MAX: Final = 64
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
@@ -90,6 +95,8 @@ EVENT_QUEUE_MAX: Final = 4_096
 SENDS_IN_FLIGHT_PER_PEER_MAX: Final = 4
 #: The maximum total number of in-flight requests. Each costs about 1 ms of CPU time.
 SENDS_IN_FLIGHT_MAX: Final = 64
+#: The maximum number of heartbeat streams that a node serves. It normally serves one, and more while views differ.
+WATCHERS_MAX: Final = 16
 #: The maximum number of open channels. Each takes 46 to 72 kB.
 CHANNELS_MAX: Final = 128
 #: The maximum number of concurrent inbound RPCs, for gossip and the application's services together. Further calls fail

@@ -63,6 +63,8 @@ class ApplicationState(StrEnum):
 
 #: The token in CAPABILITIES that advertises support for compact digests.
 COMPACT: Final = "compact"
+#: The token in CAPABILITIES of a member that detects failures from gossiped heartbeats, and is nobody's monitor.
+HEARTBEATS: Final = "heartbeats"
 
 #: The keys that authenticate the other values (see ``messages.Signatures``). They are hidden from applications.
 PROOF_KEYS: Final = frozenset({ApplicationState.CERTIFICATE, ApplicationState.SIGNATURE, ApplicationState.ORDER})

@@ -5,7 +5,9 @@ symptom                                                likely cause
 =====================================================  ==============================================
 this node reaches peers, but receives no probes        its advertised address is wrong or blocked
 a peer contacts this node, but cannot be reached       the peer's address is wrong or blocked
+peers have convicted this node, which reaches them     its port has become blocked
 a peer replies to probes, but every exchange fails     large packets are dropped
+this node's timers are late repeatedly                 the process or its machine is overloaded
 an unknown node has the address of a dead member       two clusters have the same name
 a node joins that has been running for a long time     two clusters have merged through a seed
 the local generation is in the future                  the clock was set back after the node started
@@ -21,7 +23,8 @@ from typing import Final
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import Effect, Warn
 from gossiper.core.events import EndpointJoined, EndpointView, Event
-from gossiper.core.messages import EchoRequest, GossipDigestAck2, GossipDigestSyn, Request
+from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.messages import AddressedRequest, EchoRequest, Request
 from gossiper.core.state import ClusterState
 from gossiper.core.table import NO_PEER, LivenessCode
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
@@ -40,10 +43,10 @@ SETTLED_UPTIME_INTERVALS: Final = 60
 class Diagnostics:
     """Detects connectivity problems from request outcomes and from periodic checks."""
 
-    def __init__(self, state: ClusterState, interval_seconds: float) -> None:
+    def __init__(self, state: ClusterState, health: LocalHealth, interval_seconds: float) -> None:
         self.was_probed = False
         """Whether a member has probed this node at its advertised address."""
-        self._state = state
+        self._state, self._health = state, health
         self._timeout_seconds = max(UNREACHABLE_SECONDS, UNREACHABLE_INTERVALS * interval_seconds)
         self._unprobed_since = math.inf
         """The start of the current period in which this node has had live peers but received no probe."""
@@ -55,11 +58,23 @@ class Diagnostics:
         """
         self._has_reported_clock = False
 
-    def check(self) -> list[Effect]:
-        """Return warnings about the local node: a clock that was set back, or an unreachable advertised address."""
+    def check(self, *, is_convicted: bool) -> list[Effect]:
+        """Return warnings about the local node: overload, a clock that was set back, or an unreachable address."""
         state, table, now = self._state, self._state.table, self._state.now
         self._failing_since = {key: since for key, since in self._failing_since.items() if key[0] in table}
         effects: list[Effect] = []
+        if self._health.is_overloaded:
+            text = (
+                f"this process is overloaded ({self._health.reason}), so it gossips less and detects failures up to "
+                f"{self._health.multiplier:g} times more slowly. Check the CPU load and the CPU limit of this process"
+            )
+            effects.append(Warn("overloaded", text))
+        if is_convicted:
+            text = (
+                f"peers consider this node down although it reaches them, so it neither owns keys nor leads. They "
+                f"cannot reach {state.endpoint}, or could not several times recently. Check firewalls and packet loss"
+            )
+            effects.append(Warn("convicted", text))
         ahead_seconds = int(table.generation[state.local_slot]) - now.wall
         if ahead_seconds > GENERATION_AHEAD_SECONDS_MAX and not self._has_reported_clock:
             self._has_reported_clock = True
@@ -107,7 +122,7 @@ class Diagnostics:
         if slot is None or reason == "busy":
             return []
         kind: type[Request] | str = type(request)
-        if reason == "wrong_receiver" and isinstance(request, GossipDigestSyn | GossipDigestAck2):
+        if reason == "wrong_receiver" and isinstance(request, AddressedRequest):
             kind = request.receiver  # A node that restarts without its data soon rejoins under a new host id.
         failing_seconds = now - self._failing_since.setdefault((peer, kind), now)
         if isinstance(kind, str):
@@ -132,9 +147,11 @@ class Diagnostics:
             is_responsive = (
                 table.liveness[slot] == LivenessCode.ALIVE
                 and now - table.replied_at[slot] < EXCHANGE_FAILURE_WARNING_SECONDS
+                # Large messages are the first to time out when either process is slow.
+                and not (self._health.score or table.health_score[slot])
             )
             if not is_responsive:
-                del self._failing_since[peer, kind]  # The peer is down, so restart the timer when it returns.
+                del self._failing_since[peer, kind]  # The peer is down or slow, so restart the timer when it returns.
             if not is_responsive or failing_seconds <= EXCHANGE_FAILURE_WARNING_SECONDS:
                 return []
             text = (

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gossiper.core.events import Event
-from gossiper.core.messages import Query, QueryAnswer, Reply, Request, UserEvent
+from gossiper.core.messages import Heartbeat, Query, QueryAnswer, Reply, Request, UserEvent, WatchRequest
 
 # -- events from timers and the network --------------------------------------------------------------------------------
 
@@ -55,10 +55,19 @@ class SendFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectionLost:
-    """The connection to ``peer`` closed unexpectedly, which may mean that the peer's process has exited."""
+class HeartbeatReceived:
+    """A heartbeat arrived on the stream that a ``Watch`` effect opened to ``peer``."""
 
     peer: str
+    heartbeat: Heartbeat
+
+
+@dataclass(frozen=True, slots=True)
+class WatchEnded:
+    """The stream from ``peer`` has ended. ``reason`` is empty if it was complete, and otherwise as in SendFailed."""
+
+    peer: str
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +209,8 @@ EngineEvent = (
     | RequestReceived
     | ReplyReceived
     | SendFailed
-    | ConnectionLost
+    | HeartbeatReceived
+    | WatchEnded
     | GenerationPersisted
     | GenerationNotPersisted
     | Publish
@@ -236,6 +246,29 @@ class Send:
 
     peer: str
     request: Request
+
+
+@dataclass(frozen=True, slots=True)
+class Watch:
+    """Open a heartbeat stream from ``peer``. Report HeartbeatReceived for each message, and finally WatchEnded."""
+
+    peer: str
+    request: WatchRequest
+    timeout_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Unwatch:
+    """Cancel the heartbeat stream from ``peer``, without reporting WatchEnded."""
+
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
+class SendHeartbeat:
+    """Write ``heartbeat`` to all streams that peers have opened from this node."""
+
+    heartbeat: Heartbeat
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +344,9 @@ class Warn:
 Effect = (
     SendReply
     | Send
+    | Watch
+    | Unwatch
+    | SendHeartbeat
     | WakeAt
     | Notify
     | Published

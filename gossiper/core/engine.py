@@ -6,6 +6,7 @@ before any state has changed.
 
 The engine delegates to these modules:
 
+* ``overlay`` chooses the few peers that this node calls.
 * ``exchange`` finds the differences between two nodes (SYN, ACK and ACK2).
 * ``state`` merges updates and emits events.
 * ``liveness`` detects failures.
@@ -19,10 +20,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 import numpy as np
 
@@ -38,7 +39,7 @@ from gossiper.core.application_states import (
     parse_status,
 )
 from gossiper.core.diagnostics import Diagnostics
-from gossiper.core.dissemination.handover import Handover
+from gossiper.core.dissemination.handover import Handover, Push
 from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import FANOUT_DEFAULT, TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
@@ -46,7 +47,6 @@ from gossiper.core.effects import (
     AssassinateRequested,
     Broadcast,
     CandidacyRequested,
-    ConnectionLost,
     Count,
     Effect,
     EnableRequested,
@@ -54,6 +54,7 @@ from gossiper.core.effects import (
     GenerationNotPersisted,
     GenerationPersisted,
     HealthChangeRequested,
+    HeartbeatReceived,
     HigherTokenReported,
     JobCompleted,
     LeaveRequested,
@@ -69,64 +70,74 @@ from gossiper.core.effects import (
     SeedsChanged,
     Send,
     SendFailed,
+    SendHeartbeat,
     SendReply,
     ShutdownRequested,
     StatusChangeRequested,
     TimerDue,
     WakeAt,
     Warn,
+    WatchEnded,
 )
 from gossiper.core.endpoints import Networks
+from gossiper.core.events import EndpointAlive, EndpointJoined, Event
 from gossiper.core.exchange.digests import DigestExchange
-from gossiper.core.exchange.peer_selection import PARTNERS_DEFAULT, PeerSelector
+from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
-from gossiper.core.liveness.monitors import MonitorPolicy, Monitors
+from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, MonitorPolicy, Monitors
 from gossiper.core.messages import (
-    PROTOCOL_VERSION,
     SHADOW_GENERATION,
+    AddressedRequest,
     EchoReply,
     EchoRequest,
     EndpointState,
+    Farewell,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
-    IndirectEchoReply,
+    Heartbeat,
+    IndirectEchoAck,
     IndirectEchoRequest,
+    QueryResponse,
+    Receipt,
+    Removal,
     Request,
+    Rumour,
     Sender,
     Signatures,
+    Suspicion,
     VersionedValue,
+    WatchRequest,
 )
+from gossiper.core.overlay import Overlay
 from gossiper.core.owners import Owners
 from gossiper.core.participation import Participation
+from gossiper.core.protocol import check_protocol_version
 from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
-from gossiper.errors import CONNECTION_REFUSED, LifecycleError, NotRunningError, PeerProtocolError
+from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
 
 #: The number of heartbeat intervals that the failure detector keeps per endpoint.
 PHI_WINDOW_SIZE: Final = 1000
 #: The CAPABILITIES values of a node with and without support for compact digests.
 CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
-#: With monitors enabled, missing heartbeats alone convict an endpoint only after this multiple of ``fresh_seconds``.
-HEARTBEAT_FALLBACK_FACTOR: Final = 4.0
-#: The probability that a round considers a seed that is not a known endpoint, such as the name of a load balancer.
-#: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
-#: separately would never merge.
-SEED_ALIAS_PROBABILITY: Final = 0.5
-#: The number of in-flight probes at which further probes are deferred, so that slow replies reduce the probe rate.
-PROBES_IN_FLIGHT_MAX: Final = 8
+#: The number of neighbors of a member that relies on gossiped heartbeats. With fewer, they spread more slowly.
+HEARTBEAT_PARTNERS: Final = 32
+#: The size up to which a joining node watches a peer from the start. Its rings change only a few times.
+SMALL_CLUSTER_MEMBERS: Final = 16
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
-ANNOUNCE_PEERS_MAX: Final = 64
+ANNOUNCE_PEERS_MAX: Final = 16
 #: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
 NEW_SEEDS_CONTACTED_MAX: Final = 3
+
+_Beat = TypeVar("_Beat", Heartbeat, EchoReply)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +165,6 @@ class EngineConfig:
     forget_seconds: float = math.inf
     push_fanout: int = FANOUT_DEFAULT
     quiet_keys: tuple[str, ...] = ()
-    partners: int = PARTNERS_DEFAULT
     allowed_networks: tuple[str, ...] = ()
     signatures: Signatures | None = None
     """The signer and verifier of published states, or None if states are not signed."""
@@ -198,21 +208,23 @@ class GossipEngine:
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
             signatures=config.signatures,
+            follows_verdicts=bool(config.monitor_policy.count),
         )
         self.local = LocalEndpoint(self.state, config.interval_ms)
         self.local.start(generation, values)
         self.state.claim_host_id()
         self.state.restore_peers(config.known_peers, config.saved_peers)
         self.state.drain_events()
-        self.monitors = Monitors(self.state, config.monitor_policy, interval_seconds, rng)
-        self._rumours = Rumours(
-            self.state,
-            rng,
-            fanout=config.push_fanout,
-            quiet_keys=config.quiet_keys,
+        self.overlay = Overlay(
+            self.state, max(config.push_fanout or FANOUT_DEFAULT, config.monitor_policy.count or HEARTBEAT_PARTNERS)
         )
-        self._diagnostics = Diagnostics(self.state, interval_seconds)
-        self._recipients = Recipients(self.state, config.reported_peers, interval_seconds, rng)
+        self.monitors = Monitors(self.state, self.overlay, config.monitor_policy, interval_seconds, rng)
+        health = self.monitors.health
+        self._rumours = Rumours(
+            self.state, self.overlay, health, fanout=config.push_fanout, quiet_keys=config.quiet_keys
+        )
+        self._diagnostics = Diagnostics(self.state, health, interval_seconds)
+        self._recipients = Recipients(self.state, self.overlay, config.reported_peers, interval_seconds, rng)
         self._handover = Handover(self.state, self._recipients, config.push_fanout or FANOUT_DEFAULT)
         self.user_events = UserEvents(
             self.state, self._rumours, rng, self.monitors, recipients=self._recipients, handover=self._handover
@@ -228,19 +240,20 @@ class GossipEngine:
         self.owners = Owners(self.state, self._participation)
         self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
         self._digests = DigestExchange(self.state, compact=supports_compact, transfers=transfers)
-        self._first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
-        self.is_introduced = self._first_peer is None
+        first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
+        self.is_introduced = first_peer is None
         """Whether a member has received this node's state, and has afterward reported the members that it knows.
 
         Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
         """
-        self._peer_selector = PeerSelector(config.partners, rng)
+        self._schedule = ExchangeSchedule(self.state, self.overlay, health, rng, first_peer=first_peer)
+        self._schedule.set_seeds(config.seeds)
+        self._is_watched = False
         self._rng = rng
         self._last_round_at = now.monotonic
         self._round_due = math.inf
         self._no_conviction_until = -math.inf
         self._wake_at = math.inf
-        self._set_seeds(config.seeds)
 
     @property
     def stopped(self) -> bool:
@@ -283,9 +296,11 @@ class GossipEngine:
         effects = self._dispatch(event)
         if self.state.claims or self.state.needs_new_generation or self.state.host_id_winner:
             effects += self.local.handle_claims()
+        if self.state.changed_verdicts and not self.stopped:
+            slots = map(self.state.table.find_slot, self.state.changed_verdicts)
+            self.monitors.verify_convictions(slot for slot in slots if slot is not None)
         effects += self._run_timers()
-        if not isinstance(event, SendFailed):  # Otherwise each Send rejected as busy would trigger another one.
-            effects += self._send_probes()
+        effects += self._send_probes()
         changes = self.state.drain_events()
         self._participation.update()
         self.leadership.handle_events(changes)
@@ -294,9 +309,7 @@ class GossipEngine:
         changes += self.state.drain_events()
         self.owners.handle_events(changes)
         effects += self._diagnostics.handle_events(changes) if changes else []
-        if changes and not self.stopped and not isinstance(event, LeaveRequested):
-            source, hops = _get_origin(event)
-            self._rumours.queue_changes(changes, source=source, hops=hops)
+        effects += self._spread_changes(event, changes)
         if changes:
             self._recipients.handle_events(changes)
             self.user_events.review_targets()
@@ -305,6 +318,29 @@ class GossipEngine:
         effects += self._report_rejections(event)
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
         return [*map(Notify, (*changes, *leader_changes)), *map(self._address_to_receiver, effects)]
+
+    def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
+        """Queue rumours for what has changed, and adapt the digest exchanges and the heartbeat stream to it."""
+        verdicts, self.state.changed_verdicts = self.state.changed_verdicts, {}
+        source, hops = _get_origin(event)
+        is_poll = source == self._schedule.polled_peer and isinstance(getattr(event, "request", None), GossipDigestSyn)
+        if is_poll and isinstance(event, ReplyReceived):
+            has_news = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
+            self._schedule.record_poll_reply(has_news=has_news or not self.is_introduced)
+        # A change that arrives as a rumour has probably reached the other members too.
+        if self._digests.has_found_difference or ((changes or verdicts) and not hops):
+            self._digests.has_found_difference = False
+            self._schedule.record_difference()
+        if self.stopped or not (changes or verdicts or is_poll):
+            return []
+        if not isinstance(event, LeaveRequested):
+            self._rumours.queue_changes(changes, verdicts, source=source, hops=hops, skips_joins=is_poll)
+        return self.monitors.replace_lost_watch() if self._may_watch else []
+
+    @property
+    def _may_watch(self) -> bool:
+        """False while this node catches up with a cluster of many members, whose rings keep changing."""
+        return self._schedule.polled_peer is None or len(self.state.table) <= SMALL_CLUSTER_MEMBERS
 
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -333,18 +369,16 @@ class GossipEngine:
             case RequestReceived(request):
                 return self._handle_request(request)
             case ReplyReceived():
-                return [*self._digests.record_reply(event), *self._handle_reply(event)]
+                return [*self._record_link_speed(event), *self._handle_reply(event)]
             case SendFailed():
                 return self._handle_send_failure(event)
-            case ConnectionLost(peer):
-                slot = self.state.table.find_slot(peer)
-                return (
-                    []
-                    if self.stopped or slot is None or slot not in self.monitors.targets
-                    else self.monitors.probe(slot)
-                )
+            case HeartbeatReceived(peer, heartbeat):
+                return self.monitors.handle_heartbeat(peer, heartbeat)
+            case WatchEnded(peer, reason):
+                return self.monitors.handle_watch_end(peer, reason)
             case GenerationPersisted(generation):
                 self.local.handle_generation_persisted(generation)
+                self._schedule.record_difference()
                 return []
             case GenerationNotPersisted():
                 return self.local.handle_persist_failure(event)
@@ -365,49 +399,52 @@ class GossipEngine:
     # -- rounds and timers -------------------------------------------------------------------------------------------
 
     def _run_round(self) -> list[Effect]:
-        """Run one gossip round: advance the heartbeat, check all endpoints and exchange digests with a few peers."""
-        state, now, policy = self.state, self.state.now.monotonic, self.config.monitor_policy
+        """Run one gossip round: push the next heartbeat, check all endpoints and exchange digests if that is due."""
+        state, now, health = self.state, self.state.now.monotonic, self.monitors.health
         paused_seconds = now - self._last_round_at
         self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
+        health.start_round()
         effects: list[Effect] = [*self.local.tick()]
+        if self._is_watched:
+            effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
         if paused_seconds > max(self.config.local_pause_seconds, 2 * self.config.interval_ms / 1000):
             # This process was paused, so every peer falsely appears to have been silent.
             self._no_conviction_until = now + self.config.local_pause_seconds
             text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         if now >= self._no_conviction_until:
-            state.convict_silent(
-                only_unknown=bool(policy.count) and policy.majority,
-                seconds_min=HEARTBEAT_FALLBACK_FACTOR * policy.fresh_seconds if policy.count else 0.0,
-            )
-        # With failure_detection='heartbeats' no monitor timer runs, but peers still send suspicions to evaluate.
-        self._rumours.queue_suspicions(self.monitors.decide())
+            state.convict_silent(only_unknown=state.follows_verdicts)
         state.remove_expired()
         self._digests.transfers.drop_unused(now, self.config.interval_ms / 1000)
         self.leadership.start_round()
-        effects += self._diagnostics.check()
+        self.owners.start_round()
+        effects += self._diagnostics.check(is_convicted=self._participation.is_convicted)
         effects += self.local.persist_if_due()
         state.table.probed_this_round[:] = False
-        seed_slots = (state.table.find_slot(seed) for seed in self._seeds)
-        seeds: list[int | str] = [slot for slot in seed_slots if slot not in {None, state.local_slot}]
-        aliases = [seed for seed in self._seeds if seed not in state.table]
-        if aliases and self._rng.random() < SEED_ALIAS_PROBABILITY:
-            # Pick only one. Aliases of members known by another address would otherwise be contacted in every round.
-            seeds.append(self._rng.choice(aliases))
-        peers = self._peer_selector.choose(state.live_slots().tolist(), state.unreachable_slots().tolist(), seeds)
-        # The first exchange is with a member that has just replied, because ``start`` waits for it.
-        first_peer, self._first_peer = self._first_peer, None
-        peers = peers if first_peer is None else [first_peer]
+        effects += self.monitors.start_round(may_watch=self._may_watch)
+        # Peers may have convicted a node that was paused, and they readmit one that calls them.
+        is_in_doubt = paused_seconds > self.monitors.base_timeout_seconds / 2 or self._participation.is_convicted
+        if is_in_doubt or self.overlay.silent_slots or self._digests.transfers.cursors:
+            self._schedule.record_difference()
+        return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
+
+    def _start_exchanges(self) -> list[Effect]:
+        peers = self._schedule.start_round()
         if self.config.min_members > 1 and (last_peer := self._participation.peer_to_confirm) is not None:
-            peers = [*peers, last_peer]
+            peers = list(dict.fromkeys((*peers, last_peer)))
+        effects: list[Effect] = []
         for peer in peers:
-            endpoint = peer if isinstance(peer, str) else state.table.get_endpoint(peer)
-            effects.append(Send(endpoint, self._digests.build_syn(endpoint)))
-            if self._participation.is_cut_off and self.leadership.has_resigned:
-                # If only the replies are lost, the SYN keeps this node alive, but no exchange delivers its resignation.
-                effects.append(Send(endpoint, self._build_announcement()))
-        return [*effects, Count("gossiper_rounds_total")]
+            effects.append(Send(peer, self._digests.build_syn(peer)))
+            if self.config.min_members > 1 and self._participation.is_cut_off and self.leadership.has_resigned:
+                # If only the replies are lost, no exchange delivers this node's resignation.
+                effects.append(Send(peer, Rumour(self.state.sender, (self._build_local_state(),))))
+        return effects
+
+    def _build_heartbeat(self, message_type: type[_Beat]) -> _Beat:
+        return message_type(
+            self.state.sender, self.heartbeat, self.local.heartbeat_age_ms(), self.monitors.health.score
+        )
 
     def _detect_pause(self) -> None:
         """Record a local pause if the current event arrives long after a round was due."""
@@ -426,7 +463,8 @@ class GossipEngine:
         due = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self.monitors.due <= due and not self.stopped:
             effects += self.monitors.step()
-            self._rumours.queue_suspicions(self.monitors.decide())
+        if self._schedule.due <= due and not self.stopped:
+            effects += [Send(peer, self._digests.build_syn(peer)) for peer in self._schedule.poll()]
         if self.user_events.due <= due:
             effects += self.user_events.step()
         return effects
@@ -448,18 +486,20 @@ class GossipEngine:
             effects += self._handover.step()
         due = min(self._handover.due, self.user_events.due)
         if not self.stopped:
-            due = min(due, self.monitors.due, self._rumours.due, self.leadership.due)
+            due = min(due, self.monitors.due, self._rumours.due, self._schedule.due)
+            due = min(due, self.leadership.due, self._participation.due)
         if due < self._wake_at:
             self._wake_at = due
             effects.append(WakeAt(due))
         return effects
 
     def _send_probes(self) -> list[Effect]:
-        """Return probes for endpoints that sent a heartbeat but are not marked alive, at most once per round."""
+        """Return probes for endpoints that appear to be running but are not marked alive, at most once per round."""
         table = self.state.table
         if self.stopped or not np.count_nonzero(table.needs_probe):
             return []
-        free_capacity = PROBES_IN_FLIGHT_MAX - int(np.count_nonzero(table.probe_generation))
+        # Leave half of the budget to investigations, because invented endpoints can use up this part.
+        free_capacity = PROBES_IN_FLIGHT_MAX // 2 - int(np.count_nonzero(table.probe_generation))
         if free_capacity <= 0:
             return []
         slots = self.state.probe_candidates().tolist()
@@ -475,41 +515,60 @@ class GossipEngine:
     def _handle_request(self, request: Request) -> list[Effect]:
         self._check_sender(request.sender)
         self._check_identity(request)
-        if isinstance(request, GossipDigestSyn | GossipDigestAck2):
+        if isinstance(request, AddressedRequest):
             self._check_receiver(request.receiver)
-        state = self.state
+        effects = self._dispatch_request(request)
+        self._record_contact(request.sender)
+        return effects
+
+    def _dispatch_request(self, request: Request) -> list[Effect]:
         match request:
             case GossipDigestSyn():
                 if request.sender.generation == SHADOW_GENERATION:
                     self._recipients.record_newcomer(request.sender.endpoint)
                 return self._digests.handle_syn(request)
             case GossipDigestAck2():
-                if request.hops:
-                    self._rumours.record_duplicate(request)
-                else:
-                    self.monitors.handle_indirect_ack(request)
+                return [SendReply(Receipt(self._apply_push(request)))]
+            case Rumour():
                 new_count = self._apply_push(request)
-                effects: list[Effect] = [SendReply(GossipDigestAck2Reply(new_count))]
-                if request.suspicions:
-                    effects += self._handle_suspicions(request)
-                if request.user_events or request.answers:
-                    effects += self.user_events.handle_message(request)
-                return effects
+                self.monitors.handle_convictions(request.convictions)
+                return [SendReply(Receipt(new_count)), *self.user_events.handle_rumour(request)]
+            case Farewell(sender, state) | Removal(sender, state):
+                return [SendReply(Receipt(self.state.apply([state], sender.endpoint, solicited=False)))]
+            case QueryResponse():
+                return [SendReply(Receipt()), *self.user_events.handle_response(request)]
             case EchoRequest(_, generation):
-                slot = state.table.find_slot(request.sender.endpoint)
-                if slot is not None and request.sender.generation == int(state.table.generation[slot]):
-                    self.monitors.handle_incoming_probe(slot)
-                self._diagnostics.was_probed |= generation == self.generation
-                self.local.record_probe(generation)
-                if generation == self.generation:
-                    self._participation.record_probe()
-                return [SendReply(EchoReply(state.sender, self.heartbeat, self.local.heartbeat_age_ms()))]
+                self._record_probe(generation)
+                return [SendReply(self._build_heartbeat(EchoReply))]
+            case WatchRequest(_, generation):
+                self._record_probe(generation)
+                self._is_watched = True
+                return [SendReply(self._build_heartbeat(Heartbeat))]
             case IndirectEchoRequest():
-                return [SendReply(IndirectEchoReply(state.sender)), *self.monitors.handle_indirect_probe(request)]
+                self.monitors.handle_indirect_probe(request)
+                return [SendReply(Receipt())]
+            case IndirectEchoAck():
+                return [SendReply(Receipt()), *self.monitors.handle_indirect_ack(request)]
+            case Suspicion():
+                self.monitors.handle_suspicion(request)
+                return [SendReply(Receipt())]
 
-    def _apply_push(self, push: GossipDigestAck2) -> int:
+    def _record_probe(self, generation: int) -> None:
+        if generation == self.generation:
+            self._diagnostics.was_probed = True
+            self.local.record_probe(generation)
+            self._participation.record_probe()
+
+    def _record_contact(self, sender: Sender) -> None:
+        """Have the sender of a message probed if it is not alive, so that one of its first contacts admits it."""
+        table, slot = self.state.table, self.state.table.find_slot(sender.endpoint)
+        if self.state.follows_verdicts and slot is not None and sender.generation == table.generation.item(slot) > 0:
+            self.state.request_probe(slot)
+
+    def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
         if push.partial_states:
             self._participation.record_transfer()
+            self._schedule.record_difference()
         return self.state.apply(self._digests.assemble(push), push.sender.endpoint, solicited=False)
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
@@ -518,22 +577,30 @@ class GossipEngine:
         Compact digests between live members omit the host id. A foreign node has a different roster, so it learns
         nothing from them.
         """
-        if not isinstance(effect, Send) or not isinstance(effect.request, GossipDigestSyn | GossipDigestAck2):
+        if not isinstance(effect, Send) or not isinstance(effect.request, AddressedRequest):
             return effect
-        peer, request, table = effect.peer, effect.request, self.state.table
-        if isinstance(request, GossipDigestAck2) and request.states:
-            is_final = self.stopped or bool(table.is_stopped[self.state.local_slot])
-            request = self._digests.fit_push(peer, request, is_final=is_final)
-            effect = Send(peer, request)
+        peer, request, table = effect.peer, self._fit_request(effect.peer, effect.request), self.state.table
         slot = table.find_slot(peer)
+        is_stateless = isinstance(request, QueryResponse) or (isinstance(request, Rumour) and not request.states)
         if slot is None or self._is_last_seed(peer):
-            return effect
-        if isinstance(request, GossipDigestAck2) and not request.states and peer in self._recipients.newcomers:
-            return effect  # The table may still hold the previous node at this address.
+            return Send(peer, request)
+        if is_stateless and peer in self._recipients.newcomers:
+            return Send(peer, request)  # The table may still hold the previous node at this address.
         compact = request.compact if isinstance(request, GossipDigestSyn) else None
         if compact is not None and table.liveness[slot] == LivenessCode.ALIVE:
             return effect
         return Send(peer, replace(request, receiver=self.state.get_host_id(slot) or ""))
+
+    def _fit_request(self, peer: str, request: AddressedRequest) -> AddressedRequest:
+        """Return ``request`` cut down to what the link to ``peer`` can carry."""
+        if isinstance(request, Farewell):
+            return replace(request, state=self._digests.fit_final_state(peer, request.state))
+        if not isinstance(request, Rumour) or not request.states:
+            return request
+        is_final = self.stopped or bool(self.state.table.is_stopped[self.state.local_slot])
+        if is_final and [state.endpoint for state in request.states] == [self.state.endpoint]:
+            return replace(request, states=(self._digests.fit_final_state(peer, request.states[0]),))
+        return self._digests.fit_rumour(peer, request)
 
     def _is_last_seed(self, peer: str) -> bool:
         """Return True if ``peer`` is a seed and all other seeds, which may include this node, are down or unknown.
@@ -542,8 +609,8 @@ class GossipEngine:
         cluster under a new host id. Contacting the last seed regardless of its host id lets the two clusters merge.
         """
         table = self.state.table
-        other_seeds = (table.find_slot(seed) for seed in self._seeds if seed != peer)
-        return peer in self._seeds and all(
+        other_seeds = (table.find_slot(seed) for seed in self._schedule.seeds if seed != peer)
+        return peer in self._schedule.seeds and all(
             slot is None or table.liveness[slot] == LivenessCode.DOWN for slot in other_seeds
         )
 
@@ -560,10 +627,7 @@ class GossipEngine:
             raise PeerProtocolError(
                 "cluster_mismatch", f"expected cluster name {self.config.cluster_name!r}, got {sender.cluster_name!r}"
             )
-        if sender.protocol_version != PROTOCOL_VERSION:
-            raise PeerProtocolError(
-                "protocol_version", f"expected protocol version {PROTOCOL_VERSION}, got {sender.protocol_version}"
-            )
+        check_protocol_version(sender)
         if sender.endpoint == self.config.endpoint:
             if sender.generation == self.generation:
                 raise PeerProtocolError("came_back", "this node contacted itself through a seed that resolves to it")
@@ -586,56 +650,64 @@ class GossipEngine:
                 f"host id {sender.host_id} claims endpoint {sender.endpoint}, which belongs to another node",
             )
 
-    def _handle_suspicions(self, message: GossipDigestAck2) -> list[Effect]:
-        if any(suspicion.endpoint == self.config.endpoint for suspicion in message.suspicions):
-            self.local.advance_heartbeat()
-            if message.hops:
-                self._rumours.queue_local_heartbeat()
-        new_suspicions, effects = self.monitors.apply_suspicions(message)
-        votes = self.monitors.decide()
-        # Forward a rumour if it is new. After a direct report, broadcast only the suspicions that led to a conviction.
-        if message.hops:
-            self._rumours.queue_suspicions(new_suspicions, source=message.sender.endpoint, hops=message.hops)
-        else:
-            self._rumours.queue_suspicions(votes)
-        return effects
+    def _record_link_speed(self, event: ReplyReceived) -> list[Warn]:
+        warnings = self._digests.record_reply(event)
+        slot = self.state.table.find_slot(event.peer)
+        # A slow process makes every link appear slow.
+        is_slow = self.monitors.health.score or (slot is not None and self.state.table.health_score[slot])
+        return [] if is_slow else warnings
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
-        if isinstance(reply, GossipDigestAck2Reply) or reply.sender.endpoint == peer:
+        if isinstance(reply, Receipt) or reply.sender.endpoint == peer:
             self._diagnostics.record_reply(peer, request)
-        if not isinstance(reply, GossipDigestAck2Reply) and reply.sender.cluster_name != self.config.cluster_name:
-            return self._handle_send_failure(SendFailed(peer, request, "cluster_mismatch"))
-        if not isinstance(reply, GossipDigestAck2Reply) and not self.state.is_allowed(reply.sender.endpoint):
-            return self._handle_send_failure(SendFailed(peer, request, "not_allowed"))
+        if not isinstance(reply, Receipt):
+            if reply.sender.cluster_name != self.config.cluster_name:
+                return self._handle_send_failure(SendFailed(peer, request, "cluster_mismatch"))
+            if not self.state.is_allowed(reply.sender.endpoint):
+                return self._handle_send_failure(SendFailed(peer, request, "not_allowed"))
+            try:
+                check_protocol_version(reply.sender)
+            except PeerProtocolError as error:
+                failure_effects = self._handle_send_failure(SendFailed(peer, request, error.reason))
+                return [Warn(f"{peer} {error.reason}", f"rejected a reply from {peer}: {error}"), *failure_effects]
         self._participation.record_reply(peer)
-        if isinstance(request, GossipDigestSyn) and isinstance(reply, GossipDigestAck):
-            if self.stopped or reply.sender.generation == SHADOW_GENERATION:
-                return []
-            if reply.deferred or reply.partial_states:
-                self._participation.record_transfer()
-            if not reply.deferred:
-                self._participation.record_exchange()
-            # A seed name may resolve to many nodes, so continue with the node that replied.
-            effects = self._digests.handle_ack(reply.sender.endpoint, request, reply)
-            if not self.is_introduced:
-                slot = self.state.table.find_slot(reply.sender.endpoint)
-                self.is_introduced = slot is not None and bool(self.state.table.acked_local_version[slot])
-            return effects
-        if isinstance(request, EchoRequest) and isinstance(reply, EchoReply):
-            return self._handle_probe_reply(peer, request, reply)
-        if isinstance(request, GossipDigestAck2) and isinstance(reply, GossipDigestAck2Reply):
-            return self._handle_ack2_reply(peer, request, reply)
+        match request, reply:
+            case GossipDigestSyn() as syn, GossipDigestAck() as ack:
+                return self._handle_ack(syn, ack)
+            case EchoRequest() as probe, EchoReply() as echo:
+                return self._handle_probe_reply(peer, probe, echo)
+            case IndirectEchoRequest() as indirect_probe, _:
+                self.monitors.handle_request_result(peer, indirect_probe, is_acknowledged=True)
+            case QueryResponse() as response, _:
+                self.user_events.handle_response_receipt(peer, response)
+            case GossipDigestAck2() | Rumour() | Farewell() as push, Receipt() as receipt:
+                return self._handle_receipt(peer, push, receipt)
         return []
 
-    def _handle_ack2_reply(self, peer: str, request: GossipDigestAck2, reply: GossipDigestAck2Reply) -> list[Effect]:
-        self.user_events.handle_reply(peer, request)
+    def _handle_ack(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+        if self.stopped or ack.sender.generation == SHADOW_GENERATION:
+            return []
+        if ack.deferred or ack.partial_states:
+            self._participation.record_transfer()
+        if not ack.deferred:
+            self._participation.record_exchange()
+        # A seed name may resolve to many nodes, so continue with the node that replied.
+        effects = self._digests.handle_ack(ack.sender.endpoint, syn, ack)
+        self._record_contact(ack.sender)
+        if not self.is_introduced:
+            slot = self.state.table.find_slot(ack.sender.endpoint)
+            self.is_introduced = slot is not None and bool(self.state.table.acked_local_version[slot])
+        return effects
+
+    def _handle_receipt(self, peer: str, push: Push, receipt: Receipt) -> list[Effect]:
+        self._handover.handle_reply(peer, push)
         slot = self.state.table.find_slot(peer)
         acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
         effects: list[Effect] = (
-            [Count("gossiper_push_news_total", "", reply.updated_count)] if reply.updated_count else []
+            [Count("gossiper_push_news_total", "", receipt.updated_count)] if receipt.updated_count else []
         )
-        for state in request.states:
+        for state in (push.state,) if isinstance(push, Farewell) else push.states:
             if state.endpoint == self.config.endpoint and state.from_version <= acked_version:
                 self.state.record_peer_knowledge(peer, state.generation, state.states_version)
                 if not (self.is_introduced or acked_version or self.stopped):
@@ -647,28 +719,40 @@ class GossipEngine:
         if slot is None:
             return []
         if reply.sender.endpoint != peer:
-            self.state.handle_probe_failure(slot, request.generation)
-            self.owners.handle_probe_failure(slot)
-            mismatch = f"{reply.sender.endpoint} replied instead"
-            return [Count("gossiper_echo_mismatches_total"), *self._diagnostics.record_failure(peer, request, mismatch)]
-        self.state.handle_probe_reply(slot, reply.sender.generation, reply.heartbeat, reply.heartbeat_age_ms / 1000)
-        # The peer may have been dropped because it lost its host id to an endpoint that replied earlier.
-        return self.monitors.handle_probe_reply(slot) if peer in self.state.table else []
+            failure = SendFailed(peer, request, f"{reply.sender.endpoint} replied instead")
+            return [Count("gossiper_echo_mismatches_total"), *self._handle_send_failure(failure)]
+        if self.state.handle_probe_reply(slot, reply):
+            return self.monitors.handle_reply(slot)
+        self.monitors.handle_probe_failure(slot, "restarted")
+        is_newer = reply.sender.generation > self.state.table.generation[slot] and not self.stopped
+        return [Send(peer, self._digests.build_syn(peer))] if is_newer and self.state.is_live_member(peer) else []
 
     def _handle_send_failure(self, event: SendFailed) -> list[Effect]:
-        if isinstance(event.request, GossipDigestAck2):
-            self.user_events.handle_send_failure(event.peer, event.request, event.reason)
-        if event.reason == "deadline" and isinstance(event.request, GossipDigestSyn | GossipDigestAck2):
-            self._digests.transfers.record_timeout(event.peer, self.state.now.monotonic)
-        effects = self._diagnostics.record_failure(event.peer, event.request, event.reason)
-        slot = self.state.table.find_slot(event.peer)
-        if slot is not None and isinstance(event.request, EchoRequest):
-            self.state.handle_probe_failure(slot, event.request.generation)
-            if event.reason != "busy":
+        peer, request, reason = event.peer, event.request, event.reason
+        slot = self.state.table.find_slot(peer)
+        if isinstance(request, Push):
+            self._handover.handle_send_failure(peer, request, reason)
+        if reason == "deadline" and isinstance(request, GossipDigestSyn | Push):
+            self._digests.transfers.record_timeout(peer, self.state.now.monotonic)
+        effects = self._diagnostics.record_failure(peer, request, reason)
+        match request:
+            case EchoRequest(_, generation) if slot is not None:
+                self.state.handle_probe_failure(slot, generation)
                 self.owners.handle_probe_failure(slot)
-            if event.reason == CONNECTION_REFUSED and not self.stopped:
-                effects += self.monitors.handle_connection_refused(slot)
-                self._rumours.queue_suspicions(self.monitors.decide())
+                self.monitors.handle_probe_failure(slot, reason)
+                return effects
+            case GossipDigestSyn() if peer == self._schedule.polled_peer:
+                self._schedule.stop_polling()
+            case IndirectEchoRequest():
+                self.monitors.handle_request_result(peer, request, is_acknowledged=False)
+            case QueryResponse():
+                self.user_events.handle_response_failure(peer, request, reason)
+            case Rumour():
+                self.user_events.handle_rumour_failure(peer, request, reason)
+        if isinstance(request, GossipDigestSyn | Push) and self.state.is_live_member(peer) and not self.stopped:
+            self._schedule.record_difference()
+            if reason != "busy":
+                self.monitors.handle_call_failure(peer)
         return effects
 
     # -- application and operator commands ---------------------------------------------------------------------------
@@ -723,10 +807,11 @@ class GossipEngine:
             if error := signatures.find_error(removal_state):
                 raise LifecycleError(f"cannot remove {removal_state.endpoint}: {error}")
         self.state.apply([removal_state], self.config.endpoint)
-        return [Send(removal_state.endpoint, GossipDigestAck2(self.state.sender, (removal_state,)))]
+        return [Send(removal_state.endpoint, Removal(self.state.sender, removal_state))]
 
     def _shut_down(self) -> list[Effect]:
-        effects = self._rumours.flush()
+        effects = [*self.monitors.close(), *self._rumours.flush()]
+        self._schedule.stop_polling()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
             effects += self.local.change_status(f"{Status.SHUTDOWN},true", {})
@@ -738,16 +823,16 @@ class GossipEngine:
         # Events go first, so that peers normally receive them before they learn that their sender has stopped.
         return [*self._handover.step(), *effects]
 
-    def _build_announcement(self) -> GossipDigestAck2:
-        return GossipDigestAck2(self.state.sender, (self.state.table.build_state(self.state.local_slot, 0),))
+    def _build_local_state(self) -> EndpointState:
+        return self.state.table.build_state(self.state.local_slot, 0)
 
     def _announce(self) -> list[Effect]:
         """Return messages that push the full local state to its peers before this node stops gossiping."""
-        announcement = self._build_announcement()
-        peers = [self.state.table.get_endpoint(slot) for slot in self.state.live_slots().tolist()]
-        peers = self._rng.sample(peers, min(len(peers), ANNOUNCE_PEERS_MAX))
-        # A node that has just started has not marked any peer alive.
-        return [Send(peer, announcement) for peer in peers or self._recipients.rank()[:FANOUT_DEFAULT]]
+        state, farewell = self.state, Farewell(self.state.sender, self._build_local_state())
+        # The monitors come first, because they would otherwise investigate this node's silence.
+        monitors = self.monitors.find_monitors(state.local_slot)[: self.config.monitor_policy.count]
+        count = min(len(state.live_slots()), ANNOUNCE_PEERS_MAX) or FANOUT_DEFAULT
+        return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self._recipients.rank())))[:count]]
 
     def _enable(self, generation: int) -> None:
         if not self.stopped:
@@ -762,22 +847,20 @@ class GossipEngine:
         self._last_round_at, self._round_due = now, math.inf
         self._no_conviction_until = now + self.config.local_pause_seconds
         self._participation.rejoin()
+        self._schedule.record_difference()
 
     def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:
         """Contact new seeds that are not known members at once, because they may belong to a separate cluster."""
-        old_seeds = set(self._seeds)
-        self._set_seeds(seeds)
-        strangers = [seed for seed in self._seeds if seed not in old_seeds and seed not in self.state.table]
+        old_seeds = set(self._schedule.seeds)
+        self._schedule.set_seeds(seeds)
+        strangers = [seed for seed in self._schedule.seeds if seed not in old_seeds and seed not in self.state.table]
         count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
         return [Send(seed, self._digests.build_syn(seed)) for seed in self._rng.sample(strangers, count)]
-
-    def _set_seeds(self, seeds: Iterable[str]) -> None:
-        self._seeds = tuple(dict.fromkeys(seeds))
 
 
 def _get_origin(event: EngineEvent) -> tuple[str, int]:
     """Return the sender and hop count of the message behind ``event``. The count is 0 unless it is a rumour."""
     if isinstance(event, RequestReceived):
         request = event.request
-        return request.sender.endpoint, request.hops if isinstance(request, GossipDigestAck2) else 0
+        return request.sender.endpoint, request.hops if isinstance(request, Rumour) else 0
     return (event.peer, 0) if isinstance(event, ReplyReceived) else ("", 0)

@@ -5,7 +5,7 @@ endpoint reaches phi 8 once in 10^8 intervals. There are two models:
 
 * ``ExponentialModel`` uses only the mean interval. It is Cassandra's model, and suits heartbeats that peers relay at
   random times.
-* ``NormalModel`` also uses the variance of the intervals. It suits probe replies, which are due once per interval.
+* ``NormalModel`` also uses the variance of the intervals. It suits pushed heartbeats, which are due once per interval.
 
 This module only measures. ``liveness.monitors`` and ``ClusterState.convict_silent`` decide which endpoints are down.
 
@@ -23,7 +23,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import Final, Protocol
+from typing import Any, Final, Protocol, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -76,6 +76,24 @@ class ArrivalWindows:
         self._last_arrivals[slots] = now
         is_usable = is_first | (interval_seconds <= self._interval_seconds_max)
         self._record(slots[is_usable], interval_seconds[is_usable])
+
+    def report_one(self, slot: int, now: float) -> None:
+        """Record an arrival for one slot. This equals :meth:`report`, which takes five times as long for one slot."""
+        if slot >= len(self._total_counts) or (total_count := self._total_counts.item(slot)) == self._samples.shape[1]:
+            self.report(np.array([slot], dtype=np.intp), now)  # The buffers may have to grow.
+            return
+        interval_seconds = now - self._last_arrivals.item(slot)
+        self._last_arrivals[slot] = now
+        if interval_seconds == math.inf:
+            interval_seconds = self._first_interval_seconds
+        elif interval_seconds > self._interval_seconds_max:
+            return
+        sample, position = round(interval_seconds / self._unit_seconds), total_count % self._samples.shape[1]
+        oldest_sample = self._samples.item(slot, position)
+        self._samples[slot, position] = sample
+        self._sum[slot] += sample - oldest_sample
+        self._sum_of_squares[slot] += sample * sample - oldest_sample * oldest_sample
+        self._total_counts[slot] = total_count + 1
 
     def seed(self, slots: Slots) -> None:
         """Reset ``slots`` and record the assumed first interval, so that phi is defined before the first arrival."""
@@ -247,16 +265,19 @@ class OwnerClocks(Protocol):
         """The time between two heartbeats of each endpoint, in milliseconds."""
 
 
+@overload
+def is_plausible_heartbeat(generation: int, interval_ms: int, heartbeat: int, *, wall: float) -> bool: ...
+@overload
 def is_plausible_heartbeat(
     generation: Int64Column, interval_ms: Int64Column, heartbeat: Int64Column, *, wall: float
-) -> Mask:
-    """Return a mask of the heartbeats that can have been reached by Unix time ``wall``, allowing a day of clock skew.
+) -> Mask: ...
+def is_plausible_heartbeat(generation: Any, interval_ms: Any, heartbeat: Any, *, wall: float) -> Any:
+    """Return which heartbeats can have been reached by Unix time ``wall``, allowing a day of clock skew.
 
     A generation may itself be a day ahead and must still be able to send heartbeats, so the total margin is two days.
     """
     # Use floating point, because a peer may send numbers whose product overflows 64 bits.
-    is_plausible: Mask = 1.0 * heartbeat * interval_ms <= (wall + 2 * GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
-    return is_plausible
+    return 1.0 * heartbeat * interval_ms <= (wall + 2 * GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
 
 
 def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int64Column, arrival: float) -> Seconds:
@@ -278,6 +299,19 @@ def estimate_heartbeat_times(clocks: OwnerClocks, slots: Slots, heartbeats: Int6
     clocks.previous_clock_origin[slots] = previous_origin
     clocks.clock_origin[slots] = origin
     generated_at: Seconds = np.minimum(origin, previous_origin) + uptime_seconds
+    return generated_at
+
+
+def estimate_heartbeat_time(clocks: OwnerClocks, slot: int, heartbeat: int, arrival: float) -> float:
+    """Return what :func:`estimate_heartbeat_times` returns for one slot, in a fifth of the time."""
+    uptime_seconds = heartbeat * (clocks.interval_ms.item(slot) / 1000)
+    origin: float = arrival - uptime_seconds
+    if heartbeat ^ clocks.heartbeat.item(slot) >= ORIGIN_WINDOW_HEARTBEATS:
+        clocks.previous_clock_origin[slot] = clocks.clock_origin.item(slot)
+    else:
+        origin = min(clocks.clock_origin.item(slot), origin)
+    clocks.clock_origin[slot] = origin
+    generated_at: float = min(origin, clocks.previous_clock_origin.item(slot)) + uptime_seconds
     return generated_at
 
 

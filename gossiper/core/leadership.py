@@ -236,8 +236,10 @@ class Leadership:
         if self._local.stopped or local_view.status != Status.NORMAL or not local_view.serving:
             return False
         self.due = min(self.due, self._participation.due)
-        return self._participation.may_lead and (
-            self._min_members == 1 or self._participation.count_live_members() >= self._min_members
+        return (
+            self._participation.may_lead
+            and not self._participation.is_convicted
+            and (self._min_members == 1 or self._participation.count_live_members() >= self._min_members)
         )
 
     def _report_missing_members(self) -> list[Effect]:
@@ -269,6 +271,8 @@ class Leadership:
             return False
         if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
             return True
+        if self._state.follows_verdicts and table.verdict[slot]:
+            return False  # The cluster has convicted it, which does not happen because of one bad link.
         known_since, received_at = float(table.known_since[slot]), float(table.received_at[slot])
         marked_down_at = self._marked_down_at.get(endpoint, -math.inf)
         if marked_down_at >= known_since:  # Heartbeats from before a crash may still be spreading.

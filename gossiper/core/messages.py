@@ -6,8 +6,23 @@ A digest exchange has three steps:
     A <- ACK   states that are newer at B, and B's requests ----- B
     A -- ACK2  the states that B requested, if any -------------> B
 
-An ACK2 is also sent outside an exchange, to push updates immediately. ``wire.codec`` encodes, decodes and validates
-messages.
+Every other message has one meaning:
+
+=======================  ===========================================================  ================
+request                  meaning                                                      reply
+=======================  ===========================================================  ================
+``Rumour``               updates that the receiver forwards if they are new           ``Receipt``
+``Farewell``             the sender is shutting down or leaving                       ``Receipt``
+``Removal``              an operator has removed the receiver                         ``Receipt``
+``QueryResponse``        answers to the receiver's queries                            ``Receipt``
+``WatchRequest``         a monitor subscribes to the receiver's heartbeats            ``Heartbeat``
+``EchoRequest``          a probe                                                      ``EchoReply``
+``IndirectEchoRequest``  a request to probe other members                             ``Receipt``
+``IndirectEchoAck``      such a member has replied                                    ``Receipt``
+``Suspicion``            such members have not replied in time                        ``Receipt``
+=======================  ===========================================================  ================
+
+``wire.codec`` encodes, decodes and validates messages.
 """
 
 from __future__ import annotations
@@ -24,8 +39,10 @@ from numpy.typing import NDArray
 from gossiper.core.versions import tick_of
 from gossiper.limits import BUDGET_BYTES_DEFAULT, ENDPOINT_STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 
-#: The version of the gossip protocol that this code implements.
-PROTOCOL_VERSION: Final = 1
+#: The highest version of the gossip protocol that this code implements.
+PROTOCOL_VERSION: Final = 2
+#: The lowest version of the gossip protocol that this code implements.
+PROTOCOL_VERSION_MIN: Final = 2
 #: The generation that a node uses during its shadow round, before it has joined.
 SHADOW_GENERATION: Final = 0
 
@@ -41,13 +58,13 @@ class Liveness(StrEnum):
     """The liveness of an endpoint, as seen by the local node."""
 
     UNKNOWN = "unknown"
-    """The endpoint is known through gossip, but has not replied to a probe in this generation yet."""
+    """The endpoint is known through gossip, but no member has reached it in this generation yet."""
     ALIVE = "alive"
-    """The endpoint replied to a probe in this generation and is still sending heartbeats."""
+    """The endpoint replied to a member's probe in this generation, and has not been convicted since."""
     DOWN = "down"
-    """The endpoint was silent for too long, or announced that it stopped."""
+    """The endpoint did not reply for too long, or announced that it stopped."""
     SUSPECT = "suspect"
-    """A monitor gets no reply from the endpoint. It counts as alive until enough monitors agree that it is down."""
+    """This node gets no reply from the endpoint. It counts as alive until enough monitors agree that it is down."""
 
 
 #: The allowed changes of liveness, enforced by ``EndpointTable.set_liveness``. Every state can return to UNKNOWN, which
@@ -107,10 +124,14 @@ class Sender:
 
     cluster_name: str
     protocol_version: int
+    """The version in which the message is written."""
     endpoint: str
     generation: int
     host_id: str = ""
     """The host id from the sender's TLS certificate, or an empty string without TLS. It is not sent on the wire."""
+    version_min: int = PROTOCOL_VERSION_MIN
+    version_max: int = PROTOCOL_VERSION
+    """Together with ``version_min``, the range of protocol versions that the sender supports."""
 
 
 _EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
@@ -124,6 +145,8 @@ class DigestColumns:
     generations: Int64Column
     heartbeats: Int64Column
     states_versions: Int64Column
+    verdicts: Int64Column
+    """The verdict on each endpoint, as in :class:`EndpointState`."""
 
     def __len__(self) -> int:
         """Return the number of digests."""
@@ -138,6 +161,7 @@ class DigestColumns:
             and bool(np.array_equal(self.generations, other.generations))
             and bool(np.array_equal(self.heartbeats, other.heartbeats))
             and bool(np.array_equal(self.states_versions, other.states_versions))
+            and bool(np.array_equal(self.verdicts, other.verdicts))
         )
 
     __hash__ = None  # type: ignore[assignment]  # Arrays are not hashable.
@@ -145,12 +169,12 @@ class DigestColumns:
     @classmethod
     def empty(cls) -> DigestColumns:
         """Return an instance with no digests."""
-        return cls((), _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN)
+        return cls((), _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN)
 
     @classmethod
     def from_tuples(cls, digests: list[tuple[str, int, int, int]]) -> DigestColumns:
-        """Build the columns from (endpoint, generation, heartbeat, states_version) tuples."""
-        numbers = np.array([digest[1:] for digest in digests], dtype=np.int64).reshape(-1, 3).T
+        """Build the columns from (endpoint, generation, heartbeat, states_version) tuples, without verdicts."""
+        numbers = np.array([(*digest[1:], 0) for digest in digests], dtype=np.int64).reshape(-1, 4).T
         return cls(tuple(digest[0] for digest in digests), *numbers)
 
 
@@ -173,6 +197,8 @@ class EndpointState:
     gc_version: int = 0
     """The version up to which the owner has purged its tombstones."""
     reset: bool = False
+    verdict: int = 0
+    """The number of times that members have admitted or convicted this generation. It is odd while it is admitted."""
 
     @property
     def latest_version(self) -> int:
@@ -303,7 +329,7 @@ class GossipDigestAck:
     requests: DigestColumns
     """The digests of endpoints for which the responder requests everything newer than ``states_version``."""
     heartbeats: DigestColumns
-    """The digests of endpoints for which the responder has a newer heartbeat but no newer states."""
+    """The digests of endpoints for which the responder has a newer heartbeat or verdict, but no newer states."""
     states: tuple[EndpointState, ...]
     deferred: int = 0
     """The number of endpoint states that did not fit in the message."""
@@ -313,13 +339,13 @@ class GossipDigestAck:
 
 
 @dataclass(frozen=True, slots=True)
-class Suspicion:
-    """A report by ``observer`` that ``endpoint`` has not replied since ``heartbeat`` in ``generation``."""
+class Conviction:
+    """The ``observers`` whose votes led to the even ``verdict`` on a generation of ``endpoint``."""
 
     endpoint: str
     generation: int
-    heartbeat: int
-    observer: str
+    verdict: int
+    observers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -463,25 +489,80 @@ class QueryAnswer:
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck2:
-    """The third message of an exchange, which is also used to push updates outside an exchange."""
+    """The third message of an exchange, with the states that the ACK requested."""
 
     sender: Sender
     states: tuple[EndpointState, ...]
-    hops: int = 0
-    """The hop count of a rumour, or 0 for a direct message. Receivers forward rumours that are new to them."""
-    suspicions: tuple[Suspicion, ...] = ()
-    user_events: tuple[UserEvent | Query, ...] = ()
-    answers: tuple[QueryAnswer, ...] = ()
     receiver: str = ""
     """The host id of the intended receiver, as in :class:`GossipDigestSyn`."""
     partial_states: tuple[PartialState, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class GossipDigestAck2Reply:
-    """The reply to an ACK2, with the number of endpoint states that changed the receiver's view."""
+class Rumour:
+    """Updates for all members. The receiver forwards those that are new to it."""
 
-    updated_count: int
+    sender: Sender
+    states: tuple[EndpointState, ...]
+    hops: int = 1
+    """The hop count, which is 1 at the origin."""
+    convictions: tuple[Conviction, ...] = ()
+    user_events: tuple[UserEvent | Query, ...] = ()
+    receiver: str = ""
+    partial_states: tuple[PartialState, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Farewell:
+    """The sender's own final state, which announces that it is shutting down or has left."""
+
+    sender: Sender
+    state: EndpointState
+    receiver: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Removal:
+    """The state with which an operator has removed the receiver from the cluster."""
+
+    sender: Sender
+    state: EndpointState
+    receiver: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class QueryResponse:
+    """The sender's answers to queries of the receiver."""
+
+    sender: Sender
+    answers: tuple[QueryAnswer, ...]
+    receiver: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The acknowledgment of a request, with the number of endpoint states that changed the receiver's view."""
+
+    updated_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class WatchRequest:
+    """A subscription to the current heartbeat of the receiver in ``generation``, and to the next ``count`` ones."""
+
+    sender: Sender
+    generation: int
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """One message of the stream that a :class:`WatchRequest` opens. Its fields are those of :class:`EchoReply`."""
+
+    sender: Sender
+    heartbeat: int
+    heartbeat_age_ms: int = 0
+    health_score: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -500,24 +581,47 @@ class EchoReply:
     heartbeat: int
     heartbeat_age_ms: int = 0
     """The age of the heartbeat in milliseconds, measured on the sender's clock."""
+    health_score: int = 0
+    """The sender's local health score, from 0 to ``limits.HEALTH_SCORE_MAX``. It rises when the sender is slow."""
+
+
+@dataclass(frozen=True, slots=True)
+class SilentMember:
+    """A generation of an endpoint, and the milliseconds for which it has not replied to the sender of a message."""
+
+    endpoint: str
+    generation: int
+    silence_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class IndirectEchoRequest:
-    """An indirect probe, which asks the receiver to probe ``endpoint`` on behalf of the sender."""
+    """An indirect probe. The receiver probes ``targets``, and then sends an ``IndirectEchoAck`` or a ``Suspicion``."""
+
+    sender: Sender
+    targets: tuple[SilentMember, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class IndirectEchoAck:
+    """The report that a target of an indirect probe has replied to the sender, with ``heartbeat``."""
 
     sender: Sender
     endpoint: str
     generation: int
+    heartbeat: int
 
 
 @dataclass(frozen=True, slots=True)
-class IndirectEchoReply:
-    """The acknowledgment of an indirect probe. If the target replies, its heartbeat follows in an ACK2."""
+class Suspicion:
+    """The sender's votes to convict ``suspects``, which are targets of an indirect probe that did not reply in time."""
 
     sender: Sender
+    suspects: tuple[SilentMember, ...]
 
 
-Request = GossipDigestSyn | GossipDigestAck2 | EchoRequest | IndirectEchoRequest
-Reply = GossipDigestAck | GossipDigestAck2Reply | EchoReply | IndirectEchoReply
+AddressedRequest = GossipDigestSyn | GossipDigestAck2 | Rumour | Farewell | Removal | QueryResponse
+"""The requests that name the host id of their receiver."""
+Request = AddressedRequest | WatchRequest | EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion
+Reply = GossipDigestAck | Receipt | Heartbeat | EchoReply
 Message = Request | Reply

@@ -23,8 +23,9 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.events import EndpointView, Event, StateChanged, Where, matches
 from gossiper.core.messages import Liveness
-from gossiper.core.participation import Participation
+from gossiper.core.participation import Participation, to_wait_seconds
 from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
@@ -32,6 +33,8 @@ BUCKETS: Final = 1 << 16
 BUCKETS_PER_BLOCK: Final = 64
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
+#: How long a known member owns keys after a restart, while this node waits for a member to reach it.
+UNJUDGED_INTERVALS: Final = 3
 
 _LOCATION_KEYS: Final = (ApplicationState.DC, ApplicationState.RACK)
 #: The constants of the splitmix64 finalizer (Steele, Lea and Flood, 2014).
@@ -148,8 +151,17 @@ class Owners:
                 self._candidates = {}
                 return
 
+    def start_round(self) -> None:
+        """Stop counting on the members that nobody has reached for a while, although they have restarted."""
+        state, table = self._state, self._state.table
+        if state.follows_verdicts and len(state.live_slots()) + 1 < len(table):
+            wait_seconds = to_wait_seconds(UNJUDGED_INTERVALS, table.interval_ms.item(state.local_slot) / 1000)
+            is_overdue = table.is_confirmed & (table.known_since < state.now.monotonic - wait_seconds)
+            for slot in np.flatnonzero(is_overdue & (table.liveness == LivenessCode.UNKNOWN)).tolist():
+                self.handle_probe_failure(slot)
+
     def handle_probe_failure(self, slot: int) -> None:
-        """Stop counting on a member that has never replied to this node in its current generation."""
+        """Stop counting on a member that has not been reached in its current generation."""
         view = self._state.get_view(slot)
         if view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation:
             known = {
@@ -166,7 +178,7 @@ class Owners:
         names the same owners as everybody else from the start.
         """
         if view.endpoint == self._state.endpoint:
-            return self._participation.is_visible
+            return self._participation.is_visible and not self._participation.is_convicted
         is_unjudged = view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation
         return view.alive or (is_unjudged and view.confirmed)
 

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from gossiper.core.application_states import Status
-from gossiper.core.state import ClusterState
+from gossiper.core.state import ClusterState, is_conviction
 from gossiper.core.table import LivenessCode
 
 #: How long a node that has other seeds searches for members before it leads alone.
@@ -32,6 +32,8 @@ TRANSFER_WAITS_MAX: Final = 60
 UNREACHED_INTERVALS: Final = 5
 #: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
 SILENCE_INTERVALS: Final = 10
+#: How long this node waits for a peer to refute its conviction, before it accepts that the others do not count on it.
+REFUTATION_INTERVALS: Final = 3
 
 
 def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
@@ -46,6 +48,7 @@ class Participation:
         has_joined: Whether this node knows the states of the other members, or has found no other member.
         is_visible: Whether a peer has reached this node, or there is no live peer that could.
         may_lead: Whether this node may claim leadership, or keep it.
+        is_convicted: Whether the live peers consider this node down, so that it must neither own keys nor lead.
         has_changed: Whether the last update changed one of the above.
         due: The monotonic time at which one of the above may change by itself.
     """
@@ -76,7 +79,9 @@ class Participation:
         self._replied_at = state.now.monotonic
         self._last_peer: str | None = None
         self._is_complete = False
-        self.has_joined = self.is_visible = self.may_lead = self.has_changed = False
+        self._convicted_at = math.inf
+        self._joining_due = math.inf
+        self.has_joined = self.is_visible = self.may_lead = self.is_convicted = self.has_changed = False
         self.due = math.inf
 
     def rejoin(self) -> None:
@@ -140,9 +145,21 @@ class Participation:
 
     def update(self) -> None:
         """Recompute the attributes."""
-        self.has_changed = False
-        if self._is_complete:
-            return
+        state, now, was_convicted = self._state, self._state.now.monotonic, self.is_convicted
+        verdict = state.table.verdict.item(state.local_slot)
+        self._was_reached |= bool(verdict % 2)
+        if is_conviction(verdict) and state.follows_verdicts and len(state.live_slots()):
+            wait_seconds = to_wait_seconds(REFUTATION_INTERVALS, self._interval_seconds)
+            self._convicted_at = min(self._convicted_at, now + wait_seconds)
+        else:
+            self._convicted_at = math.inf
+        self.is_convicted = now + 1e-6 >= self._convicted_at
+        self.has_changed = self.is_convicted != was_convicted
+        if not self._is_complete:
+            self._update_joining()
+        self.due = min(self._joining_due, math.inf if self.is_convicted else self._convicted_at)
+
+    def _update_joining(self) -> None:
         state, table, now = self._state, self._state.table, self._state.now.monotonic + 1e-6
         before = (self.has_joined, self.is_visible, self.may_lead)
         has_peers = bool(len(state.live_slots()))
@@ -162,6 +179,6 @@ class Participation:
         is_in_grace = self.may_lead and has_peers and (self._was_reached or now < unreached_at)
         self.may_lead = is_alone or is_in_grace or (self._was_reached and (is_synced or self.may_lead))
         self._is_complete = self._was_reached and self.may_lead
-        self.has_changed = before != (self.has_joined, self.is_visible, self.may_lead)
+        self.has_changed |= before != (self.has_joined, self.is_visible, self.may_lead)
         deadlines = () if self._is_complete else (self._alone_at, self._synced_at, self._transfer_until, unreached_at)
-        self.due = min((deadline for deadline in deadlines if deadline > now), default=math.inf)
+        self._joining_due = min((deadline for deadline in deadlines if deadline > now), default=math.inf)

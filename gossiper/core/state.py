@@ -10,7 +10,10 @@ These invariants hold before and after every method:
    stored, but ``states_version`` does not advance, so the next digest exchange requests the rest. STATUS and the other
    managed keys are only accepted without a gap, so that digests reveal to the owner anything that it never published.
 4. Deleted values stay deleted. An unknown key is only accepted with a version above ``states_version``.
-5. ALIVE means that the endpoint itself replied to a probe in its current generation. Older replies do not count.
+5. ALIVE means that the endpoint itself replied to a probe in its current generation, from this node or from another
+   member. Members share that knowledge as a *verdict*, a counter that each admission makes odd and each conviction
+   makes even. The highest verdict wins. An admission takes effect immediately, but only ``convict`` marks a live member
+   down. Verdicts are accepted only from live members and in replies to this node.
 6. A generation whose STATUS says that it stopped never becomes alive again. The endpoint returns with a higher one.
 7. Only a heartbeat above the known one is evidence of liveness. Duplicated and late messages are not.
 8. Liveness only changes as ``LIVENESS_TRANSITIONS`` allows. Events are emitted after the change.
@@ -65,12 +68,15 @@ from gossiper.core.events import (
 from gossiper.core.failure_detector import (
     PhiAccrualFailureDetector,
     correct_clock,
+    estimate_heartbeat_time,
     estimate_heartbeat_times,
     is_plausible_heartbeat,
 )
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
+    EchoReply,
     EndpointState,
+    Heartbeat,
     Int64Column,
     Liveness,
     Mask,
@@ -94,6 +100,11 @@ QUARANTINE_INTERVALS: Final = 60
 #: The number of bad signatures after which the rest of a message is no longer verified. Each check costs 0.1 ms, and
 #: only a malicious peer sends them.
 FORGERIES_PER_MESSAGE_MAX: Final = 16
+#: The number of intervals for which a member must reply to every probe before it is readmitted after its first, second,
+#: third and any later conviction. Each change of its liveness moves keys and roles, so a flapping member must wait.
+PROBATION_INTERVALS: Final = (0, 8, 32, 120)
+#: The number of intervals after its last conviction at which the earlier convictions of a member no longer count.
+FLAP_MEMORY_INTERVALS: Final = 600
 
 
 class ClusterState:
@@ -109,11 +120,17 @@ class ClusterState:
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
         signatures: Signatures | None = None,
+        follows_verdicts: bool = False,
     ) -> None:
         """Create a view that contains only the local endpoint.
 
         Members that are down are forgotten after ``forget_seconds``. Endpoints outside ``networks`` are rejected.
+        Unless ``follows_verdicts`` is True, this node relays verdicts, but judges liveness only by its own evidence.
         """
+        self.follows_verdicts = follows_verdicts
+        self.changed_verdicts: dict[str, None] = {}
+        """The endpoints whose verdicts have risen. The engine reads and resets them."""
+        self._slot_cache: tuple[int, Slots, Slots, bool] | None = None
         self.table = EndpointTable()
         self.detector = detector
         """The failure detector for gossiped heartbeats. It uses the same slots as the table."""
@@ -272,7 +289,16 @@ class ClusterState:
             self._new_endpoint_budget = min(
                 self._new_endpoint_budget, UNCONFIRMED_ENDPOINTS_MAX - int(np.count_nonzero(is_unconfirmed))
             )
-        return sum(self._apply_one(state, sender) for state in sorted(states, key=_apply_sort_key))
+        accepts_verdicts = solicited or self.is_live_member(sender)
+        return sum(
+            self._apply_one(state if accepts_verdicts or not state.verdict else replace(state, verdict=0), sender)
+            for state in sorted(states, key=_apply_sort_key)
+        )
+
+    def is_live_member(self, endpoint: str) -> bool:
+        """Return True if ``endpoint`` is ALIVE or SUSPECT."""
+        slot = self.table.find_slot(endpoint)
+        return slot is not None and self.table.is_alive(slot)
 
     def apply_heartbeats(self, slots: Slots, heartbeats: Int64Column, sender: str) -> None:
         """Advance the heartbeats of ``slots``, which must be unique. Stale heartbeats are ignored."""
@@ -298,18 +324,19 @@ class ClusterState:
             return False
         if self.signatures is not None and not self._is_authentic(state, self.signatures):
             return False
+        table, has_changed = self.table, True
+        slot, sender_slot = table.find_slot(state.endpoint), table.find_slot(sender)
         if state.endpoint == self.endpoint:
             self._record_claim(state)
-            return False
-        table = self.table
-        slot, sender_slot = table.find_slot(state.endpoint), table.find_slot(sender)
-        if slot is None:
-            return self._add_endpoint(state, sender_slot)
-        known_generation = int(table.generation[slot])
-        if state.generation > known_generation:
+            has_changed = False
+        elif slot is None:
+            has_changed = self._add_endpoint(state, sender_slot)
+        elif state.generation > table.generation.item(slot):
             self._apply_restart(slot, state, sender_slot)
-            return True
-        return state.generation == known_generation and self._merge(slot, state, sender_slot)
+        else:
+            has_changed = state.generation == table.generation.item(slot) and self._merge(slot, state, sender_slot)
+        self.apply_verdict(state.endpoint, state.generation, state.verdict)
+        return has_changed
 
     def _record_claim(self, state: EndpointState) -> None:
         """Record a peer's claim about the local node, and flag it if it must be refuted."""
@@ -326,9 +353,8 @@ class ClusterState:
             return "invalid_generation"
         if state.endpoint == self.endpoint:
             return None
-        numbers = np.array([state.generation, state.interval_ms, state.heartbeat])
         if state.heartbeat <= PLACEHOLDER_HEARTBEAT or not is_plausible_heartbeat(
-            *numbers, wall=self.latest_wall_seconds
+            state.generation, state.interval_ms, state.heartbeat, wall=self.latest_wall_seconds
         ):
             return "invalid_heartbeat"
         if self.quarantine.is_rejected(state.endpoint, state.generation, now.monotonic):
@@ -397,7 +423,8 @@ class ClusterState:
         table = self.table
         self._release_host_id(slot)
         self.saved_peers.drop(state.endpoint)
-        self.detector.windows.reset(_as_slots(slot))
+        if table.generation[slot]:
+            self.detector.windows.reset(_as_slots(slot))
         table.start_generation(slot, state.generation, state.interval_ms, _compute_started_ms(state, self.now))
         table.heartbeat[slot] = state.heartbeat
         full_state = merge_delta({}, 0, state)
@@ -411,7 +438,7 @@ class ClusterState:
         is_dead = table.is_stopped[slot] or table.has_dead_status[slot]
         table.set_liveness(slot, LivenessCode.DOWN if is_dead else LivenessCode.UNKNOWN)
         if not table.is_stopped[slot]:
-            self._record_heartbeats(_as_slots(slot), np.array([state.heartbeat]), sender_slot)
+            self._record_heartbeat(slot, state.heartbeat, sender_slot)
 
     def _merge(self, slot: int, state: EndpointState, sender_slot: int | None) -> bool:
         """Merge a delta for the current generation, and return True if any value changed."""
@@ -420,7 +447,7 @@ class ClusterState:
             self.rejected["after_last_words"] += 1
             return False
         if state.heartbeat > int(table.heartbeat[slot]) and not table.is_stopped[slot]:
-            self._record_heartbeats(_as_slots(slot), np.array([state.heartbeat]), sender_slot)
+            self._record_heartbeat(slot, state.heartbeat, sender_slot)
         old_states, known_version = table.states[slot], int(table.states_version[slot])
         full_state = merge_delta(old_states, known_version, state)
         merged_states = dict(full_state.values)
@@ -595,7 +622,8 @@ class ClusterState:
         for slot in (table.expire_ms <= now.wall_ms).nonzero()[0].tolist():
             if slot != self.local_slot:
                 self._forget(slot, "expired", FOREVER)
-        self._forget_silent_endpoints()
+        if len(self._get_slots()[2]):
+            self._forget_silent_endpoints()
         for slot in (table.value_expiry_ms <= now.wall_ms).nonzero()[0].tolist():
             self._change_states(slot, table.states[slot], self._get_notified_view(slot))
         self.quarantine.drop_expired(now.monotonic)
@@ -658,7 +686,33 @@ class ClusterState:
         peer = NO_PEER if sender_slot is None else sender_slot
         table.received_from[slots] = np.where(slots == peer, NO_PEER, peer)
         self.detector.windows.report(slots, now)
-        table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.has_dead_status[slots]
+        if not self.follows_verdicts:
+            table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.has_dead_status[slots]
+
+    def _record_heartbeat(self, slot: int, heartbeat: int, sender_slot: int | None) -> None:
+        """Do the work of ``_record_heartbeats`` for one slot, for which numpy would be slow."""
+        table, now = self.table, self.now.monotonic
+        table.generated_at[slot] = estimate_heartbeat_time(table, slot, heartbeat, now)
+        table.heartbeat[slot] = heartbeat
+        table.received_at[slot] = now
+        table.received_from[slot] = NO_PEER if sender_slot is None or sender_slot == slot else sender_slot
+        self.detector.windows.report_one(slot, now)
+        if not self.follows_verdicts:
+            self.request_probe(slot)
+
+    def request_probe(self, slot: int) -> None:
+        """Flag an endpoint for a probe if it is not alive, because it appears to be running."""
+        table = self.table
+        if not (table.is_alive(slot) or table.has_dead_status[slot] or table.is_stopped[slot]):
+            table.needs_probe[slot] = True
+
+    def find_returning_slots(self, seconds: float) -> list[int]:
+        """Return the slots that are not alive, although a heartbeat has arrived within ``seconds``."""
+        slots = self._get_slots()[2]
+        returning_slots: list[int] = (
+            slots[self.table.received_at[slots] > self.now.monotonic - seconds].tolist() if len(slots) else []
+        )
+        return returning_slots
 
     def probe_candidates(self) -> Slots:
         """Return the slots that are flagged for a probe and have not been probed in this round."""
@@ -680,40 +734,108 @@ class ClusterState:
         """
         if int(self.table.probe_generation[slot]) == generation:
             self.table.probe_generation[slot] = 0
+            self.table.probe_failed_at[slot], self.table.responsive_since[slot] = self.now.monotonic, math.inf
             # One late heartbeat from a dead endpoint must not make this node probe it forever.
             self.table.needs_probe[slot] &= self.table.liveness[slot] != LivenessCode.DOWN
 
-    def handle_probe_reply(self, slot: int, generation: int, heartbeat: int, age_seconds: float = 0.0) -> None:
-        """Apply a probe reply from the endpoint in ``slot``.
+    def handle_probe_reply(self, slot: int, reply: EchoReply | Heartbeat) -> bool:
+        """Apply a probe reply or a pushed heartbeat from the endpoint in ``slot``.
 
-        ``age_seconds`` is the age of ``heartbeat`` when the reply was sent. The reply is ignored unless ``generation``
-        is the endpoint's current generation.
+        Returns:
+            False if the reply was ignored, because it is not from the endpoint's current, running generation.
         """
-        table = self.table
-        table.probe_generation[slot] = 0
-        if generation != int(table.generation[slot]) or table.is_stopped[slot] or table.has_dead_status[slot]:
-            return
+        table, now, generation = self.table, self.now.monotonic, reply.sender.generation
+        if isinstance(reply, EchoReply):
+            table.probe_generation[slot] = 0
+        if generation != table.generation.item(slot) or table.is_stopped[slot] or table.has_dead_status[slot]:
+            return False
         if is_plausible_heartbeat(
-            table.generation[slot], table.interval_ms[slot], np.array(heartbeat), wall=self.latest_wall_seconds
+            generation, table.interval_ms.item(slot), reply.heartbeat, wall=self.latest_wall_seconds
         ):
-            correct_clock(table, slot, heartbeat, age_seconds, self.now.monotonic)
-            if heartbeat > int(table.heartbeat[slot]):
-                self._record_heartbeats(_as_slots(slot), np.array([heartbeat]), slot)
-        table.replied_at[slot] = self.now.monotonic
+            correct_clock(table, slot, reply.heartbeat, reply.heartbeat_age_ms / 1000, now)
+            if reply.heartbeat > table.heartbeat.item(slot):
+                self._record_heartbeat(slot, reply.heartbeat, slot)
+        table.replied_at[slot], table.health_score[slot] = now, reply.health_score
+        if not table.is_alive(slot):
+            table.responsive_since[slot] = min(table.responsive_since.item(slot), now)
+            table.needs_probe[slot] = self.measure_probation(slot) > 0
+            if table.needs_probe[slot]:
+                return True
+        self.admit(slot)
+        return True
+
+    def measure_probation(self, slot: int) -> float:
+        """Return the seconds for which a convicted member must keep replying before this node readmits it."""
+        table, now = self.table, self.now.monotonic
+        count = min(table.conviction_count.item(slot), len(PROBATION_INTERVALS))
+        seconds: float = PROBATION_INTERVALS[max(0, count - 1)] * table.interval_ms.item(self.local_slot) / 1000
+        return max(0.0, seconds - max(0.0, now - float(table.responsive_since[slot])))
+
+    def admit(self, slot: int) -> None:
+        """Mark an endpoint that was reached as alive, and raise its verdict unless that already says so."""
+        verdict = self.table.verdict.item(slot)
+        if self.follows_verdicts and not verdict % 2:
+            self._set_verdict(slot, verdict + 1)
+        self._mark_alive(slot)
+
+    def _mark_alive(self, slot: int) -> None:
+        table = self.table
+        if not table.is_alive(slot):  # The ``monitors`` module decides when a suspicion is cleared.
+            table.is_confirmed[slot], table.needs_probe[slot] = True, False
+            self._change_liveness(slot, LivenessCode.ALIVE, EndpointAlive)
+            self._apply_identity(table.get_endpoint(slot))
+
+    def convict(self, slot: int, observers: tuple[str, ...]) -> None:
+        """Mark a live member as down on the votes of ``observers``, and raise its verdict unless that says so."""
+        table, now, endpoint = self.table, self.now.monotonic, self.table.get_endpoint(slot)
+        verdict = table.verdict.item(slot)
+        self._set_verdict(slot, max(2, verdict + verdict % 2))
+        memory_seconds = FLAP_MEMORY_INTERVALS * table.interval_ms.item(self.local_slot) / 1000
+        is_repeated = now - table.convicted_at.item(slot) < memory_seconds
+        table.conviction_count[slot] = 1 + is_repeated * table.conviction_count.item(slot)
+        table.convicted_at[slot], table.responsive_since[slot] = now, math.inf
+        self.mark_dead(slot, "convicted", observers)
+        self._apply_identity(endpoint)
+
+    def has_unverified_conviction(self, slot: int) -> bool:
+        """Return True if other members have convicted a peer that is still alive for this node."""
+        is_peer = self.follows_verdicts and slot != self.local_slot
+        return is_peer and self.table.is_alive(slot) and is_conviction(self.table.verdict.item(slot))
+
+    def apply_verdict(self, endpoint: str, generation: int, verdict: int) -> None:
+        """Merge a peer's verdict on a generation of ``endpoint``."""
+        table, slot = self.table, self.table.find_slot(endpoint)
+        if slot is None or generation != table.generation.item(slot):
+            return
+        if verdict > table.verdict.item(slot):
+            # A verdict rises more slowly than a heartbeat. With this limit, a forged one can always be outbid.
+            if is_plausible_heartbeat(generation, table.interval_ms.item(slot), verdict, wall=self.latest_wall_seconds):
+                self._set_verdict(slot, verdict)
+            else:
+                self.rejected["invalid_verdict"] += 1
+        verdict = table.verdict.item(slot)
+        if not (verdict and self.follows_verdicts) or slot == self.local_slot:
+            return
         table.is_confirmed[slot] = True
-        table.needs_probe[slot] = False
-        if table.liveness[slot] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
-            return  # The ``monitors`` module decides when a suspicion is cleared.
-        self._change_liveness(slot, LivenessCode.ALIVE, EndpointAlive)
-        self._apply_identity(table.get_endpoint(slot))
+        if is_conviction(verdict):
+            if table.liveness[slot] == LivenessCode.UNKNOWN:
+                table.convicted_at[slot] = self.now.monotonic
+                self.mark_dead(slot, "convicted")
+                self._apply_identity(endpoint)
+        elif not (table.is_stopped[slot] or table.has_dead_status[slot]):
+            self._mark_alive(slot)
+
+    def _set_verdict(self, slot: int, verdict: int) -> None:
+        self.table.verdict[slot] = verdict
+        self.changed_verdicts[self.table.get_endpoint(slot)] = None
 
     def mark_suspect(self, slot: int) -> None:
-        """Mark a live endpoint as suspect because it stopped replying to a monitor."""
+        """Mark a live endpoint as suspect because it stopped replying to this node."""
         if self.table.liveness[slot] == LivenessCode.ALIVE:
             self._change_liveness(slot, LivenessCode.SUSPECT, EndpointSuspected)
 
     def clear_suspicion(self, slot: int) -> None:
-        """Mark a suspected endpoint as alive again after a newer heartbeat has refuted the suspicion."""
+        """Mark a suspected endpoint as alive again because it has been reached."""
         if self.table.liveness[slot] == LivenessCode.SUSPECT:
             self.table.needs_probe[slot] = False
             self._change_liveness(slot, LivenessCode.ALIVE, EndpointTrusted)
@@ -734,20 +856,22 @@ class ClusterState:
             self._events.append(EndpointDead(old.endpoint, old, self.get_view(slot), reason, observers))
         self._apply_replacements()
 
-    def convict_silent(self, *, only_unknown: bool = False, seconds_min: float = 0.0) -> None:
-        """Convict endpoints whose silence exceeds the phi threshold and has lasted at least ``seconds_min``.
+    def convict_silent(self, *, only_unknown: bool = False) -> None:
+        """Convict endpoints whose silence exceeds the phi threshold.
 
         If ``only_unknown`` is True, only endpoints that have not yet replied to a probe are considered, and all others
         are left to the monitors.
         """
         table = self.table
+        if only_unknown and not len(self._get_slots()[2]):
+            return
         is_eligible: Mask = (
             table.liveness == LivenessCode.UNKNOWN if only_unknown else table.liveness != LivenessCode.DOWN
         )
         slots = (is_eligible & table.in_use).nonzero()[0]
         slots = slots[slots != self.local_slot]
         silence_seconds = self.now.monotonic - table.silent_since()[slots]
-        is_convicted = (silence_seconds > self.detector.timeout_seconds(slots)) & (silence_seconds >= seconds_min)
+        is_convicted = silence_seconds > self.detector.timeout_seconds(slots)
         for slot in slots[is_convicted].tolist():
             if table.in_use[slot]:  # An earlier conviction may have dropped this slot in a host id conflict.
                 endpoint = table.get_endpoint(slot)
@@ -761,15 +885,39 @@ class ClusterState:
         return self.table.get_view(slot, self.now.wall_ms if wall_ms is None else wall_ms)
 
     def live_slots(self) -> Slots:
-        """Return the slots of all peers that are ALIVE, excluding the local node."""
-        is_live = self.table.liveness == LivenessCode.ALIVE
-        is_live[self.local_slot] = False
-        return np.flatnonzero(is_live)
+        """Return the slots of all peers that are ALIVE. The array is cached, so callers must not modify it."""
+        return self._get_slots()[1]
 
     def unreachable_slots(self) -> Slots:
         """Return the slots of endpoints that are down but may come back."""
-        table = self.table
-        return np.flatnonzero(table.in_use & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status)
+        table, slots = self.table, self._get_slots()[2]
+        if not len(slots):
+            return slots
+        return slots.compress((table.liveness[slots] == LivenessCode.DOWN) & ~table.has_dead_status[slots])
+
+    def count_monitoring_members(self) -> int:
+        """Return the number of ALIVE members that can vote, including this node."""
+        return 1 + int(np.count_nonzero(~self.table.uses_heartbeats[self.live_slots()]))
+
+    def needs_gossiped_heartbeats(self) -> bool:
+        """Return True if this node or a live peer detects failures from the heartbeats in digests."""
+        return not self.follows_verdicts or self._get_slots()[3]
+
+    def _get_slots(self) -> tuple[int, Slots, Slots, bool]:
+        """Return the view version, the ALIVE peers, the UNKNOWN and DOWN slots, and whether a peer uses heartbeats."""
+        table, version, cached = self.table, self.table.view_version, self._slot_cache
+        if cached is None or cached[0] != version:
+            is_live = table.liveness == LivenessCode.ALIVE
+            is_live[self.local_slot] = False
+            other_slots = np.flatnonzero(table.in_use & ~table.alive_mask())
+            has_reader = bool(np.count_nonzero(is_live & table.uses_heartbeats))
+            cached = self._slot_cache = version, np.flatnonzero(is_live), other_slots, has_reader
+        return cached
+
+
+def is_conviction(verdict: int) -> bool:
+    """Return True if ``verdict`` says that a member was reached once, and has been convicted since."""
+    return verdict > 0 and not verdict % 2
 
 
 def _apply_sort_key(state: EndpointState) -> tuple[bool, int, str]:

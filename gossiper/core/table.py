@@ -18,6 +18,7 @@ from gossiper.core.application_states import (
     DEAD_STATUSES,
     GONE_STATUSES,
     GUEST_STATUSES,
+    HEARTBEATS,
     PROOF_KEYS,
     STOPPED_STATUSES,
     ApplicationState,
@@ -30,6 +31,7 @@ from gossiper.core.messages import (
     DigestColumns,
     EndpointState,
     Liveness,
+    Mask,
     Slots,
     States,
     VersionedValue,
@@ -94,6 +96,8 @@ class EndpointTable:
         self.has_replaces = _new_column(np.bool_, default=False)
         """Whether the endpoint has published REPLACES."""
         self.supports_compact = _new_column(np.bool_, default=False)
+        self.uses_heartbeats = _new_column(np.bool_, default=False)
+        """Whether the endpoint detects failures from gossiped heartbeats, and is therefore nobody's monitor."""
         self.has_hidden_values = _new_column(np.bool_, default=False)
         """Whether any value is deleted, expiring or internal, in which case views must filter the values."""
         self.expire_ms = _new_column(np.int64, NO_EXPIRY)
@@ -104,6 +108,15 @@ class EndpointTable:
         # Failure detection. Times are in seconds on the local monotonic clock.
         self._liveness = _new_column(np.int8, LivenessCode.UNKNOWN)
         self._liveness.setflags(write=False)
+        self.verdict = _new_column(np.int64, 0)
+        """The number of admissions and convictions of the current generation. It is odd while that is admitted."""
+        self.convicted_at = _new_column(np.float64, NEVER)
+        self.conviction_count = _new_column(np.int64, 0)
+        """The number of recent convictions of the current generation that took effect on this node."""
+        self.responsive_since = _new_column(np.float64, np.inf)
+        """The time since which the endpoint has replied to every probe while it was convicted."""
+        self.health_score = _new_column(np.int64, 0)
+        """The local health score that the endpoint reported in its last reply."""
         self.known_since = _new_column(np.float64, NEVER)
         """The time at which this node first learned of the current generation."""
         self.received_at = _new_column(np.float64, NEVER)
@@ -117,10 +130,11 @@ class EndpointTable:
         """Estimates of when the owner's clock started, as described in ``failure_detector.OwnerClocks``."""
         self.replied_at = _new_column(np.float64, NEVER)
         """The time at which the endpoint last replied to a probe from this node."""
+        self.probe_failed_at = _new_column(np.float64, NEVER)
         self.is_confirmed = _new_column(np.bool_, default=False)
         """Whether the endpoint is known to exist, as described in ``EndpointView.confirmed``."""
         self.needs_probe = _new_column(np.bool_, default=False)
-        """Whether the endpoint must be probed because a heartbeat arrived while it was not marked alive."""
+        """Whether the endpoint must be probed because it appears to be running, but is not marked alive."""
         self.probe_generation = _new_column(np.int64, 0)
         """The generation that the probe in flight was sent to, or 0 if no probe is in flight."""
         self.probed_this_round = _new_column(np.bool_, default=False)
@@ -133,10 +147,11 @@ class EndpointTable:
         self.started_ms = _new_column(np.int64, 0)
         """The earliest wall-clock time at which peers could have learned of this generation."""
         self.previous_generation = _new_column(np.int64, 0)
-        """The generation before the current one. The next three columns describe that generation."""
+        """The generation before the current one. The next four columns describe that generation."""
         self.previous_interval_ms = _new_column(np.int64, 0)
         self.previous_started_ms = _new_column(np.int64, 0)
         self.previous_states_version = _new_column(np.int64, 0)
+        self.previous_verdict = _new_column(np.int64, 0)
         self.older_version_1 = _new_column(np.int64, 0)
         """The previous ``states_version``. ``older_version_2`` and ``older_version_3`` hold the two before it."""
         self.older_version_2 = _new_column(np.int64, 0)
@@ -151,6 +166,8 @@ class EndpointTable:
         """The application states of each slot. Views share these dicts, so they are replaced and never mutated."""
         self.membership_version = 0
         """A counter that increases whenever the set of endpoints, a generation or an expiry time changes."""
+        self.view_version = 0
+        """A counter that increases with ``membership_version``, and whenever a liveness or a status changes."""
         self._index: dict[str, int] = {}
         self._endpoints: list[str | None] = []
         self._free_slots: list[int] = []
@@ -193,17 +210,15 @@ class EndpointTable:
         get = self._index.get
         return np.fromiter((get(endpoint, -1) for endpoint in endpoints), dtype=np.intp, count=len(endpoints))
 
-    def find_neighbors(self, slot: int, candidates: Slots, count: int) -> Slots:
-        """Return the ``count`` slots in ``candidates`` that are nearest to ``slot`` on the ring, half on each side.
+    def is_alive(self, slot: int, generation: int | None = None) -> bool:
+        """Return True if the slot is ALIVE or SUSPECT, and in ``generation`` if one is given."""
+        is_alive = self._liveness.item(slot) in {LivenessCode.ALIVE, LivenessCode.SUSPECT}
+        return is_alive and generation in {None, self.generation.item(slot)}
 
-        The ring orders endpoints by the hash of their address.
-        """
-        distance = (self.hash_high[candidates] - self.hash_high[slot]).view(np.uint64)
-        ring = candidates[np.argsort(distance)]
-        ring = ring[ring != slot]
-        successor_count = min(count // 2, len(ring))
-        predecessor_count = min(count, len(ring)) - successor_count
-        return np.concatenate((ring[:successor_count], ring[len(ring) - predecessor_count :]))
+    def alive_mask(self) -> Mask:
+        """Return a mask of the slots that are ALIVE or SUSPECT."""
+        mask: Mask = (self._liveness == LivenessCode.ALIVE) | (self._liveness == LivenessCode.SUSPECT)
+        return mask
 
     def used_slots(self) -> Slots:
         """Return all slots in use, in ascending order. The array is cached, so callers must not modify it."""
@@ -266,6 +281,7 @@ class EndpointTable:
 
     def _bump_membership_version(self) -> None:
         self.membership_version += 1
+        self.view_version += 1
 
     # -- changes of one slot -----------------------------------------------------------------------------------------
 
@@ -287,6 +303,7 @@ class EndpointTable:
             )
         self._liveness.setflags(write=True)
         self._liveness[slot] = code
+        self.view_version += 1
         self._liveness.setflags(write=False)
 
     def start_generation(self, slot: int, generation: int, interval_ms: int, started_ms: int) -> None:
@@ -296,12 +313,15 @@ class EndpointTable:
             self.previous_interval_ms[slot] = self.interval_ms[slot]
             self.previous_started_ms[slot] = self.started_ms[slot]
             self.previous_states_version[slot] = self.states_version[slot]
+            self.previous_verdict[slot] = self.verdict[slot]
         self.generation[slot] = generation
         self.interval_ms[slot] = interval_ms
         self.started_ms[slot] = started_ms
         self.states_version[slot] = 0
         self.older_version_1[slot] = self.older_version_2[slot] = self.older_version_3[slot] = 0
-        self.generated_at[slot] = self.replied_at[slot] = NEVER
+        self.generated_at[slot] = self.replied_at[slot] = self.probe_failed_at[slot] = self.convicted_at[slot] = NEVER
+        self.verdict[slot] = self.conviction_count[slot] = self.health_score[slot] = 0
+        self.responsive_since[slot] = np.inf
         self.clock_origin[slot] = self.previous_clock_origin[slot] = np.inf
         self.acked_local_version[slot] = 0
         self._bump_membership_version()
@@ -325,8 +345,10 @@ class EndpointTable:
         self.is_guest[slot] = status in GUEST_STATUSES
         self.has_replaces[slot] = ApplicationState.REPLACES in states
         capabilities = states.get(ApplicationState.CAPABILITIES)
-        self.supports_compact[slot] = capabilities is not None and COMPACT in capabilities.value.split(",")
+        tokens = () if capabilities is None else capabilities.value.split(",")
+        self.supports_compact[slot], self.uses_heartbeats[slot] = COMPACT in tokens, HEARTBEATS in tokens
         if value != old_status:
+            self.view_version += 1
             expire_ms = parse_expiry_ms(text, wall_ms / 1000) if status in GONE_STATUSES else NO_EXPIRY
             self.membership_version += expire_ms != self.expire_ms[slot]
             self.expire_ms[slot] = expire_ms
@@ -364,11 +386,17 @@ class EndpointTable:
             has_generation = self.generation[slots] > 0
             if has_generation.all():
                 return DigestColumns(
-                    endpoints, self.generation[slots], self.heartbeat[slots], self.states_version[slots]
+                    endpoints,
+                    self.generation[slots],
+                    self.heartbeat[slots],
+                    self.states_version[slots],
+                    self.verdict[slots],
                 )
             slots = slots[has_generation]
         endpoints = tuple(self.get_endpoint(slot) for slot in slots.tolist())
-        return DigestColumns(endpoints, self.generation[slots], self.heartbeat[slots], self.states_version[slots])
+        return DigestColumns(
+            endpoints, self.generation[slots], self.heartbeat[slots], self.states_version[slots], self.verdict[slots]
+        )
 
     def build_state(self, slot: int, from_version: int) -> EndpointState:
         """Return the application states of a slot that are newer than ``from_version``, sorted by version and key.
@@ -390,6 +418,7 @@ class EndpointTable:
             values=tuple(values),
             gc_version=int(self.gc_version[slot]),
             reset=reset,
+            verdict=self.verdict.item(slot),
         )
 
     # -- silence -----------------------------------------------------------------------------------------------------

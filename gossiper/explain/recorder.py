@@ -36,7 +36,7 @@ from gossiper.core.events import (
     EndpointTrusted,
     Event,
 )
-from gossiper.core.messages import EchoReply, EchoRequest, GossipDigestAck2, IndirectEchoRequest
+from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, IndirectEchoRequest
 from gossiper.core.table import NO_PEER
 
 #: The maximum number of endpoints with a history. Most have one or two 150-byte records, about 3 MB in total.
@@ -109,19 +109,17 @@ class Recorder:
                 self._record_round(now)
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
                 self.probe_history.add(peer, HistoryRecord(now, "answered"))
-            case SendFailed(peer, EchoRequest(), reason) if reason != "busy":  # "busy" means that nothing was sent
+            case SendFailed(peer, EchoRequest(), reason):
                 self.probe_history.add(peer, HistoryRecord(now, "unanswered", reason))
-            case RequestReceived(GossipDigestAck2() as message) if not message.hops:
-                self._record_relayed_reply(message, now)
+            case RequestReceived(IndirectEchoAck(sender, endpoint)) if endpoint in self._engine.state.table:
+                self.probe_history.add(endpoint, HistoryRecord(now, "relayed", peers=(sender.endpoint,)))
         relays_by_target: dict[str, tuple[str, ...]] = {}
         for effect in effects:
             if isinstance(effect, Notify):
                 self._record_change(effect.event, now)
             elif isinstance(effect, Send) and isinstance(effect.request, IndirectEchoRequest):
-                relays_by_target[effect.request.endpoint] = (
-                    *relays_by_target.get(effect.request.endpoint, ()),
-                    effect.peer,
-                )
+                for target in effect.request.targets:
+                    relays_by_target[target.endpoint] = (*relays_by_target.get(target.endpoint, ()), effect.peer)
         for endpoint, peers in relays_by_target.items():
             self.probe_history.add(endpoint, HistoryRecord(now, "asked", peers=peers))
 
@@ -139,25 +137,13 @@ class Recorder:
 
     def _record_round(self, now: float) -> None:
         self.last_round_at = now
-        silent_since = self._engine.monitors.silent_since()
+        silent_since = self._engine.state.table.silent_since()
         missing_columns = len(silent_since) - self._silences.shape[1]
         if missing_columns > 0:
             self._silences = np.pad(self._silences, ((0, 0), (0, missing_columns)), constant_values=np.inf)
         self._silences[self._round_count % HISTORY_ROUNDS_MAX] = now - silent_since
         self._round_times[self._round_count % HISTORY_ROUNDS_MAX] = now
         self._round_count += 1
-
-    def _record_relayed_reply(self, message: GossipDigestAck2, now: float) -> None:
-        """Record a successful indirect probe if ``message`` is a relay's reply about an unresponsive endpoint."""
-        for state in message.states:
-            slot = self._engine.state.table.find_slot(state.endpoint)
-            monitor_state = None if slot is None else self._engine.monitors.targets.get(slot)
-            if (
-                monitor_state is not None
-                and not monitor_state.has_replied
-                and message.sender.endpoint in monitor_state.relays
-            ):
-                self.probe_history.add(state.endpoint, HistoryRecord(now, "relayed", peers=(message.sender.endpoint,)))
 
     def _record_change(self, event: Event, now: float) -> None:
         match event:
@@ -195,7 +181,7 @@ class Recorder:
         if slot is None:
             return
         self.conviction_curves.pop(endpoint, None)
-        silence_seconds = np.float32(now - self._engine.monitors.silent_since()[slot])
+        silence_seconds = np.float32(now - self._engine.state.table.silent_since()[slot])
         self.conviction_curves[endpoint] = np.append(self.get_silence_curve(slot), silence_seconds)[
             -HISTORY_ROUNDS_MAX:
         ]

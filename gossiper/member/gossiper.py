@@ -20,6 +20,7 @@ from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, QueryResponseRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
+from gossiper.core.liveness.opinions import find_non_live_members
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoReply,
@@ -512,7 +513,7 @@ class AsyncGossiper(GossiperBase):
         """
         runner = self._runner
         endpoints = [view.endpoint for view in self.members()]
-        views = [PeerView(self.endpoint, runner.engine.monitors.find_non_live_members())]
+        views = [PeerView(self.endpoint, find_non_live_members(runner.engine.state, runner.engine.monitors))]
         answers = runner.send_query(Query(self.endpoint, VIEW_QUERY_NAME, timeout_ms=to_milliseconds(timeout_seconds)))
         views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
         return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))

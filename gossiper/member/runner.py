@@ -23,7 +23,6 @@ import numpy as np
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
 from gossiper.core.effects import (
-    ConnectionLost,
     Count,
     Effect,
     EnableRequested,
@@ -31,6 +30,7 @@ from gossiper.core.effects import (
     GenerationNotPersisted,
     GenerationPersisted,
     HealthChangeRequested,
+    HeartbeatReceived,
     Notify,
     PersistGeneration,
     Publish,
@@ -44,16 +44,20 @@ from gossiper.core.effects import (
     SeedsChanged,
     Send,
     SendFailed,
+    SendHeartbeat,
     SendReply,
     ShutdownRequested,
     Stop,
     TimerDue,
+    Unwatch,
     WakeAt,
     Warn,
+    Watch,
+    WatchEnded,
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, Query, Reply, Request, Sender
+from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Query, Reply, Request, Sender
 from gossiper.core.quarantine import round_seen_time
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
@@ -93,6 +97,9 @@ Clock = Callable[[], Now]
 PEERS_SAVE_PERIOD_INTERVALS: Final = 2
 #: How often a stopping node checks whether its last messages have been acknowledged.
 DELIVERY_POLL_SECONDS: Final = 0.01
+#: A connection to a peer that is not a neighbor is closed when it has been idle for the longer of these times.
+CONNECTION_IDLE_INTERVALS: Final = 5
+CONNECTION_IDLE_SECONDS: Final = 5.0
 
 
 def system_clock() -> Now:
@@ -124,7 +131,6 @@ class ProtocolRunner:
                 metrics=metrics,
                 services=services,
                 tls=config.credentials(),
-                on_connection_lost=self._on_connection_closed,
             )
         self.transport = transport
         self.access = EngineAccess()
@@ -160,6 +166,9 @@ class ProtocolRunner:
         self._tasks: asyncio.TaskGroup | None = None
         self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
+        self._watch_tasks: dict[str, asyncio.Task[None]] = {}
+        self._called_at: dict[str, float] = {}
+        """The monotonic time of the last call to each peer to which a connection may be open."""
         self._losses: list[str] = []
         """Descriptions of what no peer acknowledged when gossip stopped, until a caller has been told."""
         self._last_ticket = 0
@@ -284,6 +293,8 @@ class ProtocolRunner:
         startup_result = await self._startup.run(self._handle_request)
         self.started_at = self.clock()
         self._startup_result = startup_result
+        self._called_at = dict.fromkeys(self._startup.contacted_peers, self.started_at.monotonic)
+        self._startup = None  # It holds a copy of every member's state.
         self.recorder = Recorder(startup_result.engine)
         self.metrics.add_source(self._collect_gauges)
         engine = startup_result.engine
@@ -301,8 +312,9 @@ class ProtocolRunner:
             timers = [
                 tasks.create_task(self._run_rounds(), name="gossip rounds"),
                 tasks.create_task(self.seeds.run(self._is_alone), name="gossip seeds"),
-                tasks.create_task(self._store_peers_periodically(), name="gossip peers"),
             ]
+            if self.config.data_dir is not None:
+                timers.append(tasks.create_task(self._store_peers_periodically(), name="gossip peers"))
             if self.watchdog is not None:
                 timers.append(tasks.create_task(self._run_watchdog(self.watchdog), name="gossip application"))
             try:
@@ -314,7 +326,7 @@ class ProtocolRunner:
             finally:
                 # Reject requests from now on, because the task group that would run their effects is closing.
                 self.running = False
-            for task in self._send_tasks:
+            for task in (*self._send_tasks, *self._watch_tasks.values()):
                 task.cancel()
 
     async def _announce_shutdown(self) -> None:
@@ -352,6 +364,14 @@ class ProtocolRunner:
             now = self.clock().monotonic
             due_at = due_at + interval_seconds if due_at + interval_seconds > now else now + interval_seconds
             self.dispatch(RoundDue())
+            self._close_idle_connections(now)
+
+    def _close_idle_connections(self, now: float) -> None:
+        idle_seconds = max(CONNECTION_IDLE_SECONDS, CONNECTION_IDLE_INTERVALS * self.config.interval_seconds)
+        for peer in sorted(self._called_at.keys() - self.engine.overlay.neighbors - self._watch_tasks.keys()):
+            if now - self._called_at[peer] > idle_seconds:
+                del self._called_at[peer]
+                self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
 
     async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
         """Publish a health change whenever the application stalls or recovers."""
@@ -509,10 +529,18 @@ class ProtocolRunner:
                 self._apply_effect(effect)
         return reply
 
-    def _apply_effect(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:  # noqa: PLR0912 - One case per effect.
         match effect:
             case Send(peer, request):
                 self._send(peer, request)
+            case SendHeartbeat(heartbeat):
+                self.transport.send_heartbeat(heartbeat)
+            case Watch(peer):
+                if (task := self._create_task(self._watch(effect), name=f"watch {peer}")) is not None:
+                    self._watch_tasks[peer] = task
+            case Unwatch(peer):
+                if (task := self._watch_tasks.pop(peer, None)) is not None:
+                    task.cancel()
             case WakeAt(monotonic):
                 delay_seconds = max(0.0, monotonic - self.clock().monotonic)
                 asyncio.get_running_loop().call_later(delay_seconds, self._on_timer)
@@ -539,10 +567,6 @@ class ProtocolRunner:
     def _on_timer(self) -> None:
         if self.running:
             self.dispatch(TimerDue())
-
-    def _on_connection_closed(self, peer: str) -> None:
-        if self.running:
-            self.dispatch(ConnectionLost(peer))
 
     def _on_seeds_changed(self, result: ReloadResult) -> None:
         if self.running:  # otherwise the engine receives the seeds when it is created
@@ -579,8 +603,8 @@ class ProtocolRunner:
                     )
                 ),
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
-                Sample("gossiper_monitored", float(len(monitors.targets))),
-                Sample("gossiper_suspects", float(len(monitors.suspects()))),
+                Sample("gossiper_monitored", float(len(monitors.watches.targets))),
+                Sample("gossiper_suspects", float(len(monitors.investigations))),
                 Sample("gossiper_log_records_dropped_total", float(get_dropped_count())),
             ]
 
@@ -592,25 +616,51 @@ class ProtocolRunner:
         request_key = (peer, type(request))
         # Under load, limit retries to unresponsive peers so that capacity remains for the other peers.
         per_peer_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self._send_tasks) < SENDS_IN_FLIGHT_MAX // 2 else 1
-        if self._in_flight[request_key] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX:
+        is_busy = self._in_flight[request_key] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX
+        # The engine limits probes itself, and would take one that was skipped for one that got no reply.
+        if is_busy and not isinstance(request, EchoRequest):
             # Skipping is safe, because gossip sends the same information again in the next round.
             self.metrics.increment("gossiper_sends_skipped_total")
             self.dispatch(SendFailed(peer, request, "busy"))
             return
         self._in_flight[request_key] += 1
+        self._called_at[peer] = self.engine.state.now.monotonic
         self._spawn(self._deliver(peer, request), name=f"send {type(request).__name__} to {peer}")
 
     def _spawn(self, work: Coroutine[object, object, None], *, name: str) -> None:
-        if self._tasks is None:
-            work.close()
-            return
+        if (task := self._create_task(work, name=name)) is not None:
+            self._send_tasks.add(task)
+            task.add_done_callback(self._send_tasks.discard)
+
+    def _create_task(self, work: Coroutine[object, object, None], *, name: str) -> asyncio.Task[None] | None:
+        # The task group raises an error while it is shutting down, because the runner was cancelled.
+        with suppress(RuntimeError):
+            if self._tasks is not None:
+                return self._tasks.create_task(work, name=name)
+        work.close()
+        return None
+
+    async def _watch(self, watch: Watch) -> None:
+        peer, reason, task = watch.peer, "", asyncio.current_task()
+
+        def handle_heartbeat(heartbeat: Heartbeat) -> None:
+            if self.running and self._watch_tasks.get(peer) is task:
+                self.dispatch(HeartbeatReceived(peer, heartbeat))
+
         try:
-            task = self._tasks.create_task(work, name=name)
-        except RuntimeError:  # The runner was cancelled, and its task group is shutting down.
-            work.close()
-            return
-        self._send_tasks.add(task)
-        task.add_done_callback(self._send_tasks.discard)
+            timeout_seconds = watch.timeout_seconds * self.engine.monitors.health.multiplier
+            await self.transport.watch(peer, watch.request, handle_heartbeat, timeout_seconds)
+        except TransportError as error:
+            reason = error.reason
+        except Exception:
+            self.metrics.increment("gossiper_internal_errors_total")
+            logger.exception("internal_error watch peer=%s", peer)
+            reason = "internal_error"
+        finally:
+            self._called_at[peer] = self.engine.state.now.monotonic
+        if self._watch_tasks.get(peer) is task:
+            del self._watch_tasks[peer]
+            self.dispatch(WatchEnded(peer, reason))
 
     async def _deliver(self, peer: str, request: Request) -> None:
         event: EngineEvent

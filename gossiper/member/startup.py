@@ -18,7 +18,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import ApplicationState, Status, parse_replaces
+from gossiper.core.application_states import HEARTBEATS, ApplicationState, Status, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.failure_detector import NormalModel
@@ -79,6 +79,8 @@ class Startup:
         self._seeds = seeds
         self._clock = clock
         self._rng = rng
+        self.contacted_peers: dict[str, None] = {}
+        """The endpoints that the shadow round has called, and to which connections may be open."""
         self._shadow: ShadowRound | None = None
         self._progress_event = asyncio.Event()
         """An event that is set when a peer replies, a request arrives or the seeds are reloaded."""
@@ -237,6 +239,7 @@ class Startup:
 
     async def _query_peer(self, shadow: ShadowRound, peer: str, syn: GossipDigestSyn) -> None:
         local_endpoint = shadow.config.endpoint
+        self.contacted_peers[peer] = None
         # Wait until the next retry is due, because a seed replies slowly when a hundred nodes start together.
         timeout_seconds = max(self._config.exchange_timeout_seconds, RETRY_INTERVALS * self._config.interval_seconds)
         sent_at = self._clock().monotonic
@@ -401,13 +404,11 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
             majority=config.conviction == "majority",
             threshold=config.phi_threshold,
             model=NormalModel(acceptable_pause_seconds=config.acceptable_pause_seconds),
-            fresh_seconds=max(config.acceptable_pause_seconds, config.interval_seconds),
         ),
         forget_seconds=config.forget_seconds or math.inf,
         min_members=config.min_members,
         push_fanout=config.push_fanout,
         quiet_keys=config.quiet_keys,
-        partners=config.partners,
         allowed_networks=config.allowed_networks or (LOOPBACK if endpoint in Networks(LOOPBACK) else ()),
     )
 
@@ -417,13 +418,15 @@ def _build_initial_values(
 ) -> dict[str, str | None]:
     """Return the application states that the node publishes at startup."""
     status = config.initial_status
+    capabilities = [CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES]
+    capabilities += [HEARTBEATS] * (config.failure_detection == "heartbeats")
     values: dict[str, str | None] = {
         **dict(config.metadata),
         ApplicationState.DC: config.datacenter,
         ApplicationState.RACK: config.rack,
         ApplicationState.RELEASE_VERSION: config.release,
         ApplicationState.NET_VERSION: str(PROTOCOL_VERSION),
-        ApplicationState.CAPABILITIES: CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES,
+        ApplicationState.CAPABILITIES: ",".join(capabilities),
         ApplicationState.HOST_ID: host_id,
         ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
         ApplicationState.STATUS: f"{status},true" if status == Status.HIBERNATE else status,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 
@@ -15,6 +16,7 @@ from gossiper.core.effects import (
     Effect,
     EngineEvent,
     GenerationPersisted,
+    HeartbeatReceived,
     Notify,
     PersistGeneration,
     ReplyReceived,
@@ -22,18 +24,30 @@ from gossiper.core.effects import (
     RoundDue,
     Send,
     SendFailed,
+    SendHeartbeat,
     SendReply,
     TimerDue,
+    Unwatch,
     WakeAt,
+    Watch,
+    WatchEnded,
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import Request
+from gossiper.core.messages import Heartbeat, Request
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import CONNECTION_REFUSED, PeerProtocolError
 from gossiper.explain.recorder import Recorder
 
 WALL = 1_700_000_000.0
+
+
+@dataclass
+class Stream:
+    server: GossipEngine | None
+    """The engine that has accepted the stream, or None if the request was lost."""
+    remaining_count: int
+    deadline: float
 
 
 class Cluster:
@@ -54,6 +68,8 @@ class Cluster:
         self.sent_counts: Counter[str] = Counter()
         self.effects: list[Effect] = []
         self.timers: list[tuple[float, str]] = []
+        self.streams: dict[tuple[str, str], Stream] = {}
+        """The open heartbeat streams, by (watcher, watched endpoint)."""
         for number in range(size):
             self.add(f"10.0.0.{number}:7000")
 
@@ -80,6 +96,7 @@ class Cluster:
             rng=Random(self.rng.random()),
             now=self.now,
         )
+        self.streams = {link: stream for link, stream in self.streams.items() if link[0] != endpoint}
         self.engines[endpoint] = engine
         self.recorders[endpoint] = Recorder(engine)
         self.events.setdefault(endpoint, [])
@@ -94,6 +111,15 @@ class Cluster:
             if isinstance(effect, Send):
                 self.sent_counts[type(effect.request).__name__] += 1
                 self._deliver(endpoint, effect)
+            elif isinstance(effect, Watch):
+                self.sent_counts["WatchRequest"] += 1
+                self._open_stream(endpoint, effect)
+            elif isinstance(effect, Unwatch):
+                self.streams.pop((endpoint, effect.peer), None)
+            elif isinstance(effect, SendHeartbeat):
+                for link, stream in list(self.streams.items()):
+                    if stream.server is self.engines.get(endpoint) and link[1] == endpoint:
+                        self._push_heartbeat(link, effect.heartbeat)
             elif isinstance(effect, WakeAt):
                 heapq.heappush(self.timers, (effect.monotonic, endpoint))
             elif isinstance(effect, Notify):
@@ -122,10 +148,43 @@ class Cluster:
             reply_effect = next(effect for effect in effects if isinstance(effect, SendReply))
             self.dispatch(source, ReplyReceived(send.peer, send.request, reply_effect.reply))
 
+    def _open_stream(self, source: str, watch: Watch) -> None:
+        link = (source, watch.peer)
+        stream = self.streams[link] = Stream(None, watch.request.count + 1, self.time + watch.timeout_seconds)
+        if link in self.refused_links:
+            self._end_stream(link, CONNECTION_REFUSED)
+        elif not (link in self.cut_links or type(watch.request) in self.dropped_request_types):
+            stream.server = self.engines.get(watch.peer)
+        if stream.server is None:
+            return
+        try:
+            effects = self.dispatch(watch.peer, RequestReceived(watch.request))
+        except PeerProtocolError as error:
+            self._end_stream(link, error.reason)
+        else:
+            reply = next(effect.reply for effect in effects if isinstance(effect, SendReply))
+            assert isinstance(reply, Heartbeat)
+            self._push_heartbeat(link, reply)
+
+    def _push_heartbeat(self, link: tuple[str, str], heartbeat: Heartbeat) -> None:
+        if (stream := self.streams.get(link)) is None:
+            return
+        stream.remaining_count -= 1
+        if link[0] in self.engines and link[::-1] not in self.cut_links:
+            self.dispatch(link[0], HeartbeatReceived(link[1], heartbeat))
+            if not stream.remaining_count and self.streams.get(link) is stream:
+                self._end_stream(link, "")
+
+    def _end_stream(self, link: tuple[str, str], reason: str) -> None:
+        if self.streams.pop(link, None) is not None and link[0] in self.engines:
+            self.dispatch(link[0], WatchEnded(link[1], reason))
+
     def kill(self, endpoint: str) -> None:
         """Kill a process. Its host stays up and refuses connections."""
         del self.engines[endpoint]
         self.refused_links |= {(other, endpoint) for other in self.engines}
+        for link in [link for link in self.streams if endpoint in link]:
+            self._end_stream(link, "unavailable")
 
     def advance_time(self, seconds: float) -> None:
         """Advance the clock without running a gossip round, and fire each timer when it is due."""
@@ -136,6 +195,8 @@ class Cluster:
             if endpoint in self.engines:
                 self.dispatch(endpoint, TimerDue())
         self.time = end
+        for link in [link for link, stream in self.streams.items() if stream.deadline <= end]:
+            self._end_stream(link, "deadline")
 
     def run(self, rounds: int) -> None:
         for _ in range(rounds):

@@ -20,7 +20,7 @@ from typing import Final
 from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import BATCH_SECONDS, TIMER_TOLERANCE_SECONDS
 from gossiper.core.effects import Count, Effect, Send, Warn
-from gossiper.core.messages import GossipDigestAck2, Query, UserEvent
+from gossiper.core.messages import Farewell, GossipDigestAck2, Query, Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
@@ -41,6 +41,8 @@ ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, "refused", "wrong_receive
 
 _Item = UserEvent | Query | None
 """A user event, a query, or None for the local application states."""
+Push = GossipDigestAck2 | Rumour | Farewell
+"""The requests that can carry an item."""
 
 
 @dataclass(slots=True)
@@ -103,7 +105,9 @@ class Handover:
         now = self._state.now.monotonic
         resend_at = now + RESEND_SECONDS if len(self._state.live_slots()) else now
         newcomers = [] if item is None else self._recipients.newcomers
-        self._items[item] = _Progress(now, resend_at, hops, newcomers, settled_peers)
+        # A rumour is not pushed to a neighbor that is known to have it, which is as good as an acknowledgment.
+        ack_count = len(settled_peers.intersection(self._recipients.neighbors))
+        self._items[item] = _Progress(now, resend_at, hops, newcomers, settled_peers, ack_count=ack_count)
         self._wake(now if newcomers else resend_at)
 
     def _wake(self, time: float) -> None:
@@ -114,12 +118,12 @@ class Handover:
     def record_sends(self, effects: Iterable[Effect]) -> None:
         """Record the items that other modules are sending."""
         for effect in effects if self._items else ():
-            if isinstance(effect, Send) and isinstance(effect.request, GossipDigestAck2):
+            if isinstance(effect, Send) and isinstance(effect.request, Push):
                 for _, progress in self._find_items(effect.request):
                     progress.awaited_peers.add(effect.peer)
                     progress.had_recipients = True
 
-    def handle_reply(self, peer: str, message: GossipDigestAck2) -> None:
+    def handle_reply(self, peer: str, message: Push) -> None:
         """Record that ``peer`` has accepted ``message``."""
         if self._published_version is not None and self._get_local_version(message) >= self._published_version:
             self._published_version = None
@@ -128,7 +132,7 @@ class Handover:
             self._unacknowledged.discard(item)
             self._settle(item, progress, peer)
 
-    def handle_send_failure(self, peer: str, message: GossipDigestAck2, reason: str) -> None:
+    def handle_send_failure(self, peer: str, message: Push, reason: str) -> None:
         """Record that ``message`` did not reach ``peer``."""
         for item, progress in self._find_items(message):
             progress.awaited_peers.discard(peer)
@@ -145,14 +149,15 @@ class Handover:
         elif self._is_closing:
             self._wake(self._state.now.monotonic)
 
-    def _find_items(self, message: GossipDigestAck2) -> list[tuple[_Item, _Progress]]:
-        items: list[_Item] = list(message.user_events)
+    def _find_items(self, message: Push) -> list[tuple[_Item, _Progress]]:
+        items: list[_Item] = list(message.user_events) if isinstance(message, Rumour) else []
         if None in self._items and self._get_local_version(message) >= self._get_current_version():
             items.append(None)
         return [(item, self._items[item]) for item in items if item in self._items]
 
-    def _get_local_version(self, message: GossipDigestAck2) -> tuple[int, int]:
-        local_states = (state for state in message.states if state.endpoint == self._state.endpoint)
+    def _get_local_version(self, message: Push) -> tuple[int, int]:
+        states = (message.state,) if isinstance(message, Farewell) else message.states
+        local_states = (state for state in states if state.endpoint == self._state.endpoint)
         return max(((state.generation, state.states_version) for state in local_states), default=(0, 0))
 
     def _get_current_version(self) -> tuple[int, int]:
@@ -205,9 +210,9 @@ class Handover:
             peers += list(islice(untried_peers, max(0, self._fanout - progress.ack_count)))
         return peers
 
-    def _build_message(self, items: list[_Item]) -> GossipDigestAck2:
+    def _build_message(self, items: list[_Item]) -> Rumour:
         state = self._state
-        return GossipDigestAck2(
+        return Rumour(
             state.sender,
             (state.table.build_state(state.local_slot, 0),) if None in items else (),
             hops=min(self._items[item].hops for item in items),

@@ -1,6 +1,6 @@
 """The peers that may be running, and should therefore receive what this node broadcasts.
 
-Rumours go to the peers that are marked alive. Marking takes a few round trips, during which a member that has just
+Rumours go to neighbors, which are marked alive. Marking takes a few round trips, during which a member that has just
 started would neither reach anybody nor be reached. Two more groups close that gap:
 
 * Reported peers: the members that this node learned of in its own shadow round, until their states arrive.
@@ -16,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from gossiper.core.events import EndpointDead, Event
+from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 
@@ -30,15 +31,21 @@ class Recipients:
 
     Args:
         state: The local view of the cluster.
+        overlay: The neighbors of this node.
         reported_peers: The members that the shadow round reported as running, and whether each of them replied itself.
         interval_seconds: The gossip interval.
         rng: The source of randomness for :meth:`rank`.
     """
 
     def __init__(
-        self, state: ClusterState, reported_peers: Mapping[str, bool], interval_seconds: float, rng: Random
+        self,
+        state: ClusterState,
+        overlay: Overlay,
+        reported_peers: Mapping[str, bool],
+        interval_seconds: float,
+        rng: Random,
     ) -> None:
-        self._state = state
+        self._state, self._overlay = state, overlay
         self._reported_peers = reported_peers
         self._newcomer_seconds = NEWCOMER_INTERVALS * interval_seconds
         self._rng = rng
@@ -63,6 +70,11 @@ class Recipients:
         """The nodes that have started recently, and that other members may not know yet."""
         return [endpoint for endpoint, until in self._newcomers.items() if self._state.now.monotonic < until]
 
+    @property
+    def neighbors(self) -> tuple[str, ...]:
+        """The peers to which rumours are pushed first."""
+        return self._overlay.neighbors
+
     def list_all(self) -> list[str]:
         """Return all peers that may be running."""
         table = self._state.table
@@ -77,10 +89,11 @@ class Recipients:
         return list(dict.fromkeys((*known_peers, *reported_peers, *self.newcomers)))
 
     def rank(self) -> list[str]:
-        """Return all peers that may be running in random order, but with those that are known to reply first."""
+        """Return all peers that may be running in random order, but with the neighbors and other live peers first."""
         peers = self.list_all()
         live_peers = set(map(self._state.table.get_endpoint, self._state.live_slots().tolist()))
-        return sorted(
+        ranked_peers = sorted(
             self._rng.sample(peers, len(peers)),
             key=lambda peer: (peer not in live_peers, not live_peers and not self._reported_peers.get(peer)),
         )
+        return list(dict.fromkeys((*self.neighbors, *ranked_peers)))

@@ -39,7 +39,8 @@ from gossiper.core.effects import (
 )
 from gossiper.core.events import matches
 from gossiper.core.liveness.monitors import Monitors
-from gossiper.core.messages import GossipDigestAck2, Opinion, Query, QueryAnswer, UserEvent
+from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
+from gossiper.core.messages import Opinion, Query, QueryAnswer, QueryResponse, Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.errors import PublishError
@@ -157,8 +158,8 @@ class UserEvents:
             self._register_outgoing(stamped_event, event.ticket)
         return self._deliver(stamped_event)
 
-    def handle_message(self, message: GossipDigestAck2) -> list[Effect]:
-        """Process the user events and responses in ``message``, and queue new events for forwarding."""
+    def handle_rumour(self, message: Rumour) -> list[Effect]:
+        """Deliver the new user events in ``message``, and queue them for forwarding."""
         effects: list[Effect] = []
         for event in message.user_events:
             if event.lamport_time > self.lamport_time + LAMPORT_LEAD_MAX:
@@ -170,9 +171,11 @@ class UserEvents:
                 self._rumours.queue_user_event(event, source=message.sender.endpoint, hops=message.hops)
                 self._handover.add_event(event, source=message.sender.endpoint, hops=message.hops)
                 effects += self._deliver(event)
-        for answer in message.answers:
-            effects += self._handle_response(answer)
         return effects
+
+    def handle_response(self, response: QueryResponse) -> list[Effect]:
+        """Deliver a peer's answers to this node's queries."""
+        return [effect for answer in response.answers for effect in self._handle_answer(answer)]
 
     def _record_if_new(self, event: UserEvent | Query) -> bool:
         """Record an event in its origin's replay window, and return True if it has not been seen before."""
@@ -241,7 +244,7 @@ class UserEvents:
         if not outgoing_query.pending_peers:
             self.due = outgoing_query.deadline = self._state.now.monotonic
 
-    def _handle_response(self, answer: QueryAnswer) -> list[Effect]:
+    def _handle_answer(self, answer: QueryAnswer) -> list[Effect]:
         outgoing_query = self._outgoing_queries.get(answer.lamport_time)
         is_known_peer = self._state.table.find_slot(answer.peer) is not None
         if (
@@ -281,9 +284,9 @@ class UserEvents:
         self._incoming_queries[_query_key(query)] = _IncomingQuery(now + query.timeout_ms / 1000)
         if _is_internal(query) and query.endpoint != self._state.endpoint:
             if query.opinion_of:
-                self._respond(query, b"", self._monitors.build_opinion(query.opinion_of))
+                self._respond(query, b"", build_opinion(self._state, self._monitors, query.opinion_of))
             else:
-                self._respond(query, encode_view(self._monitors.find_non_live_members()))
+                self._respond(query, encode_view(find_non_live_members(self._state, self._monitors)))
         return not _is_internal(query)
 
     def is_open(self, query: Query, now: float) -> bool:
@@ -299,7 +302,7 @@ class UserEvents:
         incoming_query = self._incoming_queries[_query_key(query)]
         incoming_query.answer = answer
         if query.endpoint == self._state.endpoint:
-            return self._handle_response(answer)
+            return self._handle_answer(answer)
         incoming_query.is_owed = not _is_internal(query)
         spread_seconds = min(
             len(self._state.live_slots()) / RESPONSES_PER_SECOND,
@@ -309,26 +312,27 @@ class UserEvents:
         self._schedule()
         return []
 
-    def handle_reply(self, peer: str, message: GossipDigestAck2) -> None:
-        """Record that ``peer`` has accepted ``message``."""
-        self._handover.handle_reply(peer, message)
-        for answer in message.answers:
+    def handle_response_receipt(self, peer: str, response: QueryResponse) -> None:
+        """Record that ``peer`` has accepted ``response``."""
+        for answer in response.answers:
             incoming_query = self._incoming_queries.get((peer, answer.generation, answer.lamport_time))
             if incoming_query is not None:
                 incoming_query.is_owed = False
 
-    def handle_send_failure(self, peer: str, message: GossipDigestAck2, reason: str) -> None:
-        """Schedule a retry for the events and responses in a message that could not be delivered to ``peer``."""
-        self._handover.handle_send_failure(peer, message, reason)
-        for outgoing_query in self._outgoing_queries.values() if reason in ABSENT_REASONS else ():
-            if peer in outgoing_query.presumed_peers and outgoing_query.query in message.user_events:
-                self._drop_targets(outgoing_query, {peer})
-        for answer in message.answers:
+    def handle_response_failure(self, peer: str, response: QueryResponse, reason: str) -> None:
+        """Schedule a retry for a response that could not be delivered to ``peer``."""
+        for answer in response.answers:
             incoming_query = self._incoming_queries.get((peer, answer.generation, answer.lamport_time))
             if incoming_query is not None:
                 incoming_query.is_owed &= not (self._is_closing and reason in ABSENT_REASONS)
                 incoming_query.due = self._state.now.monotonic + RETRY_SECONDS
                 self._schedule()
+
+    def handle_rumour_failure(self, peer: str, rumour: Rumour, reason: str) -> None:
+        """Stop waiting for the answers of a presumed target that has turned out not to be running."""
+        for outgoing_query in self._outgoing_queries.values() if reason in ABSENT_REASONS else ():
+            if peer in outgoing_query.presumed_peers and outgoing_query.query in rumour.user_events:
+                self._drop_targets(outgoing_query, {peer})
 
     # -- timers ------------------------------------------------------------------------------------------------------
 
@@ -341,7 +345,7 @@ class UserEvents:
                 continue
             incoming_query.due = math.inf
             if peer in self._state.table or peer in self._recipients.newcomers:
-                effects.append(Send(peer, GossipDigestAck2(self._state.sender, (), answers=(incoming_query.answer,))))
+                effects.append(Send(peer, QueryResponse(self._state.sender, (incoming_query.answer,))))
             elif now < incoming_query.deadline:
                 incoming_query.due = now + RETRY_SECONDS  # The sender may have just joined, and will be known soon.
         effects += [

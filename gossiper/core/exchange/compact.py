@@ -4,7 +4,7 @@ For heartbeats, both nodes compute each endpoint's expected heartbeat from the t
 far each actual heartbeat lags behind that, as one small symbol per endpoint.
 
 For application states, versions published in the last 12 ticks are listed individually, because they may not have
-reached every node yet. A single hash covers all older versions.
+reached every node yet. A single hash covers all older versions, and all verdicts.
 
 If the two nodes interpret the columns differently, they fall back to plain digests in a further message. A wrong clock
 or an unlucky hash therefore costs extra bytes, but the result is the same as with plain digests.
@@ -113,7 +113,7 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
         recent_ticks=RECENT_TICKS,
         recent_index=recent_indexes,
         recent_offsets=offsets,
-        states_hash=_hash(versions, as_of_ms),
+        states_hash=_hash_states(table, roster, symbols, versions, as_of_ms),
     )
     local_version = int(table.states_version[roster.slots[roster.local_index]]) if roster.local_index >= 0 else 0
     return compact, SentColumns(roster, heartbeats, symbols, local_version)
@@ -153,7 +153,7 @@ def compare_compact(
         differences.states_to_send += zip(
             roster.slots[recent_indexes].tolist(), settled_versions[recent_indexes].tolist(), strict=True
         )
-    differs = _hash(settled_versions, as_of_ms) != compact.states_hash
+    differs = _hash_states(table, roster, compact.symbols, settled_versions, as_of_ms) != compact.states_hash
     if roster.local_index >= 0 and not (differs or differences.local_version):
         differences.local_version = int(settled_versions[roster.local_index])
     newer_indexes = (local_lead < 0).nonzero()[0]
@@ -329,6 +329,15 @@ def _zero_superseded(roster: Roster, column: Int64Column) -> Int64Column:
 def _has_reserved_symbols(symbols: Symbols) -> bool:
     """Return True if any symbol is reserved. A stable cluster has none, which lets callers skip extra passes."""
     return int(symbols.min(initial=BASELINE_SYMBOL)) <= SUPERSEDED
+
+
+def _hash_states(table: EndpointTable, roster: Roster, symbols: Symbols, versions: Int64Column, seed: int) -> int:
+    """Return the hash of ``versions`` followed by the verdicts, which are 0 where the SYN says superseded."""
+    verdicts = table.verdict[roster.slots]
+    if not roster.is_current:
+        verdicts[roster.superseded] = table.previous_verdict[roster.slots[roster.superseded]]
+    verdicts[symbols == SUPERSEDED] = 0
+    return _hash(np.concatenate((versions, verdicts)), seed)
 
 
 def _hash(column: Int64Column, seed: int) -> int:

@@ -10,8 +10,8 @@ same generation, higher states_version         request the values newer than the
 same generation, lower states_version          send the values newer than the digest's states_version
 lower generation                               send the full state
 quarantined generation                         ignore the digest
-same generation, higher heartbeat              apply the heartbeat from the digest
-same generation, lower heartbeat               send the heartbeat
+same generation, higher heartbeat or verdict   apply it from the digest
+same generation, lower heartbeat or verdict    send the local digest
 endpoint missing from the digests              send the full state
 =============================================  =========================================================
 
@@ -55,10 +55,12 @@ from gossiper.core.messages import (
     GossipDigestAck2,
     GossipDigestSyn,
     PartialState,
+    Rumour,
     Slots,
 )
 from gossiper.core.quarantine import build_rejection_state, build_saved_state
 from gossiper.core.state import ClusterState
+from gossiper.core.table import LivenessCode
 from gossiper.limits import BUDGET_BYTES_MIN, GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX, TRANSFERS_MAX
 
 
@@ -69,6 +71,9 @@ class PlainDifferences(Differences):
     requests: DigestColumns
     """The digests to request from the peer. Each has the locally known counters, or zeros to request the full state."""
     heartbeats_to_send: Slots
+    newer_verdicts: list[tuple[str, int, int]]
+    """The (endpoint, generation, verdict) of each digest whose verdict is higher than the local one."""
+    has_older_verdicts: bool
     local_generation: int
     """The generation that the peer has recorded for this node, or 0 if the digests did not include this node."""
     rejected_generations: int
@@ -80,6 +85,8 @@ _NO_DIFFERENCES: Final = PlainDifferences(
     states_to_send=[],
     requests=DigestColumns.empty(),
     heartbeats_to_send=NO_SLOTS,
+    newer_verdicts=[],
+    has_older_verdicts=False,
     local_generation=0,
     rejected_generations=0,
 )
@@ -108,6 +115,7 @@ def compare_digests(
     should_request = is_same_generation & (digests.states_versions > states_version) & ~is_local
     should_send = is_same_generation & (digests.states_versions < states_version)
     has_newer_heartbeat = is_same_generation & (digests.heartbeats > heartbeat) & ~is_local
+    has_older_verdict = is_same_generation & (digests.verdicts < table.verdict[slots])
 
     requested_indexes = np.flatnonzero(has_higher_generation | should_request)
     if len(state.quarantine):
@@ -121,6 +129,7 @@ def compare_digests(
         digests.generations[requested_indexes],
         np.where(is_same_generation, heartbeat, 0)[requested_indexes],
         np.where(is_same_generation, states_version, 0)[requested_indexes],
+        np.zeros(len(requested_indexes), dtype=np.int64),
     )
     if uncovered_slots is None:
         is_unlisted = table.in_use & (table.generation > 0)
@@ -136,10 +145,22 @@ def compare_digests(
         states_to_send=states_to_send + [(slot, 0) for slot in full_state_slots.tolist()],
         local_version=int(digests.states_versions[is_local].max(initial=0)),
         requests=requests,
-        heartbeats_to_send=slots[is_same_generation & (digests.heartbeats < heartbeat) & ~should_send],
+        heartbeats_to_send=slots[
+            has_older_verdict | (is_same_generation & (digests.heartbeats < heartbeat) & ~should_send)
+        ],
+        newer_verdicts=_list_newer_verdicts(state, digests, slots),
+        has_older_verdicts=bool(has_older_verdict.any()),
         local_generation=int(digests.generations[is_local].max(initial=0)),
         rejected_generations=int((~is_plausible & ~is_local).sum()),
     )
+
+
+def _list_newer_verdicts(state: ClusterState, digests: DigestColumns, slots: Slots) -> list[tuple[str, int, int]]:
+    is_newer = (slots >= 0) & (digests.verdicts > state.table.verdict[slots])
+    return [
+        (digests.endpoints[index], digests.generations.item(index), digests.verdicts.item(index))
+        for index in np.flatnonzero(is_newer).tolist()
+    ]
 
 
 def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple[int, int]]:
@@ -160,6 +181,8 @@ class DigestExchange:
         self._table = state.table
         self._compact = compact
         self._rosters = Rosters(state.table, state.local_slot)
+        self.has_found_difference = False
+        """Whether an exchange has shown a difference other than heartbeats. The engine reads and resets it."""
 
     # -- SYN ---------------------------------------------------------------------------------------------------------
 
@@ -222,7 +245,7 @@ class DigestExchange:
         states = (table.build_state(*request) for request in sorted(requests, key=lambda request: rank(*request)))
         return pack_states(states, len(requests), budget_bytes, cursors)
 
-    def assemble(self, message: GossipDigestAck | GossipDigestAck2) -> tuple[EndpointState, ...]:
+    def assemble(self, message: GossipDigestAck | GossipDigestAck2 | Rumour) -> tuple[EndpointState, ...]:
         """Return the whole states in ``message``, including those whose last missing piece it contains."""
         return (*message.states, *self._assemble(message.partial_states, message.sender.endpoint))
 
@@ -242,28 +265,32 @@ class DigestExchange:
                     self.transfers.drop(state.endpoint)
                 yield state
 
-    def fit_push(self, peer: str, push: GossipDigestAck2, *, is_final: bool) -> GossipDigestAck2:
-        """Return ``push`` cut down to the budget of ``peer``. ``is_final`` is True if this node is stopping."""
-        if not (push.hops or is_final) or sum(map(measure_state, push.states)) <= BUDGET_BYTES_MIN:
-            return push
-        table, slot = self._table, self._table.find_slot(peer)
-        if is_final and [state.endpoint for state in push.states] == [self._state.endpoint]:
-            # No exchange will deliver the rest, so omit only what the peer has acknowledged.
-            acked_version = 0 if slot is None else int(table.acked_local_version[slot])
-            from_version = min(acked_version, push.states[0].states_version)
-            return replace(push, states=(table.build_state(self._state.local_slot, from_version),))
-        if not push.hops or sum(map(measure_state, push.states)) <= self.transfers.get_budget(peer):
-            return push
+    def fit_rumour(self, peer: str, rumour: Rumour) -> Rumour:
+        """Return ``rumour`` cut down to the budget of ``peer``."""
+        if sum(map(measure_state, rumour.states)) <= self.transfers.get_budget(peer):
+            return rumour
         # Several peers send the same rumour at once, so each sends only enough for the short values, such as STATUS.
-        batch = pack_states(sorted(push.states, key=measure_state), len(push.states), BUDGET_BYTES_MIN)
-        return replace(push, states=batch.states, partial_states=batch.partial_states)
+        batch = pack_states(sorted(rumour.states, key=measure_state), len(rumour.states), BUDGET_BYTES_MIN)
+        self.has_found_difference = True
+        return replace(rumour, states=batch.states, partial_states=batch.partial_states)
+
+    def fit_final_state(self, peer: str, state: EndpointState) -> EndpointState:
+        """Return this node's last ``state`` for ``peer``, which no later exchange will complete.
+
+        A large state omits only what the peer has acknowledged.
+        """
+        if measure_state(state) <= BUDGET_BYTES_MIN:
+            return state
+        slot = self._table.find_slot(peer)
+        acked_version = 0 if slot is None else int(self._table.acked_local_version[slot])
+        return self._table.build_state(self._state.local_slot, min(acked_version, state.states_version))
 
     def record_reply(self, event: ReplyReceived) -> list[Warn]:
         """Adapt the budget of a peer if it limited the states in the request or the reply."""
         request, reply = event.request, event.reply
         if isinstance(reply, GossipDigestAck):
             is_full = bool(reply.deferred)
-        elif isinstance(request, GossipDigestAck2):
+        elif isinstance(request, GossipDigestAck2 | Rumour):
             states = (*request.states, *(partial.state for partial in request.partial_states))
             is_full = 2 * sum(map(measure_state, states)) > self.transfers.get_budget(event.peer)
         else:
@@ -283,6 +310,7 @@ class DigestExchange:
             compact_reply, roster, compact_differences = compare_compact(
                 self._table, self._rosters, syn.compact, syn.as_of_ms
             )
+            self.has_found_difference |= compact_reply.differs or bool(len(compact_reply.request_index))
             if roster is None:
                 empty_digests = DigestColumns.empty()
                 return [
@@ -306,6 +334,14 @@ class DigestExchange:
             return effects
         for differences in (compact_differences, plain_differences):
             state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, peer)
+        for verdict in plain_differences.newer_verdicts if state.is_live_member(peer) else ():
+            state.apply_verdict(*verdict)
+        self.has_found_difference |= bool(
+            compact_differences.states_to_send
+            or plain_differences.states_to_send
+            or len(plain_differences.requests)
+            or plain_differences.has_older_verdicts
+        )
         state.record_peer_knowledge(peer, plain_differences.local_generation, plain_differences.local_version)
         if compact_differences.local_version:
             state.record_peer_knowledge(peer, state.sender.generation, compact_differences.local_version)
@@ -335,6 +371,13 @@ class DigestExchange:
             states += saved_states
         states += self._build_rejection(syn, (*states, *(partial.state for partial in partial_states)))
         heartbeats = self._table.build_digests(plain_differences.heartbeats_to_send)
+        if syn.sender.generation == SHADOW_GENERATION:
+            # It takes an admission as proof that a member is running, so report only those that this node stands by.
+            heartbeats.verdicts[self._table.liveness[plain_differences.heartbeats_to_send] != LivenessCode.ALIVE] = 0
+            states = tuple(
+                state if not state.verdict or self._is_trusted(state.endpoint) else replace(state, verdict=0)
+                for state in states
+            )
         ack = GossipDigestAck(
             self._state.sender,
             self._state.now.wall_ms,
@@ -347,6 +390,10 @@ class DigestExchange:
             self._collect_cursors() if syn.sender.generation != SHADOW_GENERATION else (),
         )
         return [SendReply(ack), *_count_deferred_states(deferred_count)]
+
+    def _is_trusted(self, endpoint: str) -> bool:
+        slot = self._table.find_slot(endpoint)
+        return slot is not None and bool(self._table.liveness[slot] == LivenessCode.ALIVE)
 
     def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
         """Return the states of up to ``count_max`` saved peers that ``syn`` does not list, and the number deferred."""
@@ -385,6 +432,8 @@ class DigestExchange:
             slots = self._table.find_slots(ack.heartbeats.endpoints)
             is_current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
             state.apply_heartbeats(slots[is_current], ack.heartbeats.heartbeats[is_current], ack.sender.endpoint)
+            for verdict in _list_newer_verdicts(state, ack.heartbeats, slots):
+                state.apply_verdict(*verdict)
         self._record_peer_knowledge(syn, ack)
         states_to_send = resolve_requests(state, ack.requests) if len(ack.requests) else []
         kind, differs = "plain", False
@@ -393,6 +442,7 @@ class DigestExchange:
             state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, ack.sender.endpoint)
             states_to_send = differences.states_to_send + states_to_send
             kind, differs = "compact", ack.compact.differs
+        self.has_found_difference |= bool(differs or states_to_send or ack.deferred or ack.partial_states)
         budget_bytes = self.transfers.get_budget(peer)
         states, partial_states, deferred_count = self._pack(states_to_send, budget_bytes, ack.cursors)
         effects: list[Effect] = []

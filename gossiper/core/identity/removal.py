@@ -10,8 +10,6 @@ from __future__ import annotations
 import zlib
 from typing import Final
 
-import numpy as np
-
 from gossiper.core.application_states import (
     GONE_STATUSES,
     JOINED_STATUSES,
@@ -84,10 +82,12 @@ def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHeal
         return _build_next_generation(state, slot, status, saved_peer.host_id)
     _check_removable(state, slot)
     received_at = float(state.table.received_at[slot])
-    paused_seconds = float(health.paused_seconds_since(np.array([received_at]))[0])
     silence_seconds = now.monotonic - received_at
+    paused_seconds = silence_seconds - health.measure_seconds(received_at, now.monotonic)
     interval_ms = max(int(state.table.interval_ms[slot]), int(state.table.interval_ms[state.local_slot]))
-    if silence_seconds - paused_seconds < STALL_INTERVALS * interval_ms / 1000 and not force:
+    # Heartbeats spread slowly in an idle cluster, so a long silence proves nothing while its monitors reach it.
+    is_admitted = state.follows_verdicts and state.table.liveness[slot] == LivenessCode.ALIVE
+    if (is_admitted or silence_seconds - paused_seconds < STALL_INTERVALS * interval_ms / 1000) and not force:
         if paused_seconds > 1:
             raise LifecycleError(
                 f"cannot assassinate {endpoint}: it may be alive, because this node was paused for "

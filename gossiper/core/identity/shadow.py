@@ -128,6 +128,9 @@ class _ReportedNode:
     heartbeat: int
     advanced_at: float
     """The time at which the heartbeat was last seen to advance. It initially equals ``first_seen``."""
+    is_admitted: bool = False
+    """Whether the last reply said that its monitors reach it. Its heartbeats may then take long to spread."""
+    admitted_at: float = -math.inf
 
     @property
     def status(self) -> str:
@@ -140,6 +143,11 @@ class _ReportedNode:
     @property
     def host_id(self) -> str | None:
         return self.state.get(ApplicationState.HOST_ID)
+
+    def record_verdict(self, verdict: int, now: Now) -> None:
+        self.is_admitted = bool(verdict % 2)
+        if self.is_admitted:
+            self.admitted_at = now.monotonic
 
     def record_heartbeat(self, heartbeat: int, now: Now) -> None:
         if heartbeat > self.heartbeat:
@@ -272,6 +280,7 @@ class ShadowRound:
             known_node = self._peers.get(endpoint)
             if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
                 known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
+                known_node.record_verdict(int(ack.heartbeats.verdicts[index]), now)
 
     def _count_progress(self) -> int:
         return self.transfers.progress_count + len(self._peers) + len(self._saved_peers)
@@ -338,6 +347,7 @@ class ShadowRound:
             peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
         else:
             known_node.state = state
+        peers[state.endpoint].record_verdict(state.verdict, now)
 
     # -- the decision ------------------------------------------------------------------------------------------------
 
@@ -506,7 +516,9 @@ class ShadowRound:
         """
         members = [peer for peer in peers if not peer.is_gone and peer.host_id != self.config.host_id]
         live_members = [
-            peer for peer in members if peer.advanced_at > peer.first_seen and self._may_be_alive(peer, now)
+            peer
+            for peer in members
+            if (peer.is_admitted or peer.advanced_at > peer.first_seen) and self._may_be_alive(peer, now)
         ]
         if 2 * len(live_members) > len(members):
             return True
@@ -532,15 +544,16 @@ class ShadowRound:
         ]
 
     def _is_alive(self, peer: _ReportedNode, now: Now) -> bool:
-        """Return True if the peer's heartbeat has advanced over a longer period than gossip delays can explain."""
-        return self._may_be_alive(peer, now) and peer.advanced_at - peer.first_seen >= self._stall_seconds
+        """Return True if the peer was reported as running over a longer period than gossip delays can explain."""
+        seen_seconds = max(peer.advanced_at, peer.admitted_at if peer.is_admitted else -math.inf) - peer.first_seen
+        return self._may_be_alive(peer, now) and seen_seconds >= self._stall_seconds
 
     def _may_be_alive(self, peer: _ReportedNode, now: Now) -> bool:
         """Return True if the peer cannot be considered dead yet."""
         if peer.state.endpoint == self.config.endpoint and self._is_reachable:
             # Only one process can hold the local address, and peers reach this one there.
             return False
-        return now.monotonic - peer.advanced_at < self._stall_seconds
+        return peer.is_admitted or now.monotonic - peer.advanced_at < self._stall_seconds
 
     @property
     def _stall_seconds(self) -> float:

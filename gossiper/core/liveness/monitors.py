@@ -1,17 +1,25 @@
-"""Monitor-based failure detection: a few peers probe each endpoint, and it is marked down only when they agree.
+"""Monitor-based failure detection: a member is marked down only when several of its peers cannot reach it.
 
-The monitors of an endpoint are its four neighbors on the hash ring. Each monitor probes it once per interval, unless it
-has just received a probe from it, and never has two probes to it in flight. With an interval of 1 s, a failure is
-detected as follows:
+While all is well, the only traffic is one heartbeat stream per member (see ``watches``). A late heartbeat, an ended
+stream or a failed call to a neighbor opens an *investigation*. With an interval of 1 s, it proceeds as follows:
 
-    immediately   If the connection closes, the monitor sends a probe. If that is refused, so do the other monitors.
-    0.75 s later  If it is still refused and no monitor got through, the process has exited. The monitor suspects it.
-    after 1.4 s   The monitor asks three random peers for an indirect probe.
-    after 4.3 s   Phi exceeds the threshold. The monitor suspects the endpoint, and notifies it and its other monitors.
-    then          Once three monitors suspect the endpoint, it is marked down and the conviction is broadcast.
+    immediately   If the stream ends, the watcher probes. If that is refused, it asks the other monitors to probe too.
+    0.75 s later  Each that is still refused votes: the process has exited.
+    after 2.1 s   If a heartbeat is late, the watcher probes. It asks the other monitors a quarter of an interval later.
+    after 4.3 s   Phi exceeds the threshold. Each that has had no reply votes, by sending a suspicion to the watcher.
+    then          With three votes, the watcher convicts the member, and the conviction spreads as a rumour.
 
-A newer heartbeat from any source ends this sequence at any point. As a result, neither one bad link nor one unhealthy
-monitor can convict an endpoint.
+These invariants hold:
+
+1. Only a reply to a call ends an investigation. Gossiped heartbeats do not, so an unreachable member is convicted.
+2. A node votes only after it has itself probed without a reply, while it was running and not paused.
+3. A node convicts only with its own vote, or with the votes of enough of the member's monitors. A conviction from
+   anywhere else, such as the other side of a partition, takes effect only after this node's own probes have failed.
+4. The work is bounded: at most ``PROBES_IN_FLIGHT_MAX`` probes and ``REQUESTS_IN_FLIGHT_MAX`` indirect probes are in
+   flight, and every delay grows with the health scores of this node and of the silent member.
+
+Members often fail together with their watchers. While a member is silent, this node therefore probes all of its
+neighbors, and the overlay replaces each silent one with the next on its ring.
 
 Sources: SWIM (Das et al., 2002) for indirect probes, and Rapid (Suresh et al., 2018) for several monitors per node.
 """
@@ -20,55 +28,51 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gossiper.core.effects import Effect, Send
 from gossiper.core.failure_detector import ArrivalWindows, NormalModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.liveness.local_health import LocalHealth, compute_multiplier
+from gossiper.core.liveness.watches import Watches
 from gossiper.core.messages import (
+    Conviction,
     EchoRequest,
-    GossipDigestAck2,
+    Heartbeat,
+    IndirectEchoAck,
     IndirectEchoRequest,
-    Liveness,
-    Mask,
-    Opinion,
-    Slots,
+    SilentMember,
     Suspicion,
 )
+from gossiper.core.overlay import Overlay, find_adjacent
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LIVENESS, LivenessCode
-from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, SUSPICIONS_PER_MESSAGE_MAX
+from gossiper.core.table import LivenessCode
+from gossiper.errors import CONNECTION_REFUSED
+from gossiper.limits import OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 
-#: The number of times per interval that a probe is retried while it gets no reply.
-RETRIES_PER_INTERVAL: Final = 4
-#: An endpoint that made contact within this fraction of an interval is not probed at the start of the next one.
-RECENT_CONTACT_INTERVALS: Final = 0.5
-#: The fraction of the suspicion timeout after which indirect probes are requested.
-INDIRECT_PROBE_FRACTION: Final = 1 / 3
-#: The silence, in intervals, above which the suspicion timeout is evaluated. No timeout is shorter than this.
-SILENCE_INTERVALS_MIN: Final = 1.1
+#: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
+LATE_INTERVALS: Final = 1.25
+LATE_FRACTION: Final = 1 / 2
+#: The delay before a failed probe is repeated, and the time that a first probe gets before other nodes are asked.
+RETRY_INTERVALS: Final = 0.25
+#: The fraction of the suspicion timeout for which a node must have probed before it votes. The rest of the silence may
+#: have been observed by the node that asked. No indirect probe is requested after a shorter silence.
+OWN_SILENCE_FRACTION: Final = 1 / 3
+#: The fraction of the suspicion timeout after which a probed member counts as silent, and gives way in the overlay.
+SILENT_FRACTION: Final = 1 / 6
 #: The number of intervals for which an endpoint must refuse connections before it is suspected. A firewall may refuse
 #: connections in one direction only, and a process may restart immediately.
 REFUSAL_GRACE_INTERVALS: Final = 0.75
-#: A newly assigned monitor counts earlier silence too, up to this multiple of the time that it has been probing. This
-#: saves 2 s when a third of all nodes fail together.
-INHERITED_SILENCE_FACTOR: Final = 3.0
-#: The number of intervals without a direct reply after which this node lists an endpoint as suspect in its peer view.
-UNRESPONSIVE_INTERVALS: Final = 2.5
-#: The maximum number of concurrent suspects. With more than this, the local node has most likely lost connectivity.
-SUSPECTS_MAX: Final = 4096
-#: The maximum number of observers stored per suspect. It exceeds the number that must agree.
-OBSERVERS_MAX: Final = 64
-#: The maximum number of endpoints that this node probes for peers concurrently, and how long it relays the replies.
-RELAY_TARGETS_MAX: Final = 64
-RELAY_SECONDS_MAX: Final = 10.0
-#: How far the heartbeat in a suspicion may exceed the expected one. A suspected node generates extra heartbeats.
-SUSPICION_HEARTBEAT_LEAD_MAX: Final = 4
+#: The factor that extends the timeout of a member whose heartbeats show that it is running. It may only be slow.
+RUNNING_TIMEOUT_FACTOR: Final = 2.0
+#: The number of intervals for which a request for an indirect probe or a vote is valid. Both are repeated.
+VALID_INTERVALS: Final = 3
+#: The maximum numbers of probes and of requests for indirect probes in flight. Further ones wait.
+PROBES_IN_FLIGHT_MAX: Final = 32
+REQUESTS_IN_FLIGHT_MAX: Final = 16
 #: The amount by which a timer may fire early, because clocks are not exact.
 TIMER_RESOLUTION_SECONDS: Final = 0.001
 
@@ -86,78 +90,78 @@ class MonitorPolicy:
 
     The minority side of a partition then convicts no one, as in Redis Cluster. This suits up to about fifty members.
     """
-    relays: int = 3
-    """The number of peers that are asked for an indirect probe."""
     threshold: float = 8.0
     """The phi above which an endpoint is suspected."""
     model: NormalModel = field(default=NormalModel())
-    fresh_seconds: float = 3.0
-    """The maximum age of a heartbeat that can refute a suspicion."""
 
 
 @dataclass(slots=True, eq=False)
-class MonitorTarget:
-    """The probing state of one endpoint that this node monitors."""
+class Investigation:
+    """What this node knows about a live member that may have failed. Times are on the monotonic clock."""
 
+    endpoint: str
     generation: int
-    since: float
-    contacted_at: float = -math.inf
-    """The time at which the endpoint last replied to a probe or probed this node."""
-    has_replied: bool = True
-    """Whether the endpoint has replied in this interval, or needs no probe in it."""
-    refused_at: float = math.inf
-    """The time of the first refused connection, or infinity if the target has been reached since or never refused."""
-    is_suspected: bool = False
-    relays: tuple[str, ...] = ()
-    """The peers that were asked for an indirect probe in this interval."""
+    timeout_seconds: float
+    """The silence at which phi reaches the threshold."""
+    silent_since: float
+    probe_at: float
+    probing_since: float = math.inf
+    refused_since: float = math.inf
+    has_exited: bool = False
+    """Whether connections were still refused after the grace period."""
+    is_coordinator: bool = False
+    """Whether this node asks others and collects their votes, and does not only probe for others."""
+    ask_at: float = -math.inf
+    relays: dict[str, bool] = field(default_factory=dict)
+    """The peers that this node has asked to probe, and whether each has acknowledged that."""
+    votes: dict[str, float] = field(default_factory=dict)
+    """The time of each relay's last vote."""
+    requesters: dict[str, float] = field(default_factory=dict)
+    """The time of each coordinator's last request to probe."""
+    unanswered: set[str] = field(default_factory=set)
+    """The coordinators that have not been sent a vote since their last request."""
 
 
 class Monitors:
     """Probes, suspects and convicts peers. The caller must call ``step`` again at the monotonic time ``due``."""
 
-    def __init__(self, state: ClusterState, policy: MonitorPolicy, interval_seconds: float, rng: Random) -> None:
+    def __init__(
+        self, state: ClusterState, overlay: Overlay, policy: MonitorPolicy, interval_seconds: float, rng: Random
+    ) -> None:
         self.policy = policy
         self.health = LocalHealth(interval_seconds)
-        self.detector = PhiAccrualFailureDetector(
-            threshold=policy.threshold,
-            model=policy.model,
-            windows=ArrivalWindows(
-                size=1000, first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds
-            ),
+        windows = ArrivalWindows(
+            size=1000, first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds
         )
-        """The failure detector for probe replies."""
-        self.targets: dict[int, MonitorTarget] = {}
-        """The endpoints that this node monitors, by slot."""
-        self.due = math.inf if policy.count == 0 else state.now.monotonic + interval_seconds * rng.random()
-        self._state = state
-        self._rng = rng
+        self.detector = PhiAccrualFailureDetector(threshold=policy.threshold, model=policy.model, windows=windows)
+        """The failure detector for pushed heartbeats."""
+        self.watches = Watches(state, self.detector, interval_seconds)
+        self.investigations: dict[int, Investigation] = {}
+        """The open investigations, by slot."""
+        self.due = math.inf
+        local_slots = np.array([state.local_slot], dtype=np.intp)
+        windows.seed(local_slots)
+        self.base_timeout_seconds = float(self.detector.timeout_seconds(local_slots)[0])
+        """The suspicion timeout of a member with perfectly regular heartbeats."""
+        self._state, self._overlay, self._rng = state, overlay, rng
         self._interval_seconds = interval_seconds
-        self._next_interval_at = self.due
-        self._assigned_membership: tuple[object, ...] = ()
-        """The membership snapshot from which ``targets`` was computed."""
-        self._suspicions: dict[str, dict[str, Suspicion]] = {}
-        """The current suspicions, including this node's own, by endpoint and then by observer."""
-        self._relay_requests: dict[str, dict[str, float]] = {}
-        """The pending indirect probes, as a mapping from target to requesting peer to request time."""
+        self._late_seconds = max(LATE_INTERVALS * interval_seconds, LATE_FRACTION * self.base_timeout_seconds)
+        self._asked_peers: set[str] = set()
+        """The peers to which a request for indirect probes is in flight."""
+        self._queued_requests: dict[str, dict[int, None]] = {}
+        """The slots that each peer has yet to be asked to probe."""
 
-    # -- monitor assignment ------------------------------------------------------------------------------------------
-
-    def eligible_slots(self) -> Slots:
-        """Return the slots that can act as monitors: live members that are not suspected, including this node."""
-        slots: Slots = self._member_mask().nonzero()[0]
-        return slots
-
-    def target_slots(self) -> Slots:
-        """Return the monitored slots, excluding endpoints that restarted or were forgotten since the last ``step``."""
-        generation = self._state.table.generation
-        slots = [slot for slot, target in self.targets.items() if target.generation == generation[slot]]
-        return np.array(slots, dtype=np.intp)
+    # -- monitors and votes ------------------------------------------------------------------------------------------
 
     def find_monitors(self, slot: int) -> list[str]:
-        """Return the endpoints that monitor ``slot``."""
-        table, members = self._state.table, self.eligible_slots()
-        slots = table.find_neighbors(slot, members, len(members) if self.policy.majority else self.policy.count)
-        return [table.get_endpoint(monitor) for monitor in slots.tolist()]
+        """Return the endpoints that monitor ``slot``. A member that this node suspects gives way to the next one."""
+        table = self._state.table
+        is_eligible = (table.liveness == LivenessCode.ALIVE) & ~table.uses_heartbeats
+        if self.policy.majority:
+            slots = [monitor for monitor in np.flatnonzero(is_eligible & ~table.is_guest).tolist() if monitor != slot]
+        else:
+            slots = find_adjacent(table, slot, np.flatnonzero(is_eligible), self.policy.count, backward=True)
+        return list(map(table.get_endpoint, slots))
 
     def required_votes(self, monitor_count: int) -> int:
         """Return the number of votes that a conviction needs, given the number of monitors."""
@@ -166,122 +170,365 @@ class Monitors:
             return int(np.count_nonzero(table.is_confirmed & ~table.has_dead_status & ~table.is_guest)) // 2 + 1
         return max(1, min(self.policy.confirmations, monitor_count))
 
-    def _member_mask(self) -> Mask:
-        table = self._state.table
-        mask: Mask = (
-            (table.liveness == LivenessCode.ALIVE) & ~table.has_dead_status & ~table.is_stopped & ~table.is_guest
-        )
-        return mask
+    def list_voters(self, slot: int) -> tuple[str, ...]:
+        """Return the members whose current votes against ``slot`` this node holds, starting with its own."""
+        investigation = self.investigations.get(slot)
+        if investigation is None:
+            return ()
+        own_vote = [self._state.endpoint] * bool(self._state.table.liveness[slot] == LivenessCode.SUSPECT)
+        return (*own_vote, *self._list_valid(investigation.votes))
 
-    def _assign_targets(self) -> None:
-        """Recompute the endpoints that this node monitors, if the membership has changed."""
-        table, now = self._state.table, self._state.now.monotonic
-        columns = (table.liveness, table.has_dead_status, table.is_stopped, table.is_guest)
-        membership = (table.membership_version, *(column.tobytes() for column in columns))
-        if membership == self._assigned_membership:
-            return
-        is_live = (table.liveness == LivenessCode.ALIVE) | (table.liveness == LivenessCode.SUSPECT)
-        is_target = is_live & ~table.is_stopped & ~table.has_dead_status
-        members = self._member_mask()
-        members[self._state.local_slot] = is_target[self._state.local_slot] = False
-        if not self.policy.majority:
-            # Select the endpoints that have this node as a ring neighbor, as ``EndpointTable.find_neighbors`` defines.
-            distance = (table.hash_high - table.hash_high[self._state.local_slot]).view(np.uint64)
-            ring, successor_count = np.sort(distance[members]), self.policy.count // 2
-            nearer_predecessors = len(ring) - np.searchsorted(ring, distance, "right")
-            is_target &= (np.searchsorted(ring, distance) < self.policy.count - successor_count) | (
-                nearer_predecessors < successor_count
-            )
-        self._assigned_membership = membership
-        old_targets, self.targets = self.targets, {}
-        for slot in is_target.nonzero()[0].tolist():
-            generation = int(table.generation[slot])
-            target = old_targets.get(slot)
-            if target is None or target.generation != generation:
-                target = MonitorTarget(generation, now)
-                self.detector.windows.seed(np.array([slot], dtype=np.intp))
-            self.targets[slot] = target
-        # Keep the arrival history of endpoints that are down, so that the conviction can be explained.
-        released_slots = [slot for slot in old_targets if slot not in self.targets and is_live[slot]]
-        self.detector.windows.reset(np.array(released_slots, dtype=np.intp))
+    def _list_valid(self, times: dict[str, float]) -> list[str]:
+        valid_seconds = max(VALID_INTERVALS * self._interval_seconds, self._late_seconds) * self.health.multiplier
+        return [peer for peer, time in times.items() if self._state.now.monotonic - time <= valid_seconds]
 
     # -- silence -----------------------------------------------------------------------------------------------------
 
-    def silent_since(self) -> NDArray[np.float64]:
-        """Return the monotonic time at which each slot fell silent. With monitors enabled, local pauses are added."""
-        table = self._state.table
+    def measure_silence(self, slot: int, now: float) -> float | None:
+        """Return the seconds for which ``slot`` has not replied, or None if this node neither watches nor probes it."""
+        if (investigation := self.investigations.get(slot)) is not None:
+            return self.health.measure_seconds(investigation.silent_since, now)
+        if self.watches.is_current(slot):
+            return self.health.measure_seconds(self.watches.targets[slot].heard_at, now)
+        return None
+
+    def get_multiplier(self, slot: int) -> float:
+        """Return the factor that extends the timeouts for ``slot``, because this node or that member is slow."""
+        return compute_multiplier(max(self.health.score, self._state.table.health_score.item(slot)))
+
+    def _measure(self, since: float) -> float:
+        return self.health.measure_seconds(since, self._state.now.monotonic) + TIMER_RESOLUTION_SECONDS
+
+    def _has_lasted(self, since: float, seconds: float) -> bool:
+        """Return True if this process has run for ``seconds`` since ``since``. Otherwise wake up at that time."""
+        remaining_seconds = seconds - self._measure(since)
+        if remaining_seconds > 0:
+            self._wake(self._state.now.monotonic + remaining_seconds + TIMER_RESOLUTION_SECONDS)
+        return remaining_seconds <= 0
+
+    def _wake(self, time: float) -> None:
+        self.due = min(self.due, time)
+
+    # -- heartbeat streams -------------------------------------------------------------------------------------------
+
+    def start_round(self, *, may_watch: bool) -> list[Effect]:
+        """Renew the streams, check that their heartbeats are on time, and look for members to readmit."""
         if not self.policy.count:
-            return table.silent_since()
-        last_alive_at = np.maximum(table.replied_at, table.generated_at)
-        since: NDArray[np.float64] = last_alive_at + self.health.paused_seconds_since(last_alive_at)
-        return since
+            return []
+        effects = self.watches.update() if may_watch else []
+        self._check_watches()
+        if self.investigations:
+            self._wake(self._state.now.monotonic)
+        slots = self._state.find_returning_slots(self._interval_seconds * 2)
+        for slot in self._rng.sample(slots, min(len(slots), PROBES_IN_FLIGHT_MAX)) if not self.health.score else ():
+            if self._state.endpoint in self.find_monitors(slot)[: self.policy.count]:
+                self._state.request_probe(slot)
+        return effects
 
-    def silence_seconds(self, slots: Slots, now: float | NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the number of seconds for which each of the monitored ``slots`` has been silent."""
+    def replace_lost_watch(self) -> list[Effect]:
+        """Watch the next member immediately if none is watched. Other changes of the ring wait for the next round."""
+        is_watching = any(map(self.watches.is_current, self.watches.targets))
+        return [] if is_watching or not self.policy.count else self.watches.update()
+
+    def _check_watches(self) -> None:
+        now = self._state.now.monotonic
+        for slot, target in self.watches.targets.items():
+            remaining_seconds = self._late_seconds * self.get_multiplier(slot) - self._measure(target.heard_at)
+            if remaining_seconds <= 0:
+                if self.watches.is_current(slot):
+                    self._coordinate(slot, target.heard_at)
+            elif remaining_seconds < self._interval_seconds:  # A punctual stream needs no timer between the rounds.
+                self._wake(now + remaining_seconds + TIMER_RESOLUTION_SECONDS)
+
+    def handle_heartbeat(self, peer: str, heartbeat: Heartbeat) -> list[Effect]:
+        """Record a pushed heartbeat, which counts as a reply."""
+        slot, sender = self.watches.find_target(peer), heartbeat.sender
+        if slot is None or (sender.endpoint, sender.generation) != (peer, self.watches.targets[slot].generation):
+            return []
+        self.watches.record_arrival(slot)
+        self._state.handle_probe_reply(slot, heartbeat)
+        return self.handle_reply(slot)
+
+    def handle_watch_end(self, peer: str, reason: str) -> list[Effect]:
+        """Renew a stream that is complete, or investigate why it failed."""
+        self.watches.record_end(peer)
+        slot = self.watches.find_target(peer)
+        if slot is None:
+            return []
+        if not reason:
+            return self.watches.open(slot)
+        self._coordinate(slot, self.watches.targets[slot].heard_at)
+        return []
+
+    def close(self) -> list[Effect]:
+        """Cancel all streams and investigations, because gossip stops."""
+        for slot in list(self.investigations):
+            self._close(slot)
+        self._queued_requests.clear()
+        return self.watches.close()
+
+    # -- opening and closing investigations --------------------------------------------------------------------------
+
+    def handle_call_failure(self, peer: str) -> None:
+        """Investigate a neighbor after a call to it has failed. Other members are left to their own monitors."""
+        slot = self._state.table.find_slot(peer)
+        if self.policy.count and slot is not None and peer in self._overlay.neighbors:
+            self._coordinate(slot, self._state.now.monotonic)
+
+    def _coordinate(self, slot: int, silent_since: float) -> None:
+        investigation = self._open(slot, silent_since)
+        if not investigation.is_coordinator:
+            investigation.is_coordinator = True
+            self._wake(self._state.now.monotonic)
+
+    def _open(self, slot: int, silent_since: float, delay_seconds: float = 0.0) -> Investigation:
+        table, probe_at = self._state.table, self._state.now.monotonic + delay_seconds
+        investigation = self._find(slot)
+        if investigation is None:
+            timeout_seconds = self.base_timeout_seconds
+            if self.watches.is_current(slot):
+                timeout_seconds = float(self.detector.timeout_seconds(np.array([slot], dtype=np.intp))[0])
+            investigation = self.investigations[slot] = Investigation(
+                table.get_endpoint(slot),
+                table.generation.item(slot),
+                timeout_seconds,
+                max(silent_since, table.replied_at.item(slot)),
+                probe_at,
+            )
+            self._wake(probe_at)
+        return investigation
+
+    def _find(self, slot: int | None) -> Investigation | None:
+        """Return the investigation of ``slot``, unless the member has since gone down, restarted or been forgotten."""
         table = self._state.table
-        last_alive_at = np.maximum(table.replied_at[slots], table.generated_at[slots])
-        since = np.array([self.targets[slot].since for slot in slots.tolist()])
-        probing_seconds = now - since - self.health.paused_seconds_since(since)
-        silences_seconds: NDArray[np.float64] = np.minimum(
-            now - last_alive_at - self.health.paused_seconds_since(last_alive_at),
-            INHERITED_SILENCE_FACTOR * probing_seconds,
-        )
-        return silences_seconds
+        if slot is None or (investigation := self.investigations.get(slot)) is None:
+            return None
+        if self._find_live_slot(investigation.endpoint, investigation.generation) == slot:
+            return investigation
+        del self.investigations[slot]
+        self._overlay.silent_slots -= {slot}
+        if not table.in_use[slot]:
+            self.detector.windows.reset(np.array([slot], dtype=np.intp))
+        return None
 
-    def timeout_seconds(self, slots: Slots) -> NDArray[np.float64]:
-        """Return the seconds of silence after which each monitored slot is suspected, scaled by local health."""
-        return self.detector.timeout_seconds(slots) * self.health.multiplier
+    def _find_live_slot(self, endpoint: str, generation: int) -> int | None:
+        table, slot = self._state.table, self._state.table.find_slot(endpoint)
+        is_peer = slot is not None and slot != self._state.local_slot
+        return slot if is_peer and slot is not None and table.is_alive(slot, generation) else None
 
-    # -- probes ------------------------------------------------------------------------------------------------------
+    def _close(self, slot: int) -> None:
+        del self.investigations[slot]
+        self._overlay.silent_slots -= {slot}
+        self._state.clear_suspicion(slot)
+
+    def handle_reply(self, slot: int) -> list[Effect]:
+        """Close the investigation of a member that was reached, and return messages for the nodes that asked."""
+        state = self._state
+        if (target := self.watches.targets.get(slot)) is not None:
+            target.heard_at = state.now.monotonic
+        if self.investigations:
+            self._wake(state.now.monotonic)  # A probe may be waiting for its turn.
+        if (investigation := self._find(slot)) is None:
+            return []
+        self._close(slot)
+        heartbeat = state.table.heartbeat.item(slot)
+        ack = IndirectEchoAck(state.sender, investigation.endpoint, investigation.generation, heartbeat)
+        return [Send(peer, ack) for peer in self._list_valid(investigation.requesters)]
+
+    def handle_probe_failure(self, slot: int, reason: str) -> None:
+        """Schedule the next probe of a member under investigation, and note whether it refuses connections."""
+        now = self._state.now.monotonic
+        if self.investigations:
+            self._wake(now)
+        if (investigation := self._find(slot)) is None:
+            return
+        is_suspect = self._state.table.liveness[slot] == LivenessCode.SUSPECT
+        delay_seconds = self._interval_seconds * (1.0 if is_suspect else RETRY_INTERVALS) * self.health.multiplier
+        investigation.probe_at = now + delay_seconds
+        if reason == CONNECTION_REFUSED and not is_suspect:
+            investigation.refused_since = min(investigation.refused_since, now)
+            investigation.probe_at = investigation.refused_since + REFUSAL_GRACE_INTERVALS * self._interval_seconds
+            investigation.has_exited = now >= investigation.probe_at - TIMER_RESOLUTION_SECONDS
+            investigation.has_exited |= self._state.has_unverified_conviction(slot)
+            if investigation.has_exited:
+                investigation.probe_at = now + self._interval_seconds
+
+    # -- messages from other nodes -----------------------------------------------------------------------------------
+
+    def handle_indirect_probe(self, request: IndirectEchoRequest) -> None:
+        """Start or continue probing members for the sender of ``request``."""
+        now, peer = self._state.now.monotonic, request.sender.endpoint
+        for target in request.targets if self.policy.count else ():
+            if (slot := self._find_live_slot(target.endpoint, target.generation)) is None:
+                continue
+            silent_since = now - target.silence_ms / 1000
+            investigation = self._open(slot, silent_since)
+            if peer in investigation.requesters or len(investigation.requesters) < OBSERVERS_MAX:
+                investigation.requesters[peer] = now
+                investigation.unanswered.add(peer)
+                self._wake(now)
+
+    def handle_request_result(self, peer: str, request: IndirectEchoRequest, *, is_acknowledged: bool) -> None:
+        """Record whether ``peer`` has received a request for indirect probes."""
+        self._asked_peers.discard(peer)
+        if self._queued_requests:
+            self._wake(self._state.now.monotonic)
+        for target in request.targets:
+            investigation = self._find(self._state.table.find_slot(target.endpoint))
+            if investigation is not None and peer in investigation.relays:
+                investigation.relays[peer] = is_acknowledged
+
+    def handle_indirect_ack(self, ack: IndirectEchoAck) -> list[Effect]:
+        """Close an investigation, because a relay has reached the member. Only this node's link to it is broken."""
+        slot = self._find_live_slot(ack.endpoint, ack.generation)
+        investigation = self._find(slot)
+        if slot is None or investigation is None or ack.sender.endpoint not in investigation.relays:
+            return []
+        self._state.apply_heartbeats(np.array([slot]), np.array([ack.heartbeat]), ack.sender.endpoint)
+        self._state.admit(slot)
+        return self.handle_reply(slot)
+
+    def handle_suspicion(self, suspicion: Suspicion) -> None:
+        """Record the votes of a relay."""
+        now, peer = self._state.now.monotonic, suspicion.sender.endpoint
+        for suspect in suspicion.suspects:
+            investigation = self._find(self._find_live_slot(suspect.endpoint, suspect.generation))
+            if investigation is not None and peer in investigation.relays:
+                investigation.votes[peer] = now
+                self._wake(now)
+
+    def handle_convictions(self, convictions: Iterable[Conviction]) -> None:
+        """Apply the convictions on which enough monitors have agreed. Their verdicts must have been applied already."""
+        state = self._state
+        for conviction in convictions if self.policy.count else ():
+            slot = self._find_live_slot(conviction.endpoint, conviction.generation)
+            if slot is None or conviction.verdict != state.table.verdict[slot] or conviction.verdict % 2:
+                continue
+            monitors = self.find_monitors(slot)
+            has_quorum = len(set(monitors).intersection(conviction.observers)) >= self.required_votes(len(monitors))
+            if has_quorum and not self._is_streaming(slot):
+                state.convict(slot, conviction.observers)
+
+    def _is_streaming(self, slot: int) -> bool:
+        target = self.watches.targets.get(slot)
+        return target is not None and self._state.now.monotonic - target.arrived_at < self._late_seconds
+
+    def verify_convictions(self, slots: Iterable[int]) -> None:
+        """Investigate those of ``slots`` that were convicted elsewhere, but are still alive for this node."""
+        for slot in slots:
+            if self._state.has_unverified_conviction(slot):
+                # If the conviction is wrong, the member's watcher refutes it before the others probe.
+                delay_seconds = (
+                    0.0 if slot in self.watches.targets else self._late_seconds * self._rng.uniform(0.2, 0.5)
+                )
+                self._open(slot, -math.inf, delay_seconds * self.health.multiplier)
+                self._wake(self._state.now.monotonic)
+
+    # -- deciding ----------------------------------------------------------------------------------------------------
 
     def step(self) -> list[Effect]:
-        """Suspect endpoints that have been silent for too long, and return the probes and reports that are due."""
+        """Advance all investigations, and return the probes, requests and votes that are due."""
+        self.due = math.inf
+        self._check_watches()
+        suspects: dict[str, list[SilentMember]] = {}
+        for slot in list(self.investigations):
+            if (investigation := self._find(slot)) is None:
+                continue
+            is_needed = investigation.is_coordinator or self._list_valid(investigation.requesters)
+            if not (is_needed or self._state.has_unverified_conviction(slot)):
+                self._close(slot)
+            elif self._should_vote(slot, investigation):
+                self._state.mark_suspect(slot)
+                for peer in sorted(investigation.unanswered):
+                    suspects.setdefault(peer, []).append(self._describe(investigation))
+                investigation.unanswered.clear()
+        for slot in list(self.investigations):
+            self._decide(slot)
+        self._probe_neighbors()
+        votes = [
+            Send(peer, Suspicion(self._state.sender, tuple(members[:SUSPICIONS_PER_MESSAGE_MAX])))
+            for peer, members in suspects.items()
+        ]
+        return [*votes, *self._send_probes(), *self._send_requests()]
+
+    def _should_vote(self, slot: int, investigation: Investigation) -> bool:
+        table, health = self._state.table, self.health
+        if investigation.has_exited:
+            return True
+        if investigation.probing_since == math.inf:
+            return False
+        timeout_seconds = investigation.timeout_seconds * self.get_multiplier(slot)
+        if table.generated_at[slot] > investigation.probing_since:
+            timeout_seconds *= RUNNING_TIMEOUT_FACTOR
+        return (
+            self._has_lasted(investigation.probing_since, OWN_SILENCE_FRACTION * timeout_seconds)
+            and self._has_lasted(investigation.silent_since, timeout_seconds)
+            # Replies from the time of a pause may still be waiting to be read.
+            and self._has_lasted(health.resumed_at, min(health.paused_seconds or math.inf, self._late_seconds))
+        )
+
+    def _decide(self, slot: int) -> None:
+        """Convict a member that has enough votes against it, and otherwise ask for them."""
+        state, investigation = self._state, self._find(slot)
+        if investigation is None or investigation.probing_since == math.inf:
+            return
+        is_refused = investigation.refused_since < math.inf
+        timeout_seconds = investigation.timeout_seconds * self.get_multiplier(slot)
+        if is_refused or self._has_lasted(investigation.probing_since, SILENT_FRACTION * timeout_seconds):
+            self._overlay.silent_slots |= {slot}
+        if state.table.liveness[slot] == LivenessCode.SUSPECT and self._convict(slot, investigation):
+            return
+        if investigation.is_coordinator and (
+            is_refused
+            or (
+                self._has_lasted(investigation.probing_since, RETRY_INTERVALS * self._interval_seconds)
+                and self._has_lasted(investigation.silent_since, OWN_SILENCE_FRACTION * timeout_seconds)
+            )
+        ):
+            self._ask(slot, investigation)
+
+    def _convict(self, slot: int, investigation: Investigation) -> bool:
+        state, voters = self._state, self.list_voters(slot)
+        if self.policy.majority:
+            voters = tuple(voter for voter in voters if not state.table.is_guest[state.table.find_slot(voter) or 0])
+        # The suspect itself is not alive, and a small cluster has fewer monitors than a conviction normally needs.
+        required_votes = self.required_votes(min(self.policy.count, state.count_monitoring_members()))
+        if investigation.is_coordinator and len(voters) >= required_votes:
+            state.convict(slot, voters[:OBSERVERS_MAX])
+        elif state.has_unverified_conviction(slot):
+            state.convict(slot, (state.endpoint,))
+        return self._find(slot) is None
+
+    def _ask(self, slot: int, investigation: Investigation) -> None:
+        """Queue requests to probe ``slot`` for its monitors, and for this node's neighbors if they are not enough."""
         state, now = self._state, self._state.now.monotonic
-        self._assign_targets()
-        is_new_interval = now >= self._next_interval_at - TIMER_RESOLUTION_SECONDS
-        if is_new_interval:
-            self.health.finish_interval(sum(target.has_replied for target in self.targets.values()), len(self.targets))
-            # After a pause, start a single interval instead of catching up on all missed ones.
-            next_start = self._next_interval_at + self._interval_seconds
-            self._next_interval_at = next_start if next_start > now else now + self._interval_seconds
-            for target in self.targets.values():
-                # Neighbors monitor each other, so a probe in one direction is enough for both.
-                target.has_replied = now - target.contacted_at < RECENT_CONTACT_INTERVALS * self._interval_seconds
-                target.relays = ()
-        self.due = self._next_interval_at
-        silent_slots = np.array(
-            [slot for slot, target in self.targets.items() if not target.has_replied], dtype=np.intp
-        )
-        if not len(silent_slots):
-            return []
-        self.due = min(self.due, now + self._interval_seconds / RETRIES_PER_INTERVAL)
-        for slot in silent_slots.tolist():
-            if (deadline := self._refusal_deadline(self.targets[slot])) > now + TIMER_RESOLUTION_SECONDS:
-                self.due = min(self.due, deadline)
-        effects: list[Effect] = [effect for slot in silent_slots.tolist() for effect in self.probe(slot)]
-        silences_seconds = self.silence_seconds(silent_slots, now)
-        is_overdue = silences_seconds > SILENCE_INTERVALS_MIN * self._interval_seconds
-        suspects = []
-        columns = (
-            silent_slots[is_overdue],
-            silences_seconds[is_overdue],
-            self.timeout_seconds(silent_slots[is_overdue]),
-        )
-        for slot, silent_seconds, timeout_seconds in zip(*(column.tolist() for column in columns), strict=True):
-            # If most targets are silent, the problem is local, and more messages would make it worse.
-            if (
-                is_new_interval
-                and silent_seconds > INDIRECT_PROBE_FRACTION * timeout_seconds
-                and 2 * len(is_overdue) <= len(self.targets) + 1
-            ):
-                live_peers = [peer for peer in state.live_slots().tolist() if peer != slot]
-                relays = self._rng.sample(live_peers, min(self.policy.relays, len(live_peers)))
-                effects += self._request_indirect_probes(slot, [state.table.get_endpoint(peer) for peer in relays])
-            if silent_seconds < timeout_seconds:
-                self.due = min(self.due, now + max(TIMER_RESOLUTION_SECONDS, timeout_seconds - silent_seconds))
-            elif is_new_interval or not self.targets[slot].is_suspected:
-                suspects.append(slot)
-        return self._suspect(suspects) + effects
+        if now >= investigation.ask_at - TIMER_RESOLUTION_SECONDS:
+            investigation.ask_at = now + self._interval_seconds * self.health.multiplier
+            peers = self.find_monitors(slot)
+            acknowledged_peers = [peer for peer, is_acknowledged in investigation.relays.items() if is_acknowledged]
+            is_suspect = state.table.liveness[slot] == LivenessCode.SUSPECT
+            if investigation.relays and (is_suspect or 1 + len(acknowledged_peers) < self.required_votes(len(peers))):
+                peers += self._overlay.neighbors
+            for peer in dict.fromkeys((*acknowledged_peers, *peers)):
+                peer_slot = state.table.find_slot(peer)
+                if peer_slot not in (None, slot, state.local_slot) and peer_slot not in self._overlay.silent_slots:
+                    investigation.relays.setdefault(peer, False)
+                    self._queued_requests.setdefault(peer, {})[slot] = None
+        self._wake(investigation.ask_at)
+
+    def _describe(self, investigation: Investigation) -> SilentMember:
+        silence_seconds = min(self._measure(investigation.silent_since), investigation.timeout_seconds * 10)
+        return SilentMember(investigation.endpoint, investigation.generation, int(silence_seconds * 1000))
+
+    def _probe_neighbors(self) -> None:
+        """Investigate the neighbors that have not replied recently, as long as some member is silent."""
+        table, now = self._state.table, self._state.now.monotonic
+        for peer in self._overlay.neighbors if self._overlay.silent_slots and not self.health.is_overloaded else ():
+            slot = table.find_slot(peer)
+            if slot is not None and now - table.replied_at[slot] > self.base_timeout_seconds:
+                self._coordinate(slot, now)
+
+    # -- sending -----------------------------------------------------------------------------------------------------
 
     def probe(self, slot: int) -> list[Effect]:
         """Return the effect that probes ``slot``, or an empty list if a probe is already in flight."""
@@ -291,251 +538,39 @@ class Monitors:
         state.mark_probe_sent(slot)
         return [Send(table.get_endpoint(slot), EchoRequest(state.sender, int(table.generation[slot])))]
 
-    def _request_indirect_probes(self, slot: int, relays: Iterable[str]) -> list[Effect]:
-        state, target = self._state, self.targets[slot]
-        target.relays = tuple(relays)
-        request = IndirectEchoRequest(state.sender, state.table.get_endpoint(slot), target.generation)
-        return [Send(peer, request) for peer in target.relays]
-
-    def _suspect(self, slots: list[int]) -> list[Effect]:
-        """Mark ``slots`` as suspect, and return messages that notify those endpoints and their other monitors."""
-        state, outbox = self._state, dict[str, dict[Suspicion, None]]()
-        for slot in slots:
-            endpoint = state.table.get_endpoint(slot)
-            # Incoming probes carry no heartbeat, so extrapolate one. With the older heartbeat from the digests, peers
-            # would consider the suspicion refuted.
-            heartbeat = self._extrapolate_heartbeat(slot, float(state.table.replied_at[slot]))
-            self.targets[slot].is_suspected = True
-            self._add_suspicion(Suspicion(endpoint, self.targets[slot].generation, heartbeat, state.endpoint))
-            state.mark_suspect(slot)
-            # In majority mode every member already probes the suspect, and messages to many dead nodes would delay
-            # other traffic.
-            for peer in (*self.find_monitors(slot), *(() if self.policy.majority else (endpoint,))):
-                outbox.setdefault(peer, {}).update(dict.fromkeys(self.get_suspicions(endpoint)))
-        outbox.pop(state.endpoint, None)
-        messages: list[Effect] = []
-        for peer, suspicions in outbox.items():
-            # If the message is full, drop other observers' suspicions first, because they send those themselves.
-            sorted_suspicions = sorted(suspicions, key=lambda suspicion: suspicion.observer != state.endpoint)
-            batch = tuple(sorted_suspicions[:SUSPICIONS_PER_MESSAGE_MAX])
-            messages.append(Send(peer, GossipDigestAck2(state.sender, (), suspicions=batch)))
-        return messages
-
-    def handle_probe_reply(self, slot: int) -> list[Effect]:
-        """Record a probe reply, and return messages that relay the heartbeat to peers awaiting an indirect probe."""
-        state, now = self._state, self._state.now.monotonic
-        self._record_contact(slot)
-        requesters = self._relay_requests.pop(state.table.get_endpoint(slot), {})
-        return self._send_heartbeats(
-            [slot], [peer for peer, since in requesters.items() if now - since <= RELAY_SECONDS_MAX]
-        )
-
-    def handle_incoming_probe(self, slot: int) -> None:
-        """Treat a probe from a live target as a reply, which saves this node from probing the target itself."""
-        if self._state.table.liveness[slot] == LivenessCode.ALIVE and slot in self.targets:
-            self._state.table.replied_at[slot] = self._state.now.monotonic
-            self._record_contact(slot)
-
-    def _record_contact(self, slot: int) -> None:
-        target, now = self.targets.get(slot), self._state.now.monotonic
-        if target is None:
-            return
-        if now - target.contacted_at >= RECENT_CONTACT_INTERVALS * self._interval_seconds:
-            self.detector.windows.report(np.array([slot], dtype=np.intp), now)
-        target.has_replied, target.refused_at, target.contacted_at = True, math.inf, now
-
-    def handle_connection_refused(self, slot: int) -> list[Effect]:
-        """Request indirect probes after a refused connection, or suspect the endpoint if the refusals persist."""
-        target, now = self.targets.get(slot), self._state.now.monotonic
-        if target is None or target.is_suspected:
-            return []
-        if now >= self._refusal_deadline(target) - TIMER_RESOLUTION_SECONDS:
-            return self._suspect([slot])
-        if target.relays:  # The other monitors were already asked in this interval and may have reached it.
-            return []
-        target.has_replied, target.refused_at = False, min(target.refused_at, now)
-        self.due = min(self.due, self._refusal_deadline(target))
-        return self._request_indirect_probes(
-            slot, (peer for peer in self.find_monitors(slot) if peer != self._state.endpoint)
-        )
-
-    def _refusal_deadline(self, target: MonitorTarget) -> float:
-        """Return the time after which another refused connection causes ``target`` to be suspected."""
-        return target.refused_at + REFUSAL_GRACE_INTERVALS * self._interval_seconds
-
-    def handle_indirect_ack(self, message: GossipDigestAck2) -> None:
-        """Reset the connection-refused timer of each target that a relay was able to reach."""
-        for state in message.states:
-            slot = self._state.table.find_slot(state.endpoint)
-            target = None if slot is None else self.targets.get(slot)
-            if target is not None and message.sender.endpoint in target.relays:
-                target.refused_at = math.inf
-
-    def handle_indirect_probe(self, request: IndirectEchoRequest) -> list[Effect]:
-        """Return the effects that probe an endpoint on a peer's behalf, or an empty list if the request is ignored."""
-        state, now = self._state, self._state.now.monotonic
-        slot = state.table.find_slot(request.endpoint)
-        if slot is None or int(state.table.generation[slot]) != request.generation:
-            return []
-        if slot == state.local_slot:
-            return self._send_heartbeats([slot], [request.sender.endpoint])
-        self._relay_requests = {
-            endpoint: requesters
-            for endpoint, requesters in self._relay_requests.items()
-            if now - max(requesters.values()) <= RELAY_SECONDS_MAX
-        }
-        if len(self._relay_requests) >= RELAY_TARGETS_MAX and request.endpoint not in self._relay_requests:
-            return []
-        self._relay_requests.setdefault(request.endpoint, {})[request.sender.endpoint] = now
-        return self.probe(slot)
-
-    def _send_heartbeats(self, slots: list[int], peers: list[str]) -> list[Effect]:
-        if not slots or not peers:
-            return []
-        table = self._state.table
-        states = tuple(table.build_state(slot, int(table.states_version[slot])) for slot in slots)
-        return [Send(peer, GossipDigestAck2(self._state.sender, states)) for peer in peers]
-
-    # -- suspicions --------------------------------------------------------------------------------------------------
-
-    def suspects(self) -> list[str]:
-        """Return the endpoints that at least one observer suspects."""
-        return list(self._suspicions)
-
-    def get_suspicions(self, endpoint: str) -> tuple[Suspicion, ...]:
-        """Return the current suspicions about ``endpoint``, one per observer."""
-        return tuple(self._suspicions.get(endpoint, {}).values())
-
-    def count_votes(self, endpoint: str) -> int:
-        """Return the number of live members that suspect ``endpoint``."""
-        slots = (self._state.table.find_slot(observer) for observer in self._suspicions.get(endpoint, {}))
-        members = self._member_mask()
-        return sum(slot is not None and bool(members[slot]) for slot in slots)
-
-    def apply_suspicions(self, message: GossipDigestAck2) -> tuple[list[Suspicion], list[Effect]]:
-        """Apply the suspicions in ``message``. Return the new suspicions and any messages that refute false ones."""
-        state, table = self._state, self._state.table
-        new_suspicions: list[Suspicion] = []
-        refuted_slots: dict[int, None] = {}
-        for report in message.suspicions:
-            slot = table.find_slot(report.endpoint)
-            if slot is None or report.generation != int(table.generation[slot]):
-                continue
-            # Cap the heartbeat, or else no real heartbeat could ever refute the suspicion.
-            heartbeat_max = self._extrapolate_heartbeat(slot, state.now.monotonic) + SUSPICION_HEARTBEAT_LEAD_MAX
-            suspicion = replace(report, heartbeat=min(report.heartbeat, heartbeat_max))
-            if slot == state.local_slot or self._is_suspicion_refuted(slot, suspicion.heartbeat):
-                refuted_slots[slot] = None
-            elif table.liveness[slot] in {LivenessCode.ALIVE, LivenessCode.SUSPECT}:
-                if suspicion.observer == state.endpoint:
-                    continue
-                if self._add_suspicion(suspicion):
-                    new_suspicions.append(suspicion)
-                state.mark_suspect(slot)
-        if message.hops:
-            return new_suspicions, []
-        return new_suspicions, self._send_heartbeats(list(refuted_slots), [message.sender.endpoint])
-
-    def decide(self) -> list[Suspicion]:
-        """Clear suspicions that a newer heartbeat refutes, then convict suspects that have enough votes.
-
-        After a local pause, convictions are suspended for the length of the pause, but at most for ``fresh_seconds``,
-        because heartbeats from that period may still arrive.
-
-        Returns:
-            The suspicions that led to a conviction.
-        """
-        state, now = self._state, self._state.now.monotonic
-        for endpoint in self.suspects():
-            slot = state.table.find_slot(endpoint)
-            if slot is None or state.table.liveness[slot] != LivenessCode.SUSPECT:
-                del self._suspicions[endpoint]
-            elif self._is_suspicion_refuted(
-                slot, max(suspicion.heartbeat for suspicion in self.get_suspicions(endpoint))
-            ):
-                del self._suspicions[endpoint]
-                state.clear_suspicion(slot)
-                if slot in self.targets:
-                    self.targets[slot].is_suspected = False
-        if now - self.health.resumed_at < min(self.health.paused_seconds or math.inf, self.policy.fresh_seconds):
-            return []
-        votes: list[Suspicion] = []
-        for endpoint in self.suspects():
-            slot = state.table.find_slot(endpoint)
-            if slot is not None and self.count_votes(endpoint) >= self.required_votes(len(self.find_monitors(slot))):
-                suspicions = self.get_suspicions(endpoint)
-                votes += suspicions
-                del self._suspicions[endpoint]
-                state.mark_dead(slot, "convicted", tuple(suspicion.observer for suspicion in suspicions))
-        return votes
-
-    def _add_suspicion(self, suspicion: Suspicion) -> bool:
-        """Store ``suspicion`` unless a limit has been reached. Return True if it was stored and is new."""
-        by_observer = self._suspicions.get(suspicion.endpoint, {})
-        previous = by_observer.get(suspicion.observer)
-        if (not by_observer and len(self._suspicions) >= SUSPECTS_MAX) or (
-            previous is None and len(by_observer) >= OBSERVERS_MAX
-        ):
-            return False
-        self._suspicions[suspicion.endpoint] = {**by_observer, suspicion.observer: suspicion}
-        return previous is None or previous.generation != suspicion.generation
-
-    def _extrapolate_heartbeat(self, slot: int, monotonic: float) -> int:
-        """Estimate the endpoint's heartbeat at time ``monotonic``. The result is never below the known heartbeat."""
-        table = self._state.table
-        elapsed_seconds = min(max(0.0, monotonic - float(table.generated_at[slot])), GENERATION_AHEAD_SECONDS_MAX)
-        return int(table.heartbeat[slot]) + int(elapsed_seconds * 1000 / max(1, int(table.interval_ms[slot])))
-
-    def _is_suspicion_refuted(self, slot: int, heartbeat: int) -> bool:
-        """Return True if the endpoint has a fresh heartbeat that refutes a suspicion raised at ``heartbeat``."""
-        table, fresh_after = self._state.table, self._state.now.monotonic - self.policy.fresh_seconds
-        # The last heartbeat of a dead endpoint may still be in flight to the observer.
-        heartbeats_in_flight = int(2 * self._interval_seconds <= self.policy.fresh_seconds)
-        return bool(table.generated_at[slot] > fresh_after and table.heartbeat[slot] > heartbeat + heartbeats_in_flight)
-
-    # -- opinions ----------------------------------------------------------------------------------------------------
-
-    def build_opinion(self, endpoint: str) -> Opinion:
-        """Return this node's opinion of ``endpoint``."""
-        state, table, slot = self._state, self._state.table, self._state.table.find_slot(endpoint)
-        if slot is None:
-            rejected_generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic)
-            return Opinion(state.endpoint, Liveness.UNKNOWN, generation=rejected_generation or 0)
-        view = state.get_view(slot)
-        last_alive_at, replied_at = (
-            max(float(table.replied_at[slot]), float(table.generated_at[slot])),
-            float(table.replied_at[slot]),
-        )
-        return Opinion(
-            state.endpoint,
-            view.liveness,
-            generation=view.generation,
-            heartbeat=view.heartbeat,
-            silence_seconds=0.0 if slot == state.local_slot else self._seconds_since(last_alive_at),
-            direct_silence_seconds=0.0 if slot == state.local_slot else self._seconds_since(replied_at),
-            monitoring=slot in self.targets,
-            suspecting=state.endpoint in self._suspicions.get(endpoint, {}),
-        )
-
-    def find_non_live_members(self) -> dict[str, Liveness]:
-        """Return the liveness, by endpoint, of each peer that is down, unknown or not replying to this node."""
+    def _send_probes(self) -> list[Effect]:
         table, now = self._state.table, self._state.now.monotonic
-        target_slots = np.array([*self.targets], dtype=np.intp)
-        last_contact = np.maximum(
-            table.replied_at[target_slots], [self.targets[slot].since for slot in target_slots.tolist()]
-        )
-        is_silent = (
-            now - last_contact - self.health.paused_seconds_since(last_contact)
-            > UNRESPONSIVE_INTERVALS * self._interval_seconds
-        )
-        slots = table.used_slots()
-        slots = slots[np.isin(table.liveness[slots], (LivenessCode.DOWN, LivenessCode.UNKNOWN))]
-        slots = slots[slots != self._state.local_slot]
-        liveness_by_endpoint = {table.get_endpoint(slot): LIVENESS[table.liveness[slot]] for slot in slots.tolist()}
-        return (
-            dict.fromkeys(map(table.get_endpoint, target_slots[is_silent].tolist()), Liveness.SUSPECT)
-            | liveness_by_endpoint
-        )
+        capacity = PROBES_IN_FLIGHT_MAX - int(np.count_nonzero(table.probe_generation))
+        effects: list[Effect] = []
+        # First probes go before repeated ones, because no investigation advances without one.
+        for slot, investigation in sorted(
+            self.investigations.items(), key=lambda item: (item[1].probing_since < math.inf, item[1].probe_at)
+        ):
+            if investigation.probe_at > now + TIMER_RESOLUTION_SECONDS:
+                self._wake(investigation.probe_at)
+            elif len(effects) < capacity and (probe := self.probe(slot)):
+                effects += probe
+                if investigation.probing_since == math.inf:
+                    investigation.probing_since = now
+                    self._wake(
+                        now + min(RETRY_INTERVALS * self._interval_seconds, SILENT_FRACTION * self._late_seconds)
+                    )
+        return effects
 
-    def _seconds_since(self, time: float) -> float | None:
-        return max(0.0, self._state.now.monotonic - time) if math.isfinite(time) else None
+    def _send_requests(self) -> list[Effect]:
+        effects: list[Effect] = []
+        neighbors = self._overlay.neighbors if self._queued_requests else ()
+        # Requests to dead hosts last until their deadlines, and must not hold back those to the neighbors.
+        for peer in list(self._queued_requests):
+            if peer in self._asked_peers or (
+                len(self._asked_peers) >= REQUESTS_IN_FLIGHT_MAX and peer not in neighbors
+            ):
+                continue
+            investigations = filter(None, map(self._find, self._queued_requests.pop(peer)))
+            targets = tuple(self._describe(item) for item in investigations if peer in item.relays)
+            if targets:
+                self._asked_peers.add(peer)
+                effects.append(
+                    Send(peer, IndirectEchoRequest(self._state.sender, targets[:SUSPICIONS_PER_MESSAGE_MAX]))
+                )
+        return effects

@@ -1,0 +1,129 @@
+"""Decides when this node starts a digest exchange, and with which peers.
+
+* While views differ, it exchanges digests with one neighbor in every round.
+* While nothing differs, or while this process is overloaded, it does so in every fifth round. Members that detect
+  failures from the heartbeats in digests need every round, so nobody backs off while one of them is alive.
+* A node that has just joined also polls the member through which it joined, one request at a time and with growing
+  delays, until no more members appear. That replaces a flood for each of many members that start together.
+* Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
+
+Source: Cassandra's ``Gossiper.GossipTask``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from random import Random
+from typing import Final
+
+from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.overlay import Overlay
+from gossiper.core.state import ClusterState
+
+#: The number of rounds between two exchanges while nothing differs.
+IDLE_ROUNDS: Final = 5
+#: The number of rounds after a difference in which digests are exchanged in every round.
+ACTIVE_ROUNDS: Final = 5
+#: The number of members that contact each unreachable member in a round, on average. Cassandra uses 1, with which two
+#: nodes that lost contact can take long to reconnect (CASSANDRA-14001).
+CONTACTS_PER_UNREACHABLE: Final = 2
+#: The probability that a round considers a seed that is not a known endpoint, such as the name of a load balancer.
+#: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
+#: separately would never merge.
+SEED_ALIAS_PROBABILITY: Final = 0.5
+#: The delay of a newcomer's next poll, in intervals. It grows with the cluster, so that the load of a seed is bounded.
+POLL_INTERVALS_MIN: Final = 0.2
+POLL_INTERVALS_PER_MEMBER: Final = 0.005
+#: A newcomer stops polling after this many polls in a row without a new member, or after this many polls in total.
+QUIET_POLLS: Final = 2
+POLLS_MAX: Final = 16
+
+
+class ExchangeSchedule:
+    """Chooses the peers for digest exchanges. The caller must call ``poll`` at the monotonic time ``due``.
+
+    Attributes:
+        seeds: The distinct endpoints of the seeds.
+        polled_peer: The member through which this node joined, until this node has caught up with the cluster.
+    """
+
+    def __init__(
+        self, state: ClusterState, overlay: Overlay, health: LocalHealth, rng: Random, *, first_peer: str | None
+    ) -> None:
+        self.due = math.inf
+        self.seeds: tuple[str, ...] = ()
+        self.polled_peer = first_peer
+        self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
+        self._poll_count = 0
+        self._quiet_poll_count = 0
+        self._active_rounds = ACTIVE_ROUNDS
+        self._round = rng.randrange(IDLE_ROUNDS)
+
+    def set_seeds(self, seeds: Iterable[str]) -> None:
+        """Replace the seeds."""
+        self.seeds = tuple(dict.fromkeys(seeds))
+
+    def record_difference(self) -> None:
+        """Record that a peer's view differs from the local one, or probably does."""
+        self._active_rounds = ACTIVE_ROUNDS
+
+    def start_round(self) -> list[str]:
+        """Return the distinct peers with which this round exchanges digests."""
+        if self.polled_peer is not None and not self._poll_count:
+            return self.poll()
+        state, neighbors = self._state, self._overlay.neighbors
+        self._round += 1
+        is_active = self._active_rounds > 0 and not self._health.is_overloaded and self.polled_peer is None
+        self._active_rounds -= is_active
+        is_due = is_active or not self._round % IDLE_ROUNDS or not neighbors or state.needs_gossiped_heartbeats()
+        peers = [self._rng.choice(neighbors)] if is_due and neighbors else []
+        live_count, unreachable_slots = len(state.live_slots()), state.unreachable_slots()
+        contact_probability = CONTACTS_PER_UNREACHABLE * len(unreachable_slots) / (live_count + 1)
+        if contact_probability and (is_due or not self._health.score) and self._rng.random() < contact_probability:
+            peers.append(state.table.get_endpoint(int(self._rng.choice(unreachable_slots.tolist()))))
+        if is_due:
+            peers += self._choose_seed(peers[:1], live_count, len(unreachable_slots))
+        return list(dict.fromkeys(peers))
+
+    def _choose_seed(self, peers: list[str], live_count: int, unreachable_count: int) -> list[str]:
+        """Return a seed with probability S / (L + U), or always if no peer is live (CASSANDRA-150).
+
+        S, L and U are the numbers of seeds, live peers and unreachable peers.
+        """
+        table = self._state.table
+        seeds = [seed for seed in self.seeds if seed in table and seed != self._state.endpoint]
+        aliases = [seed for seed in self.seeds if seed not in table]
+        if aliases and self._rng.random() < SEED_ALIAS_PROBABILITY:
+            # Pick only one. Aliases of members known by another address would otherwise be contacted in every round.
+            seeds.append(self._rng.choice(aliases))
+        if not seeds or (live_count >= len(seeds) and not set(seeds).isdisjoint(peers)):
+            return []
+        probability = len(seeds) / (live_count + unreachable_count) if live_count else 1.0
+        return [self._rng.choice(seeds)] if self._rng.random() <= probability else []
+
+    # -- catching up -------------------------------------------------------------------------------------------------
+
+    def poll(self) -> list[str]:
+        """Return the peer to poll now, if there is one."""
+        self.due = math.inf
+        self._poll_count += 1
+        return [] if self.polled_peer is None else [self.polled_peer]
+
+    def record_poll_reply(self, *, has_news: bool) -> None:
+        """Schedule the next poll after an ACK from ``polled_peer``, or stop polling."""
+        if self.due < math.inf:  # The ACK belongs to a follow-up of the last poll.
+            self._quiet_poll_count *= not has_news
+            return
+        self._quiet_poll_count = 0 if has_news else self._quiet_poll_count + 1
+        if self._quiet_poll_count >= QUIET_POLLS or self._poll_count >= POLLS_MAX:
+            self.stop_polling()
+            return
+        table = self._state.table
+        intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(table)) * (1 + self._quiet_poll_count)
+        seconds = min(intervals, IDLE_ROUNDS) * int(table.interval_ms[self._state.local_slot]) / 1000
+        self.due = self._state.now.monotonic + seconds * self._health.multiplier * self._rng.uniform(0.5, 1.5)
+
+    def stop_polling(self) -> None:
+        """Leave further updates to the rounds."""
+        self.polled_peer, self.due = None, math.inf

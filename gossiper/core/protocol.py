@@ -1,0 +1,28 @@
+"""Negotiates the version of the gossip protocol. ``Sender`` in gossip.proto states the rules for future versions."""
+
+from __future__ import annotations
+
+from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Sender
+from gossiper.errors import PeerProtocolError
+
+
+def check_protocol_version(sender: Sender) -> int:
+    """Return the highest protocol version that both this node and ``sender`` support.
+
+    Raises:
+        PeerProtocolError: If there is no such version, or the message is written in a version that this node lacks.
+    """
+    common_version = min(sender.version_max, PROTOCOL_VERSION)
+    if common_version < max(sender.version_min, PROTOCOL_VERSION_MIN):
+        older_node = sender.endpoint if sender.version_max < PROTOCOL_VERSION_MIN else "the receiver"
+        advice = f"upgrade gossiper on {older_node} to a release that shares a version with the other node"
+    elif not PROTOCOL_VERSION_MIN <= sender.protocol_version <= PROTOCOL_VERSION:
+        advice = f"the message is written in version {sender.protocol_version}, so resend it in {common_version}"
+    else:
+        return common_version
+    # Later versions parse the start of this text, which is therefore part of the protocol.
+    raise PeerProtocolError(
+        "protocol_version",
+        f"the receiver supports protocol versions {PROTOCOL_VERSION_MIN}-{PROTOCOL_VERSION}, "
+        f"and {sender.endpoint} supports {sender.version_min}-{sender.version_max}; {advice}",
+    )
