@@ -16,7 +16,7 @@ from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.engine import GossipEngine
 from gossiper.core.messages import Liveness, Opinion
 from gossiper.core.state import ClusterState
-from gossiper.core.table import NO_EXPIRY, NO_PEER
+from gossiper.core.table import NO_EXPIRY, NO_PEER, LivenessCode
 from gossiper.core.versions import Now
 from gossiper.explain.explanation import (
     GOSSIP_DISABLED_REASON,
@@ -27,7 +27,7 @@ from gossiper.explain.explanation import (
     Reason,
     SuspicionLevel,
 )
-from gossiper.explain.recorder import History, Recorder
+from gossiper.explain.recorder import History, Recorder, measure_silences
 
 _REASON_BY_STATUS: Final = {
     Status.SHUTDOWN: Reason.SHUT_DOWN,
@@ -158,9 +158,7 @@ class _Collector:
             health=self._get_health(),
             monitors=monitors,
             required_votes=required_votes,
-            suspected_by=tuple(suspicion.observer for suspicion in self.monitors.get_suspicions(self.endpoint))
-            if is_monitored
-            else (),
+            suspected_by=self.monitors.list_voters(self.slot) if is_monitored else (),
             convicted_by=self._get_convicted_by() if reason is Reason.CONVICTED else (),
             probe_history=self._get_history(self.recorder.probe_history),
             changes=self.changes,
@@ -231,29 +229,29 @@ class _Collector:
         """Return the endpoint's current suspicion level, or None if no failure detector is tracking it."""
         if self.reason not in {*_REASON_BY_LIVENESS.values(), Reason.NEVER_ANSWERED}:
             return None
-        slots = np.array([self.slot], dtype=np.intp)
-        monitors, is_convicted = self.monitors, self.reason is Reason.CONVICTED
-        # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
-        was_monitored = monitors.detector.windows.last_arrivals(slots)[0] >= self.table.known_since[self.slot]
-        uses_probes = self.slot in monitors.targets or (is_convicted and bool(was_monitored))
-        detector = monitors.detector if uses_probes else self.state.detector
-        base_timeout_seconds = float(detector.timeout_seconds(slots)[0])
-        if not np.isfinite(base_timeout_seconds):
-            return None
-        silences = self.recorder.get_silence_curve(self.slot)
-        if is_convicted and self.endpoint in self.recorder.conviction_curves:
-            silences = self.recorder.conviction_curves[self.endpoint]
+        monitors, uses_monitors = self.monitors, self.state.follows_verdicts
+        silences, is_watched = self.recorder.get_silence_curve(self.slot)
+        silence_seconds: float | None
+        if self.table.liveness[self.slot] == LivenessCode.DOWN and self.endpoint in self.recorder.conviction_curves:
+            silences, is_watched = self.recorder.conviction_curves[self.endpoint]
             silence_seconds = float(silences[-1])
-        elif self.slot in monitors.targets:
-            silence_seconds = float(monitors.silence_seconds(slots, self.now.monotonic)[0])
+        elif uses_monitors:
+            silence_seconds = measure_silences(self.engine, self.now.monotonic).get(self.slot)
+            is_watched = monitors.watches.is_current(self.slot)
         else:
             silence_seconds = self.now.monotonic - float(self.table.silent_since()[self.slot])
+        detector = monitors.detector if uses_monitors else self.state.detector
+        # The local slot holds the regular intervals that apply to a member whose heartbeats this node does not receive.
+        slots = np.array([self.state.local_slot if uses_monitors and not is_watched else self.slot], dtype=np.intp)
+        base_timeout_seconds = float(detector.timeout_seconds(slots)[0])
+        if silence_seconds is None or not np.isfinite(base_timeout_seconds):
+            return None
         return SuspicionLevel(
-            detector="monitors" if uses_probes else "heartbeats",
+            detector="monitors" if uses_monitors else "heartbeats",
             phi=float(detector.phi(slots, np.array([silence_seconds]))[0]),
             threshold=detector.threshold,
             silence_seconds=silence_seconds,
-            timeout_seconds=base_timeout_seconds * monitors.health.multiplier if uses_probes else base_timeout_seconds,
+            timeout_seconds=base_timeout_seconds * (monitors.get_multiplier(self.slot) if uses_monitors else 1.0),
             base_timeout_seconds=base_timeout_seconds,
             silence_curve=tuple(silences.tolist()),
             round_seconds=self.engine.config.interval_ms / 1000,

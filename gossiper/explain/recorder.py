@@ -5,8 +5,9 @@ The recorder only observes the engine and never influences its decisions. All of
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -16,6 +17,7 @@ from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import (
     Effect,
     EngineEvent,
+    HeartbeatReceived,
     Notify,
     ReplyReceived,
     RequestReceived,
@@ -37,7 +39,6 @@ from gossiper.core.events import (
     Event,
 )
 from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, IndirectEchoRequest
-from gossiper.core.table import NO_PEER
 
 #: The maximum number of endpoints with a history. Most have one or two 150-byte records, about 3 MB in total.
 ENDPOINTS_MAX: Final = 10_000
@@ -85,58 +86,98 @@ class History:
         return self._records.get(endpoint, ())
 
 
+class SilenceCurve(NamedTuple):
+    """The silence of an endpoint in seconds after each recent round, oldest first."""
+
+    seconds: NDArray[np.float32]
+    is_watched: bool = False
+    """Whether the endpoint pushed its heartbeats to this node, so that the detector has their intervals."""
+
+
+@dataclass(slots=True)
+class _Track:
+    """The silence curve of a member that this node currently watches or investigates."""
+
+    known_since: float
+    """The value of ``EndpointTable.known_since``, which changes if the slot is reused or the member restarts."""
+    is_watched: bool = False
+    seconds: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_ROUNDS_MAX))
+
+
+def measure_silences(engine: GossipEngine, now: float) -> dict[int, float]:
+    """Return the silence in seconds, by slot, of each live member that this node watches or investigates."""
+    monitors, table = engine.monitors, engine.state.table
+    return {
+        slot: max(0.0, min(seconds, now - table.known_since.item(slot)))
+        for slot in (*monitors.watches.targets, *monitors.investigations)
+        if table.is_alive(slot) and (seconds := monitors.measure_silence(slot, now)) is not None
+    }
+
+
 class Recorder:
-    """Records the recent liveness history that one node has observed."""
+    """Records the recent liveness history that one node has observed.
+
+    With monitors, it keeps silence curves only for the few members that the node watches or investigates. The gossiped
+    heartbeats of the others are normally many intervals old, so their age is not a silence.
+    """
 
     def __init__(self, engine: GossipEngine) -> None:
         self.changes = History()
         self.probe_history = History()
-        self.conviction_curves: OrderedDict[str, NDArray[np.float32]] = OrderedDict()
+        self.conviction_curves: OrderedDict[str, SilenceCurve] = OrderedDict()
         """The silence curve of each endpoint at its last conviction. The final value is the silence that caused it."""
         self.last_round_at = engine.state.now.monotonic
         """The monotonic time of the last round. It stops advancing while gossip is disabled."""
         self._engine = engine
+        self._tracks: dict[int, _Track] = {}
         self._silences = np.full((HISTORY_ROUNDS_MAX, 0), np.inf, dtype=np.float32)
-        """A ring buffer with one row per round and one column per slot of the endpoint table."""
+        """A ring buffer with one row per round and one column per slot. It is used only without monitors."""
         self._round_times = np.full(HISTORY_ROUNDS_MAX, -np.inf)
         self._round_count = 0
 
     def observe(self, event: EngineEvent, effects: Sequence[Effect]) -> None:
         """Record an event that the engine has handled, together with the ``effects`` that it produced."""
         now = self._engine.state.now.monotonic
+        relays_by_target: dict[str, tuple[str, ...]] = {}
+        for effect in effects:
+            if type(effect) is Notify:
+                self._record_change(effect.event, now)
+            elif type(effect) is Send and type(effect.request) is IndirectEchoRequest:
+                for target in effect.request.targets:
+                    relays_by_target[target.endpoint] = (*relays_by_target.get(target.endpoint, ()), effect.peer)
+        if type(event) is RoundDue:
+            self._record_round(now)
+        elif type(event) is not HeartbeatReceived:  # An idle member handles little else than these two events.
+            self._record_probe_result(event, now)
+        for endpoint, peers in relays_by_target.items():
+            self.probe_history.add(endpoint, HistoryRecord(now, "asked", peers=peers))
+
+    def get_silence_curve(self, slot: int) -> SilenceCurve:
+        """Return the silence curve of the endpoint in ``slot``, without the rounds before its current generation."""
+        known_since, track = self._engine.state.table.known_since[slot], self._tracks.get(slot)
+        if track is not None and track.known_since == known_since:
+            return SilenceCurve(np.array(track.seconds, dtype=np.float32), track.is_watched)
+        if slot >= self._silences.shape[1]:
+            return SilenceCurve(np.empty(0, dtype=np.float32))
+        order = np.arange(self._round_count, self._round_count + HISTORY_ROUNDS_MAX) % HISTORY_ROUNDS_MAX
+        return SilenceCurve(self._silences[order[self._round_times[order] > known_since], slot])
+
+    def _record_probe_result(self, event: EngineEvent, now: float) -> None:
         match event:
-            case RoundDue() if not self._engine.stopped:
-                self._record_round(now)
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
                 self.probe_history.add(peer, HistoryRecord(now, "answered"))
             case SendFailed(peer, EchoRequest(), reason):
                 self.probe_history.add(peer, HistoryRecord(now, "unanswered", reason))
             case RequestReceived(IndirectEchoAck(sender, endpoint)) if endpoint in self._engine.state.table:
                 self.probe_history.add(endpoint, HistoryRecord(now, "relayed", peers=(sender.endpoint,)))
-        relays_by_target: dict[str, tuple[str, ...]] = {}
-        for effect in effects:
-            if isinstance(effect, Notify):
-                self._record_change(effect.event, now)
-            elif isinstance(effect, Send) and isinstance(effect.request, IndirectEchoRequest):
-                for target in effect.request.targets:
-                    relays_by_target[target.endpoint] = (*relays_by_target.get(target.endpoint, ()), effect.peer)
-        for endpoint, peers in relays_by_target.items():
-            self.probe_history.add(endpoint, HistoryRecord(now, "asked", peers=peers))
-
-    def get_silence_curve(self, slot: int) -> NDArray[np.float32]:
-        """Return the silence in seconds of the endpoint in ``slot`` after each recent round, oldest first.
-
-        Rounds from before the endpoint's current generation are excluded.
-        """
-        if slot >= self._silences.shape[1]:
-            return self._silences[:0, 0]
-        order = np.arange(self._round_count, self._round_count + HISTORY_ROUNDS_MAX) % HISTORY_ROUNDS_MAX
-        order = order[self._round_times[order] > self._engine.state.table.known_since[slot]]
-        silences: NDArray[np.float32] = self._silences[order, slot]
-        return silences
 
     def _record_round(self, now: float) -> None:
+        if self._engine.stopped:
+            return
         self.last_round_at = now
+        if self._engine.state.follows_verdicts:
+            self._extend_tracks(now)
+            return
         silent_since = self._engine.state.table.silent_since()
         missing_columns = len(silent_since) - self._silences.shape[1]
         if missing_columns > 0:
@@ -145,6 +186,16 @@ class Recorder:
         self._round_times[self._round_count % HISTORY_ROUNDS_MAX] = now
         self._round_count += 1
 
+    def _extend_tracks(self, now: float) -> None:
+        old_tracks, self._tracks = self._tracks, {}
+        for slot, seconds in measure_silences(self._engine, now).items():
+            track, known_since = old_tracks.get(slot), self._engine.state.table.known_since.item(slot)
+            if track is None or track.known_since != known_since:
+                track = _Track(known_since)
+            track.is_watched = slot in self._engine.monitors.watches.targets
+            track.seconds.append(seconds)
+            self._tracks[slot] = track
+
     def _record_change(self, event: Event, now: float) -> None:
         match event:
             case EndpointAlive(endpoint):
@@ -152,7 +203,7 @@ class Recorder:
             case EndpointSuspected(endpoint):
                 self.changes.add(endpoint, HistoryRecord(now, "suspected"))
             case EndpointTrusted(endpoint):
-                self.changes.add(endpoint, HistoryRecord(now, "trusted", peers=self._get_heartbeat_relay(endpoint)))
+                self.changes.add(endpoint, HistoryRecord(now, "trusted"))
             case EndpointDead(endpoint, _, _, reason, observers):
                 self.changes.add(endpoint, HistoryRecord(now, "dead", reason, observers))
                 if reason == "convicted":
@@ -168,22 +219,19 @@ class Recorder:
             case EndpointForgotten(endpoint, _, reason):
                 self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason))
 
-    def _get_heartbeat_relay(self, endpoint: str) -> tuple[str, ...]:
-        """Return ``(peer,)`` if a peer relayed the latest heartbeat of ``endpoint``, or ``()`` otherwise."""
-        table = self._engine.state.table
-        slot = table.find_slot(endpoint)
-        if slot is None or table.replied_at[slot] >= table.generated_at[slot] or table.received_from[slot] == NO_PEER:
-            return ()
-        return (table.get_endpoint(int(table.received_from[slot])),)
-
     def _save_silence_curve(self, endpoint: str, now: float) -> None:
-        slot = self._engine.state.table.find_slot(endpoint)
-        if slot is None:
-            return
+        state = self._engine.state
         self.conviction_curves.pop(endpoint, None)
-        silence_seconds = np.float32(now - self._engine.state.table.silent_since()[slot])
-        self.conviction_curves[endpoint] = np.append(self.get_silence_curve(slot), silence_seconds)[
-            -HISTORY_ROUNDS_MAX:
-        ]
+        if (slot := state.table.find_slot(endpoint)) is None:
+            return
+        silences, is_watched = self.get_silence_curve(slot)
+        if not state.follows_verdicts:
+            silent_since = float(state.table.silent_since()[slot])
+        elif len(silences):
+            silent_since = max(self.last_round_at - float(silences[-1]), state.table.replied_at.item(slot))
+        else:
+            return  # Other members have measured the silence.
+        silences = np.append(silences, np.float32(now - silent_since))[-HISTORY_ROUNDS_MAX:]
+        self.conviction_curves[endpoint] = SilenceCurve(silences, is_watched)
         if len(self.conviction_curves) > CONVICTIONS_MAX:
             self.conviction_curves.popitem(last=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,9 +25,8 @@ from gossiper.core.events import (
 from gossiper.core.failure_detector import PhiAccrualFailureDetector, Seconds
 from gossiper.core.messages import Liveness, Query, Slots, UserEvent
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
-from gossiper.explain.recorder import Recorder
+from gossiper.explain.recorder import Recorder, measure_silences
 from peerkit.logs import get_logger
 
 logger = get_logger("gossiper.member.gossiper")
@@ -44,12 +44,16 @@ class PhiReport:
     sample_count: int
     """The number of intervals from which the mean was computed."""
     silence_seconds: float
-    """The time since the last heartbeat or probe reply. It is negative if there has been none."""
+    """The time since the last heartbeat or probe reply. It is negative if there has been none or it is not measured."""
     timeout_seconds: float
     """The silence, in seconds, after which phi reaches the threshold. It is 0 until the first heartbeat arrives."""
     liveness: Liveness
     detector: str
-    """Either "monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
+    """The source of the liveness.
+
+    It is "monitors" if this node watches or probes the endpoint, and "heartbeats" if it relies on gossip digests. It is
+    "verdicts" if this node leaves the endpoint to its monitors, in which case it measures neither phi nor silence.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,33 +110,33 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
     as_of = recorder.last_round_at if engine.stopped else now.monotonic
     slots = state.table.used_slots()
     slots = slots[slots != state.local_slot]
-    reports = _build_phi_reports(state, slots, as_of - state.table.silent_since()[slots], "heartbeats", state.detector)
-    if monitors.policy.count:
-        # A DOWN endpoint is no longer monitored, but the detector still has the intervals of its replies.
-        down_slots = slots[state.table.liveness[slots] == LivenessCode.DOWN]
-        down_slots = down_slots[
-            monitors.detector.windows.last_arrivals(down_slots) >= state.table.known_since[down_slots]
-        ]
-        reports |= _build_phi_reports(
-            state, down_slots, as_of - monitors.silent_since()[down_slots], "monitors", monitors.detector
-        )
-        monitored_slots = monitors.target_slots()
-        reports |= _build_phi_reports(
-            state, monitored_slots, monitors.silence_seconds(monitored_slots, as_of), "monitors", monitors.detector
-        )
+    views = {slot: view for slot in slots.tolist() if (view := state.get_view(slot)).status not in GONE_STATUSES}
+    if state.follows_verdicts:
+        detector, detector_name = monitors.detector, "monitors"
+        silences = measure_silences(engine, as_of)
+        window_slots = [slot if monitors.watches.is_current(slot) else state.local_slot for slot in silences]
+    else:
+        detector, detector_name = state.detector, "heartbeats"
+        silences = dict(zip(slots.tolist(), (as_of - state.table.silent_since()[slots]).tolist(), strict=True))
+        window_slots = list(silences)
+    rows = _compute_phi_rows(detector, np.array(window_slots, dtype=np.intp), np.array(list(silences.values())))
+    rows_by_slot = dict(zip(silences, rows, strict=True))
+    reports = [
+        PhiReport(view.endpoint, *rows_by_slot[slot], view.liveness, detector_name)
+        if slot in rows_by_slot
+        else PhiReport(view.endpoint, 0.0, 0.0, 0, -1.0, 0.0, view.liveness, "verdicts")
+        for slot, view in views.items()
+    ]
     return FailureDetectorReport(
-        state.detector.threshold,
-        engine.grace_seconds,
-        tuple(report for _, report in sorted(reports.items())),
+        detector.threshold, engine.grace_seconds, tuple(sorted(reports, key=lambda report: report.endpoint))
     )
 
 
-def _build_phi_reports(
-    state: ClusterState, slots: Slots, silence_seconds: Seconds, detector_name: str, detector: PhiAccrualFailureDetector
-) -> dict[str, PhiReport]:
-    """Return a ``PhiReport`` for each endpoint in ``slots`` that has not left or been removed, keyed by endpoint."""
-    columns = zip(
-        slots.tolist(),
+def _compute_phi_rows(
+    detector: PhiAccrualFailureDetector, slots: Slots, silence_seconds: Seconds
+) -> Iterator[tuple[float, float, int, float, float]]:
+    """Return the numeric fields of a ``PhiReport`` for each of ``slots``."""
+    return zip(
         np.nan_to_num(detector.phi(slots, silence_seconds)).tolist(),
         np.nan_to_num(detector.windows.mean_interval_seconds(slots)).tolist(),
         detector.windows.sample_counts(slots).tolist(),
@@ -140,15 +144,6 @@ def _build_phi_reports(
         np.nan_to_num(detector.timeout_seconds(slots)).tolist(),
         strict=True,
     )
-    reports = {}
-    for slot, phi, mean, sample_count, silence, timeout in columns:
-        view = state.get_view(slot)
-        if view.status in GONE_STATUSES:
-            continue
-        reports[view.endpoint] = PhiReport(
-            view.endpoint, phi, mean, sample_count, silence, timeout, view.liveness, detector_name
-        )
-    return reports
 
 
 def log_event(event: Event) -> None:
