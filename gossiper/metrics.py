@@ -32,8 +32,8 @@ TEXTS: Final = MappingProxyType(
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "
         "deliver state changes later, but some nodes miss the user events.",
-        "gossiper_monitored": "Endpoints that this node monitors.",
-        "gossiper_suspects": "Endpoints that at least one monitor suspects.",
+        "gossiper_monitored": "Members whose heartbeat stream this node watches.",
+        "gossiper_suspects": "Members that this node is investigating because they do not reply.",
         "gossiper_local_health_score": "Local health score, from 0 (healthy) to 8. A higher score makes this node "
         "slower to suspect peers.",
         "gossiper_local_pauses_total": "Pauses of this process that temporarily suspended failure detection.",

@@ -48,7 +48,7 @@ from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT, SavedPeer, round_see
 from gossiper.core.versions import version_of
 from gossiper.errors import LocalStateError, PeerProtocolError
 from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX
-from gossiper.wire.codec import decode_ack2, encode
+from gossiper.wire.codec import decode_saved_states, encode
 from peerkit.files import lock_file, read_file, replace_file, sync_directory
 from peerkit.logs import get_logger
 
@@ -159,7 +159,7 @@ class MemberFiles:
         with self._mutex:
             self._ensure_locked(self.directory)
             try:
-                return decode_ack2(_strip_checksum(read_file(path))).states
+                return decode_saved_states(_strip_checksum(read_file(path)))
             except FileNotFoundError:
                 return ()
             except (OSError, ValueError, PeerProtocolError) as error:
@@ -371,6 +371,7 @@ def _has_departed(state: EndpointState) -> bool:
 
 
 def _trim_departed_state(state: EndpointState) -> EndpointState:
+    state = replace(state, verdict=0)  # a verdict describes the present, so it would be stale after a restart
     if state.get(ApplicationState.SIGNATURE) is not None:
         return state  # the signature can only be verified against the full state
     return replace(state, values=tuple((key, value) for key, value in state.values if key in _DEPARTED_MEMBER_KEYS))

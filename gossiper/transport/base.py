@@ -12,11 +12,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from gossiper import limits
 from gossiper.core.endpoints import parse_endpoint
-from gossiper.core.messages import Reply, Request
+from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import NotRunningError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.wire import codec
@@ -76,6 +76,22 @@ class Transport(Protocol):
         """
         ...
 
+    async def watch(
+        self, peer: str, request: WatchRequest, on_heartbeat: Callable[[Heartbeat], None], timeout_seconds: float
+    ) -> None:
+        """Open a heartbeat stream from ``peer``, and pass each message to ``on_heartbeat`` until the stream ends.
+
+        The peer's handler returns the first heartbeat. The next ``request.count`` come from its ``send_heartbeat``.
+
+        Raises:
+            TransportError: If the stream fails, times out or ends early. The reasons are those of :meth:`send`.
+        """
+        ...
+
+    def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Write ``heartbeat`` to every stream that a peer has opened, without blocking."""
+        ...
+
     async def disconnect(self, peer: str) -> None:
         """Drop the connection to ``peer``, so that the next request reconnects."""
         ...
@@ -85,12 +101,31 @@ class Transport(Protocol):
         ...
 
 
+class HeartbeatStream(Protocol):
+    """The server's end of a heartbeat stream."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the peer is still reading the stream."""
+        ...
+
+    def send(self, data: bytes, *, is_last: bool) -> None:
+        """Write a message without blocking. The last message completes the stream."""
+        ...
+
+    def abort(self) -> None:
+        """End the stream early."""
+        ...
+
+
 class MessageCoder:
     """The layer that encodes, decodes and counts the incoming and outgoing messages of one node."""
 
     def __init__(self, metrics: GossipMetrics) -> None:
         self._metrics = metrics
         self._log_limiter = LogLimiter(_get_loop_time)
+        self._streams: dict[HeartbeatStream, int] = {}
+        """The number of heartbeats that each served stream has yet to receive, oldest stream first."""
 
     async def send(self, peer: str, request: Request, transmit: Callable[[str, bytes], Awaitable[bytes]]) -> Reply:
         """Encode ``request``, send it by calling ``transmit(kind, data)``, and decode the reply.
@@ -102,24 +137,54 @@ class MessageCoder:
             TransportError: In the same cases as :meth:`Transport.send`. The failure is counted in the metrics.
         """
         try:
-            return await self._send(peer, request, transmit)
+            return self._decode_reply(peer, request, await transmit(*self._encode_request(peer, request)))
         except TransportError as error:
             self._metrics.increment("gossiper_send_failures_total", reason=error.reason)
             raise
 
-    async def _send(self, peer: str, request: Request, transmit: Callable[[str, bytes], Awaitable[bytes]]) -> Reply:
+    async def watch(
+        self,
+        peer: str,
+        request: WatchRequest,
+        on_heartbeat: Callable[[Heartbeat], None],
+        transmit: Callable[[str, bytes, Callable[[bytes], None]], Awaitable[object]],
+    ) -> None:
+        """Encode ``request``, open the stream by calling ``transmit(kind, data, on_message)``, and decode its messages.
+
+        Raises:
+            TransportError: In the same cases as :meth:`Transport.watch`. The failure is counted in the metrics.
+        """
+        remaining_count = request.count + 1
+
+        def on_message(data: bytes) -> None:
+            nonlocal remaining_count
+            if not remaining_count:
+                raise TransportError(f"{peer} sent more heartbeats than requested", reason="malformed", retriable=False)
+            remaining_count -= 1
+            on_heartbeat(cast("Heartbeat", self._decode_reply(peer, request, data)))
+
+        try:
+            await transmit(*self._encode_request(peer, request), on_message)
+        except TransportError as error:
+            self._metrics.increment("gossiper_send_failures_total", reason=error.reason)
+            raise
+
+    def _encode_request(self, peer: str, request: Request) -> tuple[str, bytes]:
         data = codec.encode(request)
         if len(data) > limits.MESSAGE_BYTES_MAX:
             detail = f"the message to {peer} has {len(data)} bytes, but the limit is {limits.MESSAGE_BYTES_MAX}"
             raise TransportError(detail, reason="too_large", retriable=False)
         kind = codec.KINDS[type(request)]
         self._metrics.count_message(kind, codec.get_form_label(request), "sent", len(data))
-        reply_data = await transmit(kind, data)
+        return kind, data
+
+    def _decode_reply(self, peer: str, request: Request, reply_data: bytes) -> Reply:
         try:
             reply = codec.decode_reply_to(request, reply_data)
         except PeerProtocolError as error:
             self._metrics.increment("gossiper_refused_total", reason=error.reason)
-            raise TransportError(f"invalid reply from {peer}: {error}", reason="malformed", retriable=False) from error
+            reason = "refused" if error.reason == "protocol_version" else "malformed"
+            raise TransportError(f"invalid reply from {peer}: {error}", reason=reason, retriable=False) from error
         self._metrics.count_message(codec.KINDS[type(reply)], codec.get_form_label(reply), "received", len(reply_data))
         return reply
 
@@ -142,6 +207,47 @@ class MessageCoder:
             PeerProtocolError: If the request is rejected. The transport sends the reason to the peer.
             TransportError: If the reply is too large or the handler failed.
         """
+        return self._handle(handler, kind, data, peer, caller)[1]
+
+    def open_stream(  # noqa: PLR0917 - the arguments of handle_request, and the stream
+        self,
+        handler: Handler,
+        kind: str,
+        data: bytes,
+        peer: str,
+        stream: HeartbeatStream,
+        caller: Identity | None = None,
+    ) -> None:
+        """Handle a ``WatchRequest`` as :meth:`handle_request` does, and write the first heartbeat to ``stream``.
+
+        At the limit, the oldest stream is aborted. Rejecting the new one would let any peer lock out the monitor.
+        """
+        request, first_data = self._handle(handler, kind, data, peer, caller)
+        self._streams = {served: count for served, count in self._streams.items() if served.is_open}
+        if len(self._streams) >= limits.WATCHERS_MAX:
+            oldest_stream = next(iter(self._streams))
+            del self._streams[oldest_stream]
+            oldest_stream.abort()
+        self._streams[stream] = cast("WatchRequest", request).count
+        stream.send(first_data, is_last=False)
+
+    def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Write ``heartbeat`` to every open stream, and complete those that have received all that they requested."""
+        streams = [(stream, count - 1) for stream, count in self._streams.items() if stream.is_open]
+        self._streams = {stream: count for stream, count in streams if count}
+        data = codec.encode(heartbeat) if streams else b""
+        for stream, count in streams:
+            self._metrics.count_message("heartbeat", "plain", "sent", len(data))
+            stream.send(data, is_last=not count)
+
+    def abort_streams(self) -> None:
+        """End all served streams immediately."""
+        while self._streams:
+            self._streams.popitem()[0].abort()
+
+    def _handle(
+        self, handler: Handler, kind: str, data: bytes, peer: str, caller: Identity | None
+    ) -> tuple[Request, bytes]:
         try:
             request = self._decode(kind, data)
             reply = handler(request if caller is None else _authenticate_sender(request, caller))
@@ -164,7 +270,7 @@ class MessageCoder:
             self._log(logging.ERROR, kind, peer, "answer_too_large", detail)
             raise TransportError(detail, reason="too_large", retriable=False)
         self._metrics.count_message(codec.KINDS[type(reply)], codec.get_form_label(reply), "sent", len(reply_data))
-        return reply_data
+        return request, reply_data
 
     def _decode(self, kind: str, data: bytes) -> Request:
         form = "unknown"

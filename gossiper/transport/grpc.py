@@ -14,17 +14,17 @@ import asyncio
 import errno
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import grpc
 import grpc.aio
 
 from gossiper import limits
 from gossiper.core.endpoints import expand_port_range
-from gossiper.core.messages import GossipDigestAck2Reply, Reply, Request
+from gossiper.core.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
@@ -39,7 +39,7 @@ from peerkit.rpc.channels import (
     open_channel,
     stop_server,
 )
-from peerkit.tls.credentials import NODE, Tls, get_caller_identity
+from peerkit.tls.credentials import NODE, Identity, Tls, get_caller_identity
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512
@@ -47,16 +47,22 @@ COMPRESSION_THRESHOLD_BYTES: Final = 512
 _DETAIL_CHARACTERS_MAX: Final = 300
 
 _SERVICE_NAME: Final = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].full_name
-#: The gRPC method for each kind of request.
+#: The gRPC method for each kind of unary request.
 _METHOD_BY_KIND: Final = {
     "syn": "Exchange",
     "ack2": "Deliver",
+    "rumour": "Spread",
+    "farewell": "Depart",
+    "removal": "Remove",
+    "query_response": "Respond",
     "echo_request": "Echo",
     "indirect_echo_request": "IndirectEcho",
+    "indirect_echo_ack": "ConfirmEcho",
+    "suspicion": "Suspect",
 }
+_WATCH_METHOD: Final = "Watch"
 
-#: The time after which an idle connection is closed. With 32 partners and the default interval, the probability of no
-#: exchange with a given partner is 2% for two minutes, but 15% for one minute.
+#: The time after which the server closes an idle connection. Callers close those that they no longer need much sooner.
 CONNECTION_IDLE_MS: Final = 120_000
 _SERVER_OPTIONS: Final = {
     "max_connection_idle_ms": CONNECTION_IDLE_MS,
@@ -64,7 +70,15 @@ _SERVER_OPTIONS: Final = {
     # Keep this at 100 or more, because the first burst arrives before the peer learns the setting.
     # Load is shed by the limit on concurrent calls instead.
     "max_concurrent_streams": 256,
+    # The server receives nothing during a heartbeat stream, so it would otherwise ping its monitor every 10 s.
+    "keepalive_time_ms": 120_000,
+    "enable_channelz": 0,
 }
+#: Bandwidth probing answers each heartbeat with a ping, which adds a quarter to the CPU time of an idle node. Retries
+#: stay enabled, because they cost nothing measurable and hide the race with a server that closes an old connection.
+_CHANNEL_OPTIONS: Final = {"http2.bdp_probe": 0, "enable_channelz": 0}
+#: The first bytes of a gzip stream. No protobuf message starts with them, because wire type 7 does not exist.
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 
 #: How often an incoming call checks whether a simulated network outage has ended.
 _OUTAGE_POLL_SECONDS: Final = 0.25
@@ -95,6 +109,8 @@ if TYPE_CHECKING:  # These classes are generic only in the type stubs.
     _Context = grpc.aio.ServicerContext[bytes, bytes]
     _Call = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 
+_T = TypeVar("_T")
+
 
 @dataclass(slots=True)
 class _PeerChannel:
@@ -102,8 +118,22 @@ class _PeerChannel:
     channel: grpc.aio.Channel
     calls: dict[str, _Call]
     active_calls: int = 0
-    watcher: asyncio.Task[None] | None = None
-    """The task that waits for the connection to close."""
+
+
+class _ServedStream:
+    """The queue of heartbeats for one Watch call. Its length is bounded by the count that the peer requested."""
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self.queue: asyncio.Queue[bytes | None] = asyncio.Queue()
+
+    def send(self, data: bytes, *, is_last: bool) -> None:
+        self.queue.put_nowait(data)
+        if is_last:
+            self.abort()
+
+    def abort(self) -> None:
+        self.queue.put_nowait(None)
 
 
 class GrpcTransport:
@@ -114,7 +144,6 @@ class GrpcTransport:
         metrics: The node's metrics.
         services: Functions that add the application's own services. Each receives the server before it starts.
         tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
-        on_connection_lost: A callback that receives a peer's endpoint when its connection closes unexpectedly.
         channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
     """
 
@@ -125,7 +154,6 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
-        on_connection_lost: Callable[[str], None] = lambda _peer: None,
         channels_max: int = limits.CHANNELS_MAX,
     ) -> None:
         self._listen = listen
@@ -133,13 +161,12 @@ class GrpcTransport:
         self._coder = MessageCoder(metrics)
         self._services = tuple(services)
         self._tls = tls
-        self._on_connection_lost = on_connection_lost
-        self._watchers: set[asyncio.Task[None]] = set()
+        self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
         self._channels_max = channels_max
         self._server: grpc.aio.Server | None = None
         self._peers: OrderedDict[str, _PeerChannel] = OrderedDict()
         self.cut_off = False
-        """Whether a network outage is being simulated. While True, no requests or replies are sent."""
+        """Whether a network outage is being simulated. While True, no messages are sent or received."""
         self._running = False
         self._stop_lock = asyncio.Lock()
 
@@ -155,6 +182,7 @@ class GrpcTransport:
             **_SERVER_OPTIONS,
         )
         methods = {method: self._make_method_handler(handler, kind) for kind, method in _METHOD_BY_KIND.items()}
+        methods[_WATCH_METHOD] = self._make_watch_handler(handler)
         try:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE_NAME, methods),))
             for service in self._services:
@@ -189,19 +217,20 @@ class GrpcTransport:
     async def stop(self, grace_seconds: float) -> None:
         """Stop the server and close all channels, giving calls in progress ``grace_seconds`` to finish.
 
+        Heartbeat streams end immediately, in both directions.
+
         New calls fail with UNAVAILABLE as soon as the grace period starts. A call that arrives at exactly that moment
         may get no response and time out. With grpcio 1.86, this affects one in a few hundred such calls.
         """
         self._running = False
+        self._coder.abort_streams()
+        for call in self._watch_calls:
+            call.cancel()
         async with self._stop_lock:
             shutdowns = [entry.channel.close(grace_seconds) for entry in self._peers.values()]
             if self._server is not None:
                 shutdowns.append(stop_server(self._server, grace_seconds))
             await asyncio.gather(*shutdowns)
-            # A closed channel keeps its connection open as long as anything references one of its calls.
-            for watcher in self._watchers:
-                watcher.cancel()
-            await asyncio.gather(*self._watchers, return_exceptions=True)
             self._peers.clear()
             self._metrics.set("gossiper_channels", 0)
 
@@ -209,10 +238,50 @@ class GrpcTransport:
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
         """Send ``request`` to ``peer`` and return the reply. Close the channel if the reply names another sender."""
-        reply = await self._coder.send(peer, request, lambda kind, data: self._call(peer, kind, data, timeout_seconds))
-        if not isinstance(reply, GossipDigestAck2Reply) and reply.sender.endpoint != peer:
+
+        async def transmit(kind: str, data: bytes) -> bytes:
+            reply_data = await self._call(peer, partial(_call_unary, kind, data, timeout_seconds), timeout_seconds)
+            # If the deadline expires just as the reply arrives, grpcio 1.86 can skip decompression and still report OK.
+            if reply_data.startswith(_GZIP_MAGIC):
+                raise TransportError(f"the reply from {peer} arrived as the deadline expired", reason="deadline")
+            return reply_data
+
+        reply = await self._coder.send(peer, request, transmit)
+        if not isinstance(reply, Receipt) and reply.sender.endpoint != peer:
             await self.disconnect(peer)
         return reply
+
+    async def watch(
+        self, peer: str, request: WatchRequest, on_heartbeat: Callable[[Heartbeat], None], timeout_seconds: float
+    ) -> None:
+        """Open a heartbeat stream on the channel to ``peer``, and pass each message to ``on_heartbeat``."""
+
+        async def read_stream(data: bytes, on_message: Callable[[bytes], None], entry: _PeerChannel) -> None:
+            method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
+            method = entry.channel.unary_stream(f"/{_SERVICE_NAME}/{_WATCH_METHOD}")
+            call = method(data, timeout=timeout_seconds)
+            self._watch_calls.add(call)
+            message_count = 0
+            try:
+                async for message in call:
+                    message_count += 1
+                    if not self.cut_off:
+                        on_message(message)
+            finally:
+                self._watch_calls.discard(call)
+                call.cancel()
+            if message_count <= request.count:
+                raise TransportError(f"{peer} ended the heartbeat stream early", reason="unavailable")
+
+        def transmit(_kind: str, data: bytes, on_message: Callable[[bytes], None]) -> Awaitable[None]:
+            return self._call(peer, partial(read_stream, data, on_message), timeout_seconds)
+
+        await self._coder.watch(peer, request, on_heartbeat, transmit)
+
+    def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Write ``heartbeat`` to every stream that a peer has opened, without blocking."""
+        if not self.cut_off:
+            self._coder.send_heartbeat(heartbeat)
 
     async def disconnect(self, peer: str) -> None:
         """Close the channel to ``peer`` once its calls have finished. The next call resolves the host name again."""
@@ -221,7 +290,8 @@ class GrpcTransport:
         if entry is not None and not entry.active_calls:
             await entry.channel.close()
 
-    async def _call(self, peer: str, kind: str, data: bytes, timeout_seconds: float) -> bytes:
+    async def _call(self, peer: str, call: Callable[[_PeerChannel], Awaitable[_T]], timeout_seconds: float) -> _T:
+        """Run ``call`` on the channel to ``peer``, which stays open meanwhile, and translate its errors."""
         credentials = None if self._tls is None else await self._tls.credentials_for(peer)
         existing_entry = self._peers.get(peer)
         if existing_entry is not None and existing_entry.credentials is not credentials:
@@ -234,7 +304,7 @@ class GrpcTransport:
         entry = self._get_channel(peer, credentials)
         entry.active_calls += 1
         try:
-            reply_data = await entry.calls[kind](data, timeout=timeout_seconds, compression=_choose_compression(data))
+            return await call(entry)
         except grpc.aio.AioRpcError as error:
             # Keep the channel after a timeout, because a slow connection may be ready in time for the next call.
             is_unavailable = error.code() is grpc.StatusCode.UNAVAILABLE
@@ -254,34 +324,18 @@ class GrpcTransport:
             # The caller was not cancelled. Instead, stop() closed the channel during the call.
             detail = f"this node stopped during a request to {peer}"
             raise TransportError(detail, reason="unavailable", retriable=False) from None
-        else:
-            if entry.watcher is None or entry.watcher.done():
-                entry.watcher = asyncio.create_task(self._watch_connection(peer, entry), name=f"connection to {peer}")
-                self._watchers.add(entry.watcher)
-                entry.watcher.add_done_callback(self._watchers.discard)
-            return reply_data
         finally:
             entry.active_calls -= 1
             if not entry.active_calls and self._peers.get(peer) is not entry:
                 await entry.channel.close()
             await self._close_surplus_channels()
 
-    async def _watch_connection(self, peer: str, entry: _PeerChannel) -> None:
-        """Wait for the connection to close, and report it unless this node closed it."""
-        with suppress(grpc.aio.UsageError):  # The channel is already closed.
-            await entry.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
-        if self._running and self._peers.get(peer) is entry:
-            self._on_connection_lost(peer)
-
     def _get_channel(self, peer: str, credentials: grpc.ChannelCredentials | None) -> _PeerChannel:
         """Return the channel to ``peer``, opening it if necessary, and mark it as the most recently used."""
         entry = self._peers.get(peer)
         if entry is None:
-            channel = open_channel(peer, credentials)
-            calls: dict[str, _Call] = {
-                kind: channel.unary_unary(f"/{_SERVICE_NAME}/{method}") for kind, method in _METHOD_BY_KIND.items()
-            }
-            entry = self._peers[peer] = _PeerChannel(credentials, channel, calls)
+            channel = open_channel(peer, credentials, **_CHANNEL_OPTIONS)
+            entry = self._peers[peer] = _PeerChannel(credentials, channel, {})
             self._metrics.set("gossiper_channels", len(self._peers))
         self._peers.move_to_end(peer)
         return entry
@@ -303,19 +357,11 @@ class GrpcTransport:
         """Return the gRPC handler for one kind of request."""
 
         async def serve(data: bytes, context: _Context) -> bytes:
-            while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
-                await asyncio.sleep(_OUTAGE_POLL_SECONDS)
-            caller = get_caller_identity(context)
-            peer = (
-                get_peer_host(context.peer()) if caller is None else f"{get_peer_host(context.peer())} ({caller.name})"
-            )
+            peer, caller = await self._accept_call(context)
             try:
                 reply_data = self._coder.handle_request(handler, kind, data, peer, caller)
-            except PeerProtocolError as error:
+            except (PeerProtocolError, TransportError) as error:
                 await context.abort(*_get_status(error))
-            except TransportError as error:
-                status = grpc.StatusCode.RESOURCE_EXHAUSTED if error.reason == "too_large" else grpc.StatusCode.INTERNAL
-                await context.abort(status, f"{error.reason}: {error}")
             compression = _choose_compression(reply_data)
             if compression is not grpc.Compression.NoCompression:
                 context.set_compression(compression)
@@ -326,13 +372,48 @@ class GrpcTransport:
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(serve)
         return method
 
+    def _make_watch_handler(self, handler: Handler) -> grpc.RpcMethodHandler[bytes, bytes]:
+        """Return the gRPC handler for heartbeat streams."""
+
+        async def serve(data: bytes, context: _Context) -> AsyncIterator[bytes]:
+            peer, caller = await self._accept_call(context)
+            stream = _ServedStream()
+            try:
+                self._coder.open_stream(handler, "watch", data, peer, stream, caller)
+            except (PeerProtocolError, TransportError) as error:
+                await context.abort(*_get_status(error))
+            try:
+                while self._running and (message := await stream.queue.get()) is not None:
+                    yield message
+            finally:
+                stream.is_open = False
+
+        method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_stream_rpc_method_handler(serve)
+        return method
+
+    async def _accept_call(self, context: _Context) -> tuple[str, Identity | None]:
+        """Wait until no outage is being simulated, and return the caller's description and identity."""
+        while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
+            await asyncio.sleep(_OUTAGE_POLL_SECONDS)
+        caller, host = get_caller_identity(context), get_peer_host(context.peer())
+        return host if caller is None else f"{host} ({caller.name})", caller
+
+
+def _call_unary(kind: str, data: bytes, timeout_seconds: float, entry: _PeerChannel) -> Awaitable[bytes]:
+    if kind not in entry.calls:
+        entry.calls[kind] = entry.channel.unary_unary(f"/{_SERVICE_NAME}/{_METHOD_BY_KIND[kind]}")
+    return entry.calls[kind](data, timeout=timeout_seconds, compression=_choose_compression(data))
+
 
 def _choose_compression(data: bytes) -> grpc.Compression:
     return grpc.Compression.Gzip if len(data) >= COMPRESSION_THRESHOLD_BYTES else grpc.Compression.NoCompression
 
 
-def _get_status(error: PeerProtocolError) -> tuple[grpc.StatusCode, str]:
-    """Return the gRPC status and details that report a rejection to the peer."""
+def _get_status(error: PeerProtocolError | TransportError) -> tuple[grpc.StatusCode, str]:
+    """Return the gRPC status and details that report a rejection or a local failure to the peer."""
+    if isinstance(error, TransportError):
+        status = grpc.StatusCode.RESOURCE_EXHAUSTED if error.reason == "too_large" else grpc.StatusCode.INTERNAL
+        return status, f"{error.reason}: {error}"
     status = _STATUS_BY_REASON.get(error.reason, grpc.StatusCode.INVALID_ARGUMENT)
     return status, str(error)[:_DETAIL_CHARACTERS_MAX]
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from gossiper.core.endpoints import format_endpoint, parse_endpoint
-from gossiper.core.messages import Reply, Request
+from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import PRESERVED_REASONS, TRANSIENT_REASONS, Handler, MessageCoder
@@ -17,6 +18,8 @@ from peerkit.rpc.fake_network import MemoryNetwork
 SERVICE: Final = "gossip"
 #: The first port to try when port 0 is requested.
 FIRST_PORT: Final = 7000
+
+_T = TypeVar("_T")
 
 
 class MemoryTransport:
@@ -68,7 +71,12 @@ class MemoryTransport:
             if port:
                 raise LocalStateError(f"cannot listen on {endpoint}: the address is in use; choose another port")
             endpoint = format_endpoint(host, parse_endpoint(endpoint)[1] + 1)
-        self._network.serve(endpoint, SERVICE, partial(self._coder.handle_request, handler))
+        self._network.serve(
+            endpoint,
+            SERVICE,
+            partial(self._coder.handle_request, handler),
+            subscribe=partial(self._coder.open_stream, handler),
+        )
         self._endpoint = endpoint
         self._started = self._running = True
         return endpoint
@@ -88,29 +96,68 @@ class MemoryTransport:
             TransportError: If the request fails, times out or is rejected.
         """
 
-        async def transmit(kind: str, data: bytes) -> bytes:
-            if not self._running:
-                raise TransportError("this node is not running", reason="unavailable", retriable=False)
-            try:
-                async with asyncio.timeout(timeout_seconds):
-                    return await self._network.call(self._endpoint, peer, SERVICE, kind, data)
-            except TimeoutError:
-                raise TransportError(f"no reply from {peer} within {timeout_seconds:g} s", reason="deadline") from None
-            except ConnectionRefusedError as error:
-                raise TransportError(str(error), reason=CONNECTION_REFUSED) from None
-            except ConnectionError as error:
-                raise TransportError(str(error), reason="unavailable") from None
-            except PeerProtocolError as error:
-                raise _make_rejection_error(peer, error) from None
+        def transmit(kind: str, data: bytes) -> Awaitable[bytes]:
+            call = partial(self._network.call, self._endpoint, peer, SERVICE, kind, data)
+            return self._call(peer, call, timeout_seconds)
 
         return await self._coder.send(peer, request, transmit)
 
+    async def watch(
+        self, peer: str, request: WatchRequest, on_heartbeat: Callable[[Heartbeat], None], timeout_seconds: float
+    ) -> None:
+        """Open a heartbeat stream, and wait until it ends.
+
+        Args:
+            peer: The ``host:port`` of the member to watch.
+            request: The subscription.
+            on_heartbeat: A callback that receives each heartbeat.
+            timeout_seconds: The deadline of the entire stream, in seconds.
+
+        Raises:
+            TransportError: If the stream fails, times out, is rejected or ends early.
+        """
+
+        def transmit(kind: str, data: bytes, on_message: Callable[[bytes], None]) -> Awaitable[None]:
+            call = partial(self._network.subscribe, self._endpoint, peer, SERVICE, kind, data, on_message=on_message)
+            return self._call(peer, call, timeout_seconds)
+
+        await self._coder.watch(peer, request, on_heartbeat, transmit)
+
+    def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Write a heartbeat to every stream that a peer has opened.
+
+        Args:
+            heartbeat: The message to write.
+        """
+        # Without a delay, the network would call the watchers from inside the sender's own code.
+        asyncio.get_running_loop().call_soon(self._write_heartbeat, heartbeat)
+
+    def _write_heartbeat(self, heartbeat: Heartbeat) -> None:
+        if self._running and self._network.is_serving(self._endpoint, SERVICE):
+            self._coder.send_heartbeat(heartbeat)
+
+    async def _call(self, peer: str, call: Callable[[], Awaitable[_T]], timeout_seconds: float) -> _T:
+        if not self._running:
+            raise TransportError("this node is not running", reason="unavailable", retriable=False)
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                return await call()
+        except TimeoutError:
+            raise TransportError(f"no reply from {peer} within {timeout_seconds:g} s", reason="deadline") from None
+        except ConnectionRefusedError as error:
+            raise TransportError(str(error), reason=CONNECTION_REFUSED) from None
+        except ConnectionError as error:
+            raise TransportError(str(error), reason="unavailable") from None
+        except PeerProtocolError as error:
+            raise _make_rejection_error(peer, error) from None
+
     async def disconnect(self, peer: str) -> None:
-        """Do nothing, because the in-memory network has no connections.
+        """Remove the connection to a peer from the network's ``connections``. Calls in progress continue.
 
         Args:
             peer: The ``host:port`` of the peer.
         """
+        self._network.connections.discard((self._endpoint, peer))
 
     async def stop(self, grace_seconds: float) -> None:  # noqa: ARG002 - required by the Transport protocol
         """Stop serving.

@@ -42,7 +42,32 @@ class GossipServiceStub(object):
         self.Deliver = channel.unary_unary(
                 '/gossiper.v1.GossipService/Deliver',
                 request_serializer=gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2Reply.FromString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Spread = channel.unary_unary(
+                '/gossiper.v1.GossipService/Spread',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.Rumour.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Depart = channel.unary_unary(
+                '/gossiper.v1.GossipService/Depart',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.Farewell.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Remove = channel.unary_unary(
+                '/gossiper.v1.GossipService/Remove',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.Removal.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Respond = channel.unary_unary(
+                '/gossiper.v1.GossipService/Respond',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.QueryResponse.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Watch = channel.unary_stream(
+                '/gossiper.v1.GossipService/Watch',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.WatchRequest.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Heartbeat.FromString,
                 _registered_method=True)
         self.Echo = channel.unary_unary(
                 '/gossiper.v1.GossipService/Echo',
@@ -52,7 +77,17 @@ class GossipServiceStub(object):
         self.IndirectEcho = channel.unary_unary(
                 '/gossiper.v1.GossipService/IndirectEcho',
                 request_serializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoReply.FromString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.ConfirmEcho = channel.unary_unary(
+                '/gossiper.v1.GossipService/ConfirmEcho',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoAck.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.Suspect = channel.unary_unary(
+                '/gossiper.v1.GossipService/Suspect',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.Suspicion.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
                 _registered_method=True)
 
 
@@ -67,7 +102,43 @@ class GossipServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Deliver(self, request, context):
-        """Delivers an ACK2 or an unsolicited push. The reply reports whether the receiver learned anything new.
+        """Completes an exchange with the states that the ACK requested.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Spread(self, request, context):
+        """Pushes updates, which the receiver forwards if they are new.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Depart(self, request, context):
+        """Announces that the sender is shutting down or has left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Remove(self, request, context):
+        """Notifies the receiver that an operator has removed it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Respond(self, request, context):
+        """Delivers answers to queries of the receiver.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Watch(self, request, context):
+        """Streams the current heartbeat and the next `count` ones. The stream ends early if the receiver stops, or if it
+        needs the slot for a newer stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,8 +152,22 @@ class GossipServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def IndirectEcho(self, request, context):
-        """Asks the receiver to probe another endpoint (SWIM's ping-req). The receiver replies immediately. If the probe
-        succeeds, it then sends an ACK2 with the heartbeat that it received.
+        """Asks the receiver to probe other endpoints (SWIM's ping-req). The receiver replies immediately, and reports the
+        outcome later by calling ConfirmEcho or Suspect.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmEcho(self, request, context):
+        """Reports that a target of an indirect probe has replied.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Suspect(self, request, context):
+        """Reports that targets of an indirect probe have not replied in time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -99,7 +184,32 @@ def add_GossipServiceServicer_to_server(servicer, server):
             'Deliver': grpc.unary_unary_rpc_method_handler(
                     servicer.Deliver,
                     request_deserializer=gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2.FromString,
-                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2Reply.SerializeToString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Spread': grpc.unary_unary_rpc_method_handler(
+                    servicer.Spread,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Rumour.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Depart': grpc.unary_unary_rpc_method_handler(
+                    servicer.Depart,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Farewell.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Remove': grpc.unary_unary_rpc_method_handler(
+                    servicer.Remove,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Removal.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Respond': grpc.unary_unary_rpc_method_handler(
+                    servicer.Respond,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.QueryResponse.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Watch': grpc.unary_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.WatchRequest.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Heartbeat.SerializeToString,
             ),
             'Echo': grpc.unary_unary_rpc_method_handler(
                     servicer.Echo,
@@ -109,7 +219,17 @@ def add_GossipServiceServicer_to_server(servicer, server):
             'IndirectEcho': grpc.unary_unary_rpc_method_handler(
                     servicer.IndirectEcho,
                     request_deserializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoReply.SerializeToString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'ConfirmEcho': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmEcho,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.IndirectEchoAck.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'Suspect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Suspect,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Suspicion.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -165,7 +285,142 @@ class GossipService(object):
             target,
             '/gossiper.v1.GossipService/Deliver',
             gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2.SerializeToString,
-            gossiper_dot_v1_dot_gossip__pb2.GossipDigestAck2Reply.FromString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Spread(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Spread',
+            gossiper_dot_v1_dot_gossip__pb2.Rumour.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Depart(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Depart',
+            gossiper_dot_v1_dot_gossip__pb2.Farewell.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Remove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Remove',
+            gossiper_dot_v1_dot_gossip__pb2.Removal.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Respond(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Respond',
+            gossiper_dot_v1_dot_gossip__pb2.QueryResponse.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Watch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Watch',
+            gossiper_dot_v1_dot_gossip__pb2.WatchRequest.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Heartbeat.FromString,
             options,
             channel_credentials,
             insecure,
@@ -219,7 +474,61 @@ class GossipService(object):
             target,
             '/gossiper.v1.GossipService/IndirectEcho',
             gossiper_dot_v1_dot_gossip__pb2.IndirectEchoRequest.SerializeToString,
-            gossiper_dot_v1_dot_gossip__pb2.IndirectEchoReply.FromString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmEcho(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/ConfirmEcho',
+            gossiper_dot_v1_dot_gossip__pb2.IndirectEchoAck.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Suspect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/Suspect',
+            gossiper_dot_v1_dot_gossip__pb2.Suspicion.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
             options,
             channel_credentials,
             insecure,

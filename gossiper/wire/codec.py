@@ -2,6 +2,7 @@
 
 Every decoded message satisfies these invariants:
 
+* It is written in a protocol version that this node supports. The version is checked before any other field.
 * Endpoints are canonical, have a port, and occur at most once per list. Numbers are in [0, ``limits.INTEGER_MAX``).
 * No value was published after the heartbeat of its state: ``tick_of(version) <= heartbeat``. The same holds for
   ``states_version`` and ``gc_version``.
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import numpy as np
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
@@ -27,26 +28,35 @@ from google.protobuf.message import Message as ProtobufMessage
 from gossiper import limits
 from gossiper.core.messages import (
     CompactDigests,
+    Conviction,
     Cursor,
     DigestColumns,
     EchoReply,
     EchoRequest,
     EndpointState,
+    Farewell,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
-    IndirectEchoReply,
+    Heartbeat,
+    IndirectEchoAck,
     IndirectEchoRequest,
     Int64Column,
     Message,
     PartialState,
+    QueryResponse,
+    Receipt,
+    Removal,
     Reply,
     Request,
+    Rumour,
     Sender,
+    SilentMember,
     Suspicion,
     VersionedValue,
+    WatchRequest,
 )
+from gossiper.core.protocol import check_protocol_version
 from gossiper.core.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
@@ -65,11 +75,18 @@ KINDS: Final[dict[type[Message], str]] = {
     GossipDigestSyn: "syn",
     GossipDigestAck: "ack",
     GossipDigestAck2: "ack2",
-    GossipDigestAck2Reply: "ack2_reply",
+    Rumour: "rumour",
+    Farewell: "farewell",
+    Removal: "removal",
+    QueryResponse: "query_response",
+    Receipt: "receipt",
+    WatchRequest: "watch",
+    Heartbeat: "heartbeat",
     EchoRequest: "echo_request",
     EchoReply: "echo_reply",
     IndirectEchoRequest: "indirect_echo_request",
-    IndirectEchoReply: "indirect_echo_reply",
+    IndirectEchoAck: "indirect_echo_ack",
+    Suspicion: "suspicion",
 }
 
 
@@ -80,6 +97,14 @@ def get_form_label(message: Message) -> str:
 
 
 _P = TypeVar("_P", bound=ProtobufMessage)
+_Values = tuple[tuple[str, VersionedValue], ...]
+
+# The values of a state are cached in both directions, because a seed sends the same ones to every new member, and a
+# member receives them from several peers. Members in one process thus also share them. Only small states are cached,
+# which limits each cache to about 25 MB.
+_CACHED_STATES_MAX: Final = 2_048
+_CACHED_VALUES_MAX: Final = 32
+_CACHED_BYTES_MAX: Final = 2_048
 
 
 # ------------------------------------------------------------------------------------------------------- encoding
@@ -92,78 +117,117 @@ def encode(message: Message) -> bytes:
         ValueError: If protobuf cannot represent a value, such as a negative number in an unsigned field.
     """
     wire: ProtobufMessage
+    if isinstance(message, Receipt):
+        wire = gossip_pb2.Receipt(updated_count=message.updated_count)
+    elif isinstance(message, GossipDigestSyn | GossipDigestAck | GossipDigestAck2):
+        wire = _encode_exchange_message(message)
+    elif isinstance(message, Rumour | Farewell | Removal | QueryResponse):
+        wire = _encode_push_message(message)
+    else:
+        wire = _encode_liveness_message(message)
+    return wire.SerializeToString(deterministic=True)
+
+
+def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | GossipDigestAck2) -> ProtobufMessage:
+    sender = _encode_sender(message.sender)
     match message:
         case GossipDigestSyn():
-            wire = gossip_pb2.GossipDigestSyn(
-                sender=_encode_sender(message.sender),
+            syn = gossip_pb2.GossipDigestSyn(
+                sender=sender,
                 as_of_ms=message.as_of_ms,
                 receiver=message.receiver,
                 budget_bytes=0 if message.budget_bytes == limits.BUDGET_BYTES_DEFAULT else message.budget_bytes,
                 cursors=map(_encode_cursor, message.cursors),
             )
-            _add_digests(wire.digests, message.digests)
+            _add_digests(syn.digests, message.digests)
             if message.compact is not None:
-                wire.compact.CopyFrom(encode_compact_digests(message.compact, message.as_of_ms))
+                syn.compact.CopyFrom(encode_compact_digests(message.compact, message.as_of_ms))
+            return syn
         case GossipDigestAck():
-            wire = gossip_pb2.GossipDigestAck(
-                sender=_encode_sender(message.sender),
+            ack = gossip_pb2.GossipDigestAck(
+                sender=sender,
                 as_of_ms=message.as_of_ms,
                 states=map(_encode_state, message.states),
                 deferred=message.deferred,
                 partial_states=map(_encode_partial_state, message.partial_states),
                 cursors=map(_encode_cursor, message.cursors),
             )
-            _add_digests(wire.requests, message.requests)
-            _add_digests(wire.heartbeats, message.heartbeats)
+            _add_digests(ack.requests, message.requests)
+            _add_digests(ack.heartbeats, message.heartbeats)
             if message.compact is not None:
-                wire.compact.CopyFrom(encode_compact_reply(message.compact))
+                ack.compact.CopyFrom(encode_compact_reply(message.compact))
+            return ack
         case GossipDigestAck2():
-            wire = gossip_pb2.GossipDigestAck2(
-                sender=_encode_sender(message.sender),
+            return gossip_pb2.GossipDigestAck2(
+                sender=sender,
                 states=map(_encode_state, message.states),
-                hops=message.hops,
-                suspicions=map(_encode_suspicion, message.suspicions),
-                user_events=map(encode_user_event, message.user_events),
-                answers=map(encode_query_reply, message.answers),
                 partial_states=map(_encode_partial_state, message.partial_states),
                 receiver=message.receiver,
             )
-        case GossipDigestAck2Reply():
-            wire = gossip_pb2.GossipDigestAck2Reply(updated_count=message.updated_count)
-        case _:
-            wire = _encode_echo(message)
-    return wire.SerializeToString(deterministic=True)
+
+
+def _encode_push_message(message: Rumour | Farewell | Removal | QueryResponse) -> ProtobufMessage:
+    sender, receiver = _encode_sender(message.sender), message.receiver
+    match message:
+        case Rumour():
+            return gossip_pb2.Rumour(
+                sender=sender,
+                states=map(_encode_state, message.states),
+                hops=message.hops,
+                convictions=map(_encode_conviction, message.convictions),
+                user_events=map(encode_user_event, message.user_events),
+                receiver=receiver,
+                partial_states=map(_encode_partial_state, message.partial_states),
+            )
+        case Farewell():
+            return gossip_pb2.Farewell(sender=sender, state=_encode_state(message.state), receiver=receiver)
+        case Removal():
+            return gossip_pb2.Removal(sender=sender, state=_encode_state(message.state), receiver=receiver)
+        case QueryResponse():
+            answers = map(encode_query_reply, message.answers)
+            return gossip_pb2.QueryResponse(sender=sender, answers=answers, receiver=receiver)
+
+
+def _encode_liveness_message(
+    message: Heartbeat | EchoReply | WatchRequest | EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion,
+) -> ProtobufMessage:
+    sender = _encode_sender(message.sender)
+    match message:
+        case Heartbeat() | EchoReply():
+            wire_type = gossip_pb2.Heartbeat if isinstance(message, Heartbeat) else gossip_pb2.EchoReply
+            return wire_type(
+                sender=sender,
+                heartbeat=message.heartbeat,
+                heartbeat_age_ms=message.heartbeat_age_ms,
+                health_score=message.health_score,
+            )
+        case WatchRequest():
+            return gossip_pb2.WatchRequest(sender=sender, generation=message.generation, count=message.count)
+        case EchoRequest():
+            return gossip_pb2.EchoRequest(sender=sender, generation=message.generation)
+        case IndirectEchoRequest():
+            return gossip_pb2.IndirectEchoRequest(sender=sender, targets=map(_encode_silent_member, message.targets))
+        case IndirectEchoAck():
+            return gossip_pb2.IndirectEchoAck(
+                sender=sender, endpoint=message.endpoint, generation=message.generation, heartbeat=message.heartbeat
+            )
+        case Suspicion():
+            return gossip_pb2.Suspicion(sender=sender, suspects=map(_encode_silent_member, message.suspects))
 
 
 def _add_digests(wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], digest_columns: DigestColumns) -> None:
     if not len(digest_columns):
         return
-    for endpoint, generation, heartbeat, states_version in zip(
+    for endpoint, generation, heartbeat, version, verdict in zip(
         digest_columns.endpoints,
         digest_columns.generations.tolist(),
         digest_columns.heartbeats.tolist(),
         digest_columns.states_versions.tolist(),
+        digest_columns.verdicts.tolist(),
         strict=True,
     ):
         # Constructing the digest in place is twice as fast as creating it and then appending it.
-        wire.add(endpoint=endpoint, generation=generation, heartbeat=heartbeat, states_version=states_version)
-
-
-def _encode_echo(message: EchoRequest | EchoReply | IndirectEchoRequest | IndirectEchoReply) -> ProtobufMessage:
-    sender = _encode_sender(message.sender)
-    match message:
-        case EchoRequest():
-            return gossip_pb2.EchoRequest(sender=sender, generation=message.generation)
-        case EchoReply():
-            return gossip_pb2.EchoReply(
-                sender=sender, heartbeat=message.heartbeat, heartbeat_age_ms=message.heartbeat_age_ms
-            )
-        case IndirectEchoRequest():
-            return gossip_pb2.IndirectEchoRequest(
-                sender=sender, endpoint=message.endpoint, generation=message.generation
-            )
-        case IndirectEchoReply():
-            return gossip_pb2.IndirectEchoReply(sender=sender)
+        wire.add(endpoint=endpoint, generation=generation, heartbeat=heartbeat, states_version=version, verdict=verdict)
 
 
 @lru_cache(maxsize=limits.ENDPOINTS_MAX)
@@ -174,12 +238,13 @@ def _encode_sender(sender: Sender) -> gossip_pb2.Sender:
         protocol_version=sender.protocol_version,
         endpoint=sender.endpoint,
         generation=sender.generation,
+        version_min=0 if sender.version_min == sender.protocol_version else sender.version_min,
+        version_max=0 if sender.version_max == sender.protocol_version else sender.version_max,
     )
 
 
 def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
-    make_value = gossip_pb2.Value
-    return gossip_pb2.EndpointState(
+    wire = gossip_pb2.EndpointState(
         endpoint=state.endpoint,
         generation=state.generation,
         interval_ms=state.interval_ms,
@@ -188,11 +253,26 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
         states_version=state.states_version,
         gc_version=state.gc_version,
         reset=state.reset,
-        values=(
-            make_value(key=k, version=v.version, value=v.value, deleted=v.deleted, expires_at_ms=v.expires_at_ms)
-            for k, v in state.values
-        ),
+        verdict=state.verdict,
     )
+    values = state.values
+    is_small = (
+        len(values) <= _CACHED_VALUES_MAX
+        and sum(len(key) + len(value.value) for key, value in values) <= _CACHED_BYTES_MAX
+    )
+    wire.MergeFromString(_serialize_cached_values(values) if is_small else _serialize_values(values))
+    return wire
+
+
+def _serialize_values(values: _Values) -> bytes:
+    """Return the encoding of an ``EndpointState`` that has only ``values``."""
+    wire = gossip_pb2.EndpointState()
+    for key, v in values:
+        wire.values.add(key=key, version=v.version, value=v.value, deleted=v.deleted, expires_at_ms=v.expires_at_ms)
+    return wire.SerializeToString()
+
+
+_serialize_cached_values: Final = lru_cache(maxsize=_CACHED_STATES_MAX)(_serialize_values)
 
 
 def _encode_partial_state(partial: PartialState) -> gossip_pb2.PartialState:
@@ -209,13 +289,17 @@ def _encode_cursor(cursor: Cursor) -> gossip_pb2.Cursor:
     )
 
 
-def _encode_suspicion(suspicion: Suspicion) -> gossip_pb2.Suspicion:
-    return gossip_pb2.Suspicion(
-        endpoint=suspicion.endpoint,
-        generation=suspicion.generation,
-        heartbeat=suspicion.heartbeat,
-        observer=suspicion.observer,
+def _encode_conviction(conviction: Conviction) -> gossip_pb2.Conviction:
+    return gossip_pb2.Conviction(
+        endpoint=conviction.endpoint,
+        generation=conviction.generation,
+        verdict=conviction.verdict,
+        observers=conviction.observers,
     )
+
+
+def _encode_silent_member(member: SilentMember) -> gossip_pb2.SilentMember:
+    return gossip_pb2.SilentMember(endpoint=member.endpoint, generation=member.generation, silence_ms=member.silence_ms)
 
 
 # ------------------------------------------------------------------------------------------------------- decoding
@@ -243,10 +327,11 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
 def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> GossipDigestAck:
     """Decode an ACK. ``syn_digests`` are the compact digests of the corresponding SYN, if it had any."""
     wire = _parse(gossip_pb2.GossipDigestAck, data)
+    sender = _decode_sender(wire)
     if wire.HasField("compact") and syn_digests is None:
         reject("malformed", "got a compact ACK in reply to a SYN that was not compact")
     return GossipDigestAck(
-        _decode_sender(wire),
+        sender,
         check_number("as_of_ms", wire.as_of_ms),
         _decode_digests("requests", wire.requests),
         _decode_digests("heartbeats", wire.heartbeats),
@@ -261,22 +346,59 @@ def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> Gossip
 
 
 def decode_ack2(data: bytes) -> GossipDigestAck2:
-    """Decode an ACK2 or a push."""
+    """Decode an ACK2."""
     wire = _parse(gossip_pb2.GossipDigestAck2, data)
-    if wire.hops > limits.HOPS_MAX:
-        reject("invalid_field", f"hops must be at most {limits.HOPS_MAX}, got {wire.hops}")
-    if wire.user_events and not wire.hops:
-        reject("invalid_field", "user events are only allowed in rumours, but hops is 0")
-    sender = _decode_sender(wire)
     return GossipDigestAck2(
-        sender,
+        _decode_sender(wire),
         _decode_states(wire.states),
-        wire.hops,
-        _decode_suspicions(wire.suspicions),
-        decode_user_events(wire.user_events),
-        decode_query_replies(sender.endpoint, wire.answers),
         _decode_receiver(wire),
         _decode_partial_states(wire.partial_states),
+    )
+
+
+def decode_saved_states(data: bytes) -> tuple[EndpointState, ...]:
+    """Decode the states of an ACK2 that was saved to disk, regardless of the protocol version that wrote it."""
+    return _decode_states(_parse(gossip_pb2.GossipDigestAck2, data).states)
+
+
+def _decode_rumour(data: bytes) -> Rumour:
+    wire = _parse(gossip_pb2.Rumour, data)
+    return Rumour(
+        _decode_sender(wire),
+        _decode_states(wire.states),
+        _check_range("hops", wire.hops, 1, limits.HOPS_MAX),
+        _decode_convictions(wire.convictions),
+        decode_user_events(wire.user_events),
+        _decode_receiver(wire),
+        _decode_partial_states(wire.partial_states),
+    )
+
+
+def _decode_farewell(data: bytes) -> Farewell:
+    wire = _parse(gossip_pb2.Farewell, data)
+    sender, (state,) = _decode_sender(wire), _decode_states([wire.state])
+    if state.endpoint != sender.endpoint:
+        reject("invalid_field", f"a farewell must hold the state of {sender.endpoint}, got that of {state.endpoint}")
+    return Farewell(sender, state, _decode_receiver(wire))
+
+
+def _decode_removal(data: bytes) -> Removal:
+    wire = _parse(gossip_pb2.Removal, data)
+    return Removal(_decode_sender(wire), _decode_states([wire.state])[0], _decode_receiver(wire))
+
+
+def _decode_query_response(data: bytes) -> QueryResponse:
+    wire = _parse(gossip_pb2.QueryResponse, data)
+    sender = _decode_sender(wire)
+    return QueryResponse(sender, decode_query_replies(sender.endpoint, wire.answers), _decode_receiver(wire))
+
+
+def _decode_watch_request(data: bytes) -> WatchRequest:
+    wire = _parse(gossip_pb2.WatchRequest, data)
+    return WatchRequest(
+        _decode_sender(wire),
+        check_number("generation", wire.generation, "invalid_generation"),
+        _check_range("count", wire.count, 1, limits.WATCH_HEARTBEATS_MAX),
     )
 
 
@@ -287,41 +409,63 @@ def decode_echo_request(data: bytes) -> EchoRequest:
 
 
 def decode_indirect_echo_request(data: bytes) -> IndirectEchoRequest:
-    """Decode a request to probe another endpoint on the sender's behalf."""
+    """Decode a request to probe other endpoints on the sender's behalf."""
     wire = _parse(gossip_pb2.IndirectEchoRequest, data)
-    generation = check_number("generation", wire.generation, "invalid_generation")
-    return IndirectEchoRequest(_decode_sender(wire), check_endpoint(wire.endpoint), generation)
+    return IndirectEchoRequest(_decode_sender(wire), _decode_silent_members("targets", wire.targets))
+
+
+def _decode_indirect_echo_ack(data: bytes) -> IndirectEchoAck:
+    wire = _parse(gossip_pb2.IndirectEchoAck, data)
+    return IndirectEchoAck(
+        _decode_sender(wire),
+        check_endpoint(wire.endpoint),
+        check_number("generation", wire.generation, "invalid_generation"),
+        check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
+    )
+
+
+def _decode_suspicion(data: bytes) -> Suspicion:
+    wire = _parse(gossip_pb2.Suspicion, data)
+    return Suspicion(_decode_sender(wire), _decode_silent_members("suspects", wire.suspects))
 
 
 #: The decoder for each kind of request.
 DECODERS: Final[dict[str, Callable[[bytes], Request]]] = {
     "syn": decode_syn,
     "ack2": decode_ack2,
+    "rumour": _decode_rumour,
+    "farewell": _decode_farewell,
+    "removal": _decode_removal,
+    "query_response": _decode_query_response,
+    "watch": _decode_watch_request,
     "echo_request": decode_echo_request,
     "indirect_echo_request": decode_indirect_echo_request,
+    "indirect_echo_ack": _decode_indirect_echo_ack,
+    "suspicion": _decode_suspicion,
 }
 
 
 def decode_reply_to(request: Request, data: bytes) -> Reply:
-    """Decode the reply to ``request``."""
+    """Decode the reply to ``request``, or one message of the stream that it opened."""
     match request:
+        case WatchRequest():
+            return Heartbeat(*_decode_heartbeat_fields(_parse(gossip_pb2.Heartbeat, data)))
         case GossipDigestSyn():
             return decode_ack(data, request.compact)
-        case GossipDigestAck2():
-            updated_count = _parse(gossip_pb2.GossipDigestAck2Reply, data).updated_count
-            if updated_count > limits.ENDPOINTS_MAX:
-                reject(
-                    "invalid_field",
-                    f"the number of updated states must be at most {limits.ENDPOINTS_MAX}, got {updated_count}",
-                )
-            return GossipDigestAck2Reply(updated_count)
         case EchoRequest():
-            echo = _parse(gossip_pb2.EchoReply, data)
-            heartbeat = check_number("heartbeat", echo.heartbeat, "invalid_heartbeat")
-            age_ms = check_number("heartbeat_age_ms", echo.heartbeat_age_ms, "invalid_heartbeat")
-            return EchoReply(_decode_sender(echo), heartbeat, age_ms)
-        case IndirectEchoRequest():
-            return IndirectEchoReply(_decode_sender(_parse(gossip_pb2.IndirectEchoReply, data)))
+            return EchoReply(*_decode_heartbeat_fields(_parse(gossip_pb2.EchoReply, data)))
+        case _:
+            updated_count = _parse(gossip_pb2.Receipt, data).updated_count
+            return Receipt(_check_range("the number of updated states", updated_count, 0, limits.ENDPOINTS_MAX))
+
+
+def _decode_heartbeat_fields(wire: gossip_pb2.Heartbeat | gossip_pb2.EchoReply) -> tuple[Sender, int, int, int]:
+    return (
+        _decode_sender(wire),
+        check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
+        check_number("heartbeat_age_ms", wire.heartbeat_age_ms, "invalid_heartbeat"),
+        _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
+    )
 
 
 # --------------------------------------------------------------------------------------------------------- checks
@@ -338,41 +482,59 @@ def _parse(message_type: type[_P], data: bytes) -> _P:
         ) from None
 
 
-_MessageWithSender = (
-    gossip_pb2.GossipDigestSyn
-    | gossip_pb2.GossipDigestAck
-    | gossip_pb2.GossipDigestAck2
-    | gossip_pb2.EchoRequest
-    | gossip_pb2.EchoReply
-    | gossip_pb2.IndirectEchoRequest
-    | gossip_pb2.IndirectEchoReply
-)
+def _check_range(name: str, value: int, minimum: int, maximum: int) -> int:
+    if not minimum <= value <= maximum:
+        reject("invalid_field", f"{name} must be {minimum} to {maximum}, got {value}")
+    return value
+
+
+def _check_count(name: str, count: int, count_max: int) -> None:
+    if count > count_max:
+        reject("too_large", f"got {count} {name}, but the limit is {count_max}")
+
+
+class _MessageWithSender(Protocol):
+    @property
+    def sender(self) -> gossip_pb2.Sender: ...
+
+
+class _MessageWithReceiver(Protocol):
+    @property
+    def receiver(self) -> str: ...
 
 
 def _decode_sender(message: _MessageWithSender) -> Sender:
-    if not message.HasField("sender"):
-        reject("malformed", "the message has no sender")
     wire = message.sender
-    name = wire.cluster_name
+    name, version = wire.cluster_name, wire.protocol_version
+    if not name and not wire.ByteSize():
+        reject("malformed", "the message has no sender")
     if not 1 <= len(name.encode()) <= limits.CLUSTER_NAME_BYTES_MAX:
         reject("invalid_field", f"cluster name must have 1 to {limits.CLUSTER_NAME_BYTES_MAX} bytes")
-    if wire.protocol_version < 1:
+    if version < 1:
         reject("protocol_version", "the message has no protocol version")
+    version_min, version_max = wire.version_min or version, wire.version_max or version
+    if not version_min <= version <= version_max:
+        reject("protocol_version", f"version {version} is outside the sender's own range {version_min}-{version_max}")
     generation = check_number("generation of the sender", wire.generation, "invalid_generation")
-    return Sender(name, wire.protocol_version, check_endpoint(wire.endpoint), generation)
+    sender = Sender(name, version, check_endpoint(wire.endpoint), generation, "", version_min, version_max)
+    # The rest of the message may be invalid in this version, which would hide the cause.
+    check_protocol_version(sender)
+    return sender
 
 
-def _decode_receiver(message: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck2) -> str:
+def _decode_receiver(message: _MessageWithReceiver) -> str:
     check_size("the host id of the receiver", len(message.receiver.encode()), limits.VALUE_BYTES_MAX)
     return message.receiver
 
 
 def _decode_endpoints(
-    field_name: str, wire: Sequence[gossip_pb2.GossipDigest | gossip_pb2.EndpointState]
+    field_name: str,
+    wire: Sequence[
+        gossip_pb2.GossipDigest | gossip_pb2.EndpointState | gossip_pb2.SilentMember | gossip_pb2.Conviction
+    ],
+    count_max: int,
 ) -> tuple[str, ...]:
-    count_max = limits.STATES_PER_MESSAGE_MAX if field_name == "states" else limits.ENDPOINTS_MAX
-    if len(wire) > count_max:
-        reject("too_large", f"got {len(wire)} {field_name}, but the limit is {count_max}")
+    _check_count(field_name, len(wire), count_max)
     endpoints = tuple([check_endpoint(item.endpoint) for item in wire])
     if len(set(endpoints)) != len(endpoints):
         reject("invalid_field", f"an endpoint occurs twice in {field_name}")
@@ -392,8 +554,8 @@ def _decode_column(field_name: str, values: Sequence[int], endpoints: tuple[str,
 def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) -> DigestColumns:
     if not wire:
         return DigestColumns.empty()
-    endpoints = _decode_endpoints(field_name, wire)
-    digests = list(wire)  # Iterate only once, because each pass over a repeated field creates new objects.
+    digests = wire[:]  # Iterate only once, because each pass over a repeated field creates new objects.
+    endpoints = _decode_endpoints(field_name, digests, limits.ENDPOINTS_MAX)
     generations = _decode_column(
         "generation", [digest.generation for digest in digests], endpoints, "invalid_generation"
     )
@@ -408,33 +570,48 @@ def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) ->
             "invalid_field",
             f"states_version {versions[index]} of {endpoints[index]} is later than its heartbeat {heartbeats[index]}",
         )
-    return DigestColumns(endpoints, generations, heartbeats, versions)
+    verdicts = _decode_column("verdict", [digest.verdict for digest in digests], endpoints, "invalid_field")
+    return DigestColumns(endpoints, generations, heartbeats, versions, verdicts)
 
 
-def _decode_suspicions(wire: Sequence[gossip_pb2.Suspicion]) -> tuple[Suspicion, ...]:
-    if len(wire) > limits.SUSPICIONS_PER_MESSAGE_MAX:
-        reject("too_large", f"got {len(wire)} suspicions, but the limit is {limits.SUSPICIONS_PER_MESSAGE_MAX}")
+def _decode_silent_members(field_name: str, wire: Sequence[gossip_pb2.SilentMember]) -> tuple[SilentMember, ...]:
+    endpoints = _decode_endpoints(field_name, wire, limits.SUSPICIONS_PER_MESSAGE_MAX)
     return tuple(
-        Suspicion(
-            check_endpoint(suspicion.endpoint),
-            check_number("generation of a suspicion", suspicion.generation, "invalid_generation"),
-            check_number("heartbeat of a suspicion", suspicion.heartbeat, "invalid_heartbeat"),
-            check_endpoint(suspicion.observer),
+        SilentMember(
+            endpoint,
+            check_number("generation of a silent member", item.generation, "invalid_generation"),
+            check_number("silence_ms", item.silence_ms),
         )
-        for suspicion in wire
+        for endpoint, item in zip(endpoints, wire, strict=True)
     )
 
 
+def _decode_convictions(wire: Sequence[gossip_pb2.Conviction]) -> tuple[Conviction, ...]:
+    endpoints = _decode_endpoints("convictions", wire, limits.SUSPICIONS_PER_MESSAGE_MAX)
+    return tuple(map(_decode_conviction, endpoints, wire))
+
+
+def _decode_conviction(endpoint: str, wire: gossip_pb2.Conviction) -> Conviction:
+    generation = check_number("generation of a conviction", wire.generation, "invalid_generation")
+    verdict = check_number("verdict", wire.verdict)
+    if not verdict or verdict % 2:
+        reject("invalid_field", f"the verdict of a conviction must be even and at least 2, got {verdict}")
+    _check_count("observers", len(wire.observers), limits.OBSERVERS_MAX)
+    observers = tuple(map(check_endpoint, wire.observers))
+    if len(set(observers)) != len(observers):
+        reject("invalid_field", f"an observer occurs twice in the conviction of {endpoint}")
+    return Conviction(endpoint, generation, verdict, observers)
+
+
 def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointState, ...]:
-    endpoints = _decode_endpoints("states", wire)
-    return tuple(_decode_state(endpoint, state) for endpoint, state in zip(endpoints, wire, strict=True))
+    endpoints = _decode_endpoints("states", wire, limits.STATES_PER_MESSAGE_MAX)
+    return tuple(map(_decode_state, endpoints, wire))
 
 
 def _decode_partial_states(wire: Sequence[gossip_pb2.PartialState]) -> tuple[PartialState, ...]:
     if not wire:
         return ()
-    if len(wire) > limits.TRANSFERS_MAX:
-        reject("too_large", f"got {len(wire)} partial states, but the limit is {limits.TRANSFERS_MAX}")
+    _check_count("partial states", len(wire), limits.TRANSFERS_MAX)
     states = _decode_states([item.state for item in wire])
     for state, item in zip(states, wire, strict=True):
         if not len(state.values) == len(item.offsets) == len(item.lengths):
@@ -448,8 +625,7 @@ def _decode_partial_states(wire: Sequence[gossip_pb2.PartialState]) -> tuple[Par
 
 
 def _decode_cursors(wire: Sequence[gossip_pb2.Cursor]) -> tuple[Cursor, ...]:
-    if len(wire) > limits.TRANSFERS_MAX:
-        reject("too_large", f"got {len(wire)} cursors, but the limit is {limits.TRANSFERS_MAX}")
+    _check_count("cursors", len(wire), limits.TRANSFERS_MAX)
     for item in wire:
         check_size("the key of a cursor", len(item.key.encode()), limits.KEY_BYTES_MAX)
     return tuple(
@@ -488,28 +664,44 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
         )
     if wire.reset and from_version != 0:
         reject("invalid_field", f"the full state of {endpoint} must have from_version 0, got {from_version}")
+    verdict = check_number("verdict", wire.verdict)
+    # Clear the fields that change while the values stay the same, so that the rest can serve as the cache key.
+    wire.heartbeat = wire.verdict = 0
+    if len(wire.values) <= _CACHED_VALUES_MAX and len(data := wire.SerializeToString()) <= _CACHED_BYTES_MAX:
+        values, latest_version = _decode_cached_values(data)
+    else:
+        values, latest_version = _decode_values(endpoint, wire.values, from_version)
+    if latest_version >= version_end:
+        key = next(key for key, value in values if value.version == latest_version)
+        reject("invalid_field", f"version of {key} of {endpoint} must be below {version_end}, got {latest_version}")
     return EndpointState(
-        endpoint=endpoint,
-        generation=generation,
-        interval_ms=wire.interval_ms,
-        heartbeat=heartbeat,
-        from_version=from_version,
-        states_version=states_version,
-        values=_decode_values(endpoint, wire.values, from_version, version_end),
-        gc_version=gc_version,
-        reset=wire.reset,
+        endpoint,
+        generation,
+        wire.interval_ms,
+        heartbeat,
+        from_version,
+        states_version,
+        values,
+        gc_version,
+        wire.reset,
+        verdict,
     )
 
 
-def _decode_values(
-    endpoint: str, wire: Sequence[gossip_pb2.Value], from_version: int, version_end: int
-) -> tuple[tuple[str, VersionedValue], ...]:
+@lru_cache(maxsize=_CACHED_STATES_MAX)
+def _decode_cached_values(state_data: bytes) -> tuple[_Values, int]:
+    wire = gossip_pb2.EndpointState.FromString(state_data)
+    return _decode_values(wire.endpoint, wire.values, wire.from_version)
+
+
+def _decode_values(endpoint: str, wire: Sequence[gossip_pb2.Value], from_version: int) -> tuple[_Values, int]:
+    """Return the validated values and their highest version, which the caller must compare with the heartbeat."""
     if len(wire) > limits.STATES_PER_ENDPOINT_MAX:
         reject("too_large", f"{endpoint} has {len(wire)} values, but the limit is {limits.STATES_PER_ENDPOINT_MAX}")
     values: dict[str, VersionedValue] = {}
-    total_bytes = 0
-    for item in wire:
-        key, value, version = item.key, item.value, item.version
+    total_bytes = latest_version = 0
+    for item in wire[:]:  # A list is faster to iterate than a repeated field.
+        key, value, version, deleted = item.key, item.value, item.version, item.deleted
         if len(key) > limits.KEY_BYTES_MAX:
             reject("too_large", f"key {quote(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
         if not is_valid_key(key):
@@ -521,20 +713,16 @@ def _decode_values(
             reject(
                 "too_large", f"{key} of {endpoint} has {value_bytes} bytes, but the limit is {limits.VALUE_BYTES_MAX}"
             )
-        if item.deleted and value:
+        if deleted and value:
             reject("invalid_field", f"{key} of {endpoint} is deleted but still has a value")
-        if not from_version < version < version_end:
-            reject(
-                "invalid_field",
-                f"version of {key} of {endpoint} must be above {from_version} and below {version_end}, got {version}",
-            )
+        if version <= from_version:
+            reject("invalid_field", f"version of {key} of {endpoint} must be above {from_version}, got {version}")
         total_bytes += len(key) + value_bytes
-        values[key] = VersionedValue(
-            version, value, item.deleted, check_number("expires_at_ms", item.expires_at_ms, "invalid_field")
-        )
+        latest_version = max(latest_version, version)
+        values[key] = VersionedValue(version, value, deleted, check_number("expires_at_ms", item.expires_at_ms))
     if total_bytes > limits.ENDPOINT_STATES_BYTES_MAX:
         reject(
             "too_large",
             f"the states of {endpoint} have {total_bytes} bytes, but the limit is {limits.ENDPOINT_STATES_BYTES_MAX}",
         )
-    return tuple(values.items())
+    return tuple(values.items()), latest_version

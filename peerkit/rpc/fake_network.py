@@ -18,6 +18,8 @@ UnaryHandler: TypeAlias = Callable[[str, bytes, str], bytes | Coroutine[Any, Any
 """A handler for unary calls: (method, request, source endpoint) -> response."""
 StreamHandler: TypeAlias = Callable[[str, AsyncGenerator[bytes, None], str], AsyncGenerator[bytes, None]]
 """A handler for streaming calls: (method, requests, source endpoint) -> responses."""
+SubscriptionHandler: TypeAlias = Callable[[str, bytes, str, "Subscription"], None]
+"""A handler for server-streaming calls: (method, request, source endpoint, subscription) -> None."""
 
 
 class FaultKind(Enum):
@@ -80,7 +82,50 @@ class Crossing:
 class _Server:
     call: UnaryHandler
     stream: StreamHandler | None
+    subscribe: SubscriptionHandler | None
     context: contextvars.Context
+
+
+class Subscription:
+    """The server's end of a call to :meth:`MemoryNetwork.subscribe`."""
+
+    def __init__(self, transmit: Callable[..., None], request: Crossing, on_message: Callable[[bytes], None]) -> None:
+        self._transmit = transmit
+        self._request = request
+        self._on_message = on_message
+        self._context = contextvars.copy_context()
+        self._message_count = 0
+        self.outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        """A future that is done once the call has ended for the caller."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the caller is still waiting for messages."""
+        return not self.outcome.done()
+
+    def send(self, data: bytes, *, is_last: bool) -> None:
+        """Send a message. The last one ends the call, even if an injected fault drops its content."""
+        request = self._request
+        crossing = Crossing(
+            request.destination, request.origin, request.service, request.method, False, self._message_count, data
+        )
+        self._message_count += 1
+        finish = _make_resolver(self.outcome, b"") if is_last else None
+        self._transmit(crossing, partial(self._receive, data, finish), on_drop=finish)
+
+    def abort(self) -> None:
+        """Reset the call."""
+        _fail_future(self.outcome, ConnectionResetError(f"{self._request.destination}: stream reset"))
+
+    def _receive(self, data: bytes, finish: Callable[[], None] | None) -> None:
+        if self.outcome.done():
+            return
+        try:
+            self._context.copy().run(self._on_message, data)
+        except Exception as error:  # noqa: BLE001 - forwarded to the caller
+            _fail_future(self.outcome, error)
+        if finish is not None:
+            finish()
 
 
 class MemoryNetwork:
@@ -95,6 +140,8 @@ class MemoryNetwork:
     Attributes:
         messages: The number of messages sent on each (origin, destination) link, including lost ones.
         message_bytes: The total size of those messages in bytes.
+        connections: The (source, target) pairs that would have an open connection. A call adds its pair, and
+            :meth:`kill` removes those of an endpoint. A caller that disconnects removes its own.
 
     Example:
         >>> import asyncio
@@ -111,6 +158,7 @@ class MemoryNetwork:
         self.faults = faults
         self.messages: Counter[Link] = Counter()
         self.message_bytes: Counter[Link] = Counter()
+        self.connections: set[Link] = set()
         self._servers: dict[str, dict[str, _Server]] = {}
         self._cut_links: set[Link] = set()
         self._delays: dict[Link, float] = {}
@@ -213,7 +261,14 @@ class MemoryNetwork:
 
     # -- servers -----------------------------------------------------------------------------------------------------
 
-    def serve(self, endpoint: str, service: str, call: UnaryHandler, stream: StreamHandler | None = None) -> None:
+    def serve(
+        self,
+        endpoint: str,
+        service: str,
+        call: UnaryHandler,
+        stream: StreamHandler | None = None,
+        subscribe: SubscriptionHandler | None = None,
+    ) -> None:
         """Register the handlers of a service. They run in a copy of the current ``contextvars`` context.
 
         Args:
@@ -223,9 +278,11 @@ class MemoryNetwork:
                 returns the response. It may be a coroutine function.
             stream: The handler for streaming calls. It receives the method name, an async generator of requests and the
                 source endpoint, and yields the responses.
+            subscribe: The handler for server-streaming calls. It receives the method name, the request, the source
+                endpoint and a subscription, to which it can send messages at any later time.
         """
         self._powered_off_endpoints.discard(endpoint)
-        self._servers.setdefault(endpoint, {})[service] = _Server(call, stream, contextvars.copy_context())
+        self._servers.setdefault(endpoint, {})[service] = _Server(call, stream, subscribe, contextvars.copy_context())
 
     def is_serving(self, endpoint: str, service: str) -> bool:
         """Check whether a service is registered at an endpoint.
@@ -250,6 +307,7 @@ class MemoryNetwork:
         self._servers.pop(endpoint, None)
         self._deferred_actions.pop(endpoint, None)
         (self._powered_off_endpoints.add if host else self._powered_off_endpoints.discard)(endpoint)
+        self.connections -= {link for link in self.connections if endpoint in link}
         for fail, (source, target) in list(self._calls.items()):
             if source == endpoint or (target == endpoint and not host):
                 fail(ConnectionResetError(f"{endpoint}: connection reset"))
@@ -282,19 +340,58 @@ class MemoryNetwork:
             Exception: Any exception that the handler raises.
         """
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        fail = partial(_fail_future, response)
-        self._calls[fail] = (source, target)
         request = Crossing(source, target, service, method, True, 0, data)
+        return await self._send_request(request, response, partial(self._handle_request, request, response))
+
+    async def subscribe(
+        self, source: str, target: str, service: str, method: str, data: bytes, *, on_message: Callable[[bytes], None]
+    ) -> None:
+        """Make a server-streaming call, and return when the server has sent its last message.
+
+        Each message crosses the network on its own, so one that is dropped does not affect the others. The call waits
+        forever if its request is lost, or if the link is cut when it ends, so use a timeout.
+
+        Args:
+            source: The calling endpoint.
+            target: The endpoint to call.
+            service: The name of the service.
+            method: The name of the method.
+            data: The serialized request.
+            on_message: A callback that receives each message, in a copy of the caller's ``contextvars`` context.
+
+        Raises:
+            ConnectionError: If ``target`` does not serve ``service``, resets the call, or either endpoint is killed.
+            Exception: Any exception that the handler or ``on_message`` raises.
+        """
+        request = Crossing(source, target, service, method, True, 0, data)
+        subscription = Subscription(self._transmit, request, on_message)
+        deliver = partial(self._handle_subscription, request, subscription)
+        await self._send_request(request, subscription.outcome, deliver, may_repeat=False)
+
+    async def _send_request(
+        self, request: Crossing, outcome: asyncio.Future[bytes], deliver: Callable[[], None], *, may_repeat: bool = True
+    ) -> bytes:
+        fail = partial(_fail_future, outcome)
+        self._calls[fail] = link = (request.origin, request.destination)
+        if request.destination in self._servers:
+            self.connections.add(link)
         try:
-            self._transmit(request, partial(self._handle_request, request, response), may_repeat=True)
-            return await response
+            self._transmit(request, deliver, may_repeat=may_repeat)
+            return await outcome
         finally:
             del self._calls[fail]
 
-    def _transmit(self, crossing: Crossing, deliver: Callable[[], None], *, may_repeat: bool = False) -> None:
-        """Apply any injected fault to a message, and call ``deliver`` if the message arrives."""
+    def _transmit(
+        self,
+        crossing: Crossing,
+        deliver: Callable[[], None],
+        *,
+        may_repeat: bool = False,
+        on_drop: Callable[[], None] | None = None,
+    ) -> None:
+        """Apply any injected fault to a message, and call ``deliver`` if it arrives, or ``on_drop`` if not."""
         if (deferred_actions := self._deferred_actions.get(crossing.origin)) is not None:
-            deferred_actions.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat))
+            deferred_actions.append(partial(self._transmit, crossing, deliver, may_repeat=may_repeat, on_drop=on_drop))
             return
         link = crossing.origin, crossing.destination
         self.messages[link] += 1
@@ -306,6 +403,8 @@ class MemoryNetwork:
         if fault is not None:
             if fault.kind is FaultKind.KILL:
                 self.kill(crossing.destination)
+            elif fault.kind is FaultKind.DROP and on_drop is not None:
+                self._schedule_delivery(crossing, on_drop, seconds)
             if fault.kind in {FaultKind.KILL, FaultKind.DROP}:
                 return
             if fault.kind is FaultKind.DELAY:
@@ -329,13 +428,29 @@ class MemoryNetwork:
         else:
             deliver()
 
+    def _find_server(self, request: Crossing, future: asyncio.Future[bytes]) -> _Server | None:
+        """Return the server for a request that has arrived. If there is none and the host is up, refuse the call."""
+        server = self._servers.get(request.destination, {}).get(request.service)
+        if server is None and request.destination not in self._powered_off_endpoints:
+            _fail_future(future, ConnectionRefusedError(f"{request.destination}: connection refused"))
+        return server
+
+    def _handle_subscription(self, request: Crossing, subscription: Subscription) -> None:
+        server = self._find_server(request, subscription.outcome)
+        if server is None:
+            return
+        if server.subscribe is None:
+            subscription.abort()
+            return
+        try:
+            server.context.run(server.subscribe, request.method, request.data, request.origin, subscription)
+        except Exception as error:  # noqa: BLE001 - forwarded to the caller
+            _fail_future(subscription.outcome, error)
+
     def _handle_request(self, request: Crossing, future: asyncio.Future[bytes]) -> None:
         """Run the handler for a request that has arrived, and send its response back."""
-        server = self._servers.get(request.destination, {}).get(request.service)
-        if server is None and request.destination in self._powered_off_endpoints:
-            return
+        server = self._find_server(request, future)
         if server is None:
-            _fail_future(future, ConnectionRefusedError(f"{request.destination}: connection refused"))
             return
         try:
             response = server.context.run(server.call, request.method, request.data, request.origin)
@@ -396,6 +511,7 @@ class MemoryNetwork:
         server = self._servers.get(target, {}).get(service)
         if server is None or server.stream is None:
             raise ConnectionRefusedError(f"{target}: connection refused")
+        self.connections.add((source, target))
         request_pipe, response_pipe = _Pipe(), _Pipe()
         self._calls[response_pipe.put_nowait] = (source, target)
 

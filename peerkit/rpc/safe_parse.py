@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError, Message
 FIELDS_MAX: Final = 1 << 17
 #: A packed list of numbers counts as one extra field per this many bytes, because each byte may expand to eight.
 _PACKED_BYTES_PER_FIELD: Final = 16
-#: The size below which a message is parsed without counting its fields.
-_FIELD_COUNT_THRESHOLD_BYTES: Final = 64 * 1024
+#: The size below which a message is parsed without counting its fields, each of which takes two bytes or more.
+_FIELD_COUNT_THRESHOLD_BYTES: Final = 2 * FIELDS_MAX
 
 _M = TypeVar("_M", bound=Message)
 

@@ -212,9 +212,13 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
     endpoints = [gossiper.endpoint, "127.0.0.1:9"]
     generations = [gossiper.generation, gossiper.generation + 1, gossiper.generation + 86_000]
     return {
-        **dict.fromkeys(("endpoint", "observer", "owner", "target", "opinion_of", "endpoints"), endpoints),
+        **dict.fromkeys(("endpoint", "observers", "owner", "target", "opinion_of", "endpoints"), endpoints),
         "cluster_name": ["test"],
-        "protocol_version": [1],
+        "protocol_version": [2],
+        "version_min": [0],
+        "version_max": [0],
+        "verdict": [0, 1, 2],
+        "count": [1, 15],
         "keyspace": ["kv"],
         "interval_ms": [100, 1000],
         "generation": generations,
@@ -225,7 +229,7 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
         "wait_seconds": [0.01],
         "host_id": [gossiper.host_id, "x"],
         "as_of_ms": [gossiper.generation * 1000],
-        "hops": [0, 1],
+        "hops": [1, 2],
         "receiver": [""],
         "key": ["STATUS", b"key"],
     }
@@ -264,7 +268,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
             for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
                 await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
         # Three fabricated replicas must not count toward the quorum of a write.
-        forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=1))
+        forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=2))
         forged_message.sender.endpoint = "127.0.0.1:9"
         for port in (10, 11, 12):
             state = forged_message.states.add(

@@ -16,7 +16,7 @@ queries = st.builds(pb.QueryTerms, endpoints=st.lists(st.text(max_size=3), max_s
 events = st.builds(pb.UserEvent, payload=st.binary(max_size=9), query=st.none() | queries)
 senders = st.none() | st.builds(pb.Sender, generation=st.integers(0, 2**64 - 1))
 messages = st.builds(
-    pb.GossipDigestAck2, sender=senders, states=st.lists(states, max_size=4), user_events=st.lists(events, max_size=3)
+    pb.Rumour, sender=senders, states=st.lists(states, max_size=4), user_events=st.lists(events, max_size=3)
 )
 
 
@@ -32,13 +32,13 @@ def count_parsed_fields(message: Message) -> int:
 
 
 @given(messages)
-def test_field_count_matches_the_parsed_message(message: pb.GossipDigestAck2) -> None:
-    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, message.SerializeToString()) == count_parsed_fields(message)
+def test_field_count_matches_the_parsed_message(message: pb.Rumour) -> None:
+    assert count_fields(pb.Rumour.DESCRIPTOR, message.SerializeToString()) == count_parsed_fields(message)
 
 
 @given(st.binary(max_size=200))
 def test_counting_terminates_on_arbitrary_bytes(data: bytes) -> None:
-    assert count_fields(pb.GossipDigestAck2.DESCRIPTOR, data) <= len(data)
+    assert count_fields(pb.Rumour.DESCRIPTOR, data) <= len(data)
 
 
 EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
@@ -51,15 +51,13 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
         (b"\x12\x80\x80\x04" + EMPTY_VALUE * 2**15) * 5,
         b"\x12\x02\x10\x01" * (FIELDS_MAX + 1),
         b"\x78\x00" * (FIELDS_MAX + 1),
-        pb.GossipDigestAck2(
-            user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * FIELDS_MAX))]
-        ).SerializeToString(),
+        pb.Rumour(user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * FIELDS_MAX))]).SerializeToString(),
     ],
     ids=["empty states", "empty values", "short states", "unknown fields", "empty strings"],
 )
 def test_message_with_too_many_fields_is_rejected_before_parsing(data: bytes) -> None:
     with pytest.raises(DecodeError, match=f"{FIELDS_MAX} fields"):
-        parse(pb.GossipDigestAck2, data)
+        parse(pb.Rumour, data)
 
 
 def test_long_packed_list_is_rejected_before_parsing() -> None:

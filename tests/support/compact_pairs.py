@@ -94,7 +94,7 @@ def make_state(
 
 def push_states(node: GossipEngine, states: Iterable[EndpointState], now: Now = NOW, *, batch_size: int = 1) -> None:
     """Push ``states`` to ``node`` from a third party, ``batch_size`` per message, and confirm all endpoints."""
-    sender, table = Sender("c", 1, "10.9.9.9:7000", 1), node.state.table
+    sender, table = Sender("c", 2, "10.9.9.9:7000", 1), node.state.table
     for batch in batched(states, batch_size):
         node.handle(RequestReceived(GossipDigestAck2(sender, batch)), now)
         table.is_confirmed[table.used_slots()] = True

@@ -274,6 +274,7 @@ def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> 
     )
     engine.state.saved_peers.add([dead], cluster.now.wall)
     saved_states = collect_peer_states(engine, cluster.now.wall)
+    assert not any(state.verdict for state in saved_states), "verdicts must not be saved"
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, saved_states)
         assert files.load_peers() == saved_states, "the states must survive encoding"

@@ -14,7 +14,11 @@ import pytest
 from certificates import Authority
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
+from gossiper.core.messages import Heartbeat, Reply, Request, Sender, WatchRequest
+from gossiper.metrics import GossipMetrics
+from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2
+from gossiper.wire import codec
 from peerkit.rpc.channels import open_channel
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
@@ -72,7 +76,7 @@ async def send_echo(target: str, certificate: grpc.ChannelCredentials | None, se
     async with open_channel(target, certificate) as channel:
         echo: Any = channel.unary_unary("/gossiper.v1.GossipService/Echo")
         request = gossip_pb2.EchoRequest(
-            sender=gossip_pb2.Sender(cluster_name="shop", protocol_version=1, endpoint=sender, generation=generation)
+            sender=gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint=sender, generation=generation)
         )
         try:
             await echo(request.SerializeToString(), timeout=DEADLINE_SECONDS)
@@ -114,6 +118,36 @@ async def test_missing_certificate_and_impersonation_are_rejected(
         assert a.metrics.value("gossiper_refused_total", reason="wrong_sender") == 2
 
 
+async def test_heartbeat_stream_requires_the_certificate_of_its_sender(authority: Authority) -> None:
+    requests: list[Request] = []
+
+    def handler(request: Request) -> Reply:
+        requests.append(request)
+        return Heartbeat(request.sender, 1)
+
+    server = GrpcTransport("127.0.0.1:0", metrics=GossipMetrics(), tls=Tls(authority.issue("a")))
+    endpoint = await server.start(handler)
+    data = codec.encode(WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 1))
+
+    async def read_first_heartbeat(tls: Path | None) -> str:
+        async with open_channel(endpoint, None if tls is None else make_credentials(tls)) as channel:
+            watch: Any = channel.unary_stream("/gossiper.v1.GossipService/Watch")
+            try:
+                await watch(data, timeout=DEADLINE_SECONDS).read()
+            except grpc.aio.AioRpcError as error:
+                return error.code().name
+            return "OK"
+
+    try:
+        assert await read_first_heartbeat(None) == "UNAVAILABLE"
+        assert await read_first_heartbeat(authority.issue("web", "client")) == "PERMISSION_DENIED"
+        assert await read_first_heartbeat(authority.issue("eve", host="127.0.0.9")) == "PERMISSION_DENIED"
+        assert await read_first_heartbeat(authority.issue("b")) == "OK"
+    finally:
+        await server.stop(0)
+    assert [request.sender.host_id for request in requests] == [Tls(authority.directory / "b").identity.name]
+
+
 async def test_certificate_problems_are_reported_at_startup(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -142,7 +176,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
     """By default, a member on a loopback address accepts only other loopback endpoints."""
     for allowed, is_known in ((), False), (("127.0.0.0/8", "10.0.0.0/8"), True):
         async with AsyncGossiper(make_config(None, allowed_networks=allowed)) as a:
-            sender = gossip_pb2.Sender(cluster_name="shop", protocol_version=1, endpoint="127.0.0.1:9", generation=1)
+            sender = gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint="127.0.0.1:9", generation=1)
             now = a.generation
             state = gossip_pb2.EndpointState(
                 endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat=1, states_version=0

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import gzip
 import logging
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from typing import Any, Protocol
 
 import grpc
@@ -21,33 +23,42 @@ from gossiper.core.messages import (
     EchoReply,
     EchoRequest,
     EndpointState,
+    Farewell,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
-    IndirectEchoReply,
+    Heartbeat,
+    IndirectEchoAck,
     IndirectEchoRequest,
+    QueryResponse,
+    Receipt,
+    Removal,
     Reply,
     Request,
+    Rumour,
     Sender,
+    SilentMember,
+    Suspicion,
     VersionedValue,
+    WatchRequest,
 )
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, NotRunningError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import Handler, Transport
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.transport.memory import MemoryTransport
+from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
 from peerkit.rpc.admission import READS_MAX
 from peerkit.rpc.channels import new_server, open_channel
-from peerkit.rpc.fake_network import MemoryNetwork
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 TIMEOUT_SECONDS = 5.0
 EXCHANGE = "/gossiper.v1.GossipService/Exchange"
 
 
 def make_sender(endpoint: str = "127.0.0.1:7001") -> Sender:
-    return Sender("test", 1, endpoint, 100)
+    return Sender("test", 2, endpoint, 100)
 
 
 SYN = GossipDigestSyn(make_sender(), 1_000_000, DigestColumns.from_tuples([("127.0.0.1:7001", 100, 9, 130)]))
@@ -58,20 +69,33 @@ ACK = GossipDigestAck(make_sender("127.0.0.1:7002"), 1_000_001, SYN.digests, Dig
 ACK2 = GossipDigestAck2(make_sender(), (STATE,))
 ECHO = EchoRequest(make_sender(), 100)
 ECHO_REPLY = EchoReply(make_sender("127.0.0.1:7002"), 11)
-INDIRECT_ECHO = IndirectEchoRequest(make_sender(), "127.0.0.1:7003", 100)
-INDIRECT_ECHO_REPLY = IndirectEchoReply(make_sender("127.0.0.1:7002"))
+HEARTBEAT = Heartbeat(make_sender("127.0.0.1:7002"), 0)
+SILENT_MEMBERS = (SilentMember("127.0.0.1:7003", 100),)
+UNARY_REQUESTS: dict[str, Request] = {
+    "syn": SYN,
+    "ack2": ACK2,
+    "rumour": Rumour(make_sender(), (STATE,)),
+    "farewell": Farewell(make_sender(), STATE),
+    "removal": Removal(make_sender(), STATE),
+    "query_response": QueryResponse(make_sender(), ()),
+    "echo_request": ECHO,
+    "indirect_echo_request": IndirectEchoRequest(make_sender(), SILENT_MEMBERS),
+    "indirect_echo_ack": IndirectEchoAck(make_sender(), "127.0.0.1:7003", 100, 9),
+    "suspicion": Suspicion(make_sender(), SILENT_MEMBERS),
+}
+METHODS = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods
 
 
 def reply_to(request: Request) -> Reply:
     match request:
         case GossipDigestSyn():
             return ACK
-        case GossipDigestAck2():
-            return GossipDigestAck2Reply(len(request.states))
         case EchoRequest():
             return ECHO_REPLY
-        case IndirectEchoRequest():
-            return INDIRECT_ECHO_REPLY
+        case WatchRequest():
+            return HEARTBEAT
+        case _:
+            return Receipt(1)
 
 
 async def wait_until(condition: Callable[[], bool | Awaitable[bool]], seconds: float = 15.0) -> None:
@@ -139,9 +163,11 @@ class GrpcHarness:
             await asyncio.Event().wait()
             raise AssertionError
 
-        server = new_server(calls_max=100)
         method: Any = grpc.unary_unary_rpc_method_handler(hang)
-        methods = dict.fromkeys(("Exchange", "Deliver", "Echo"), method)
+        return await self.start_fake_peer(dict.fromkeys(("Exchange", "Deliver", "Echo", "Watch"), method))
+
+    async def start_fake_peer(self, methods: dict[str, Any]) -> str:
+        server = new_server(calls_max=100)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("gossiper.v1.GossipService", methods),))
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
@@ -223,18 +249,11 @@ async def test_every_request_type_is_handled_and_counted(harness: Harness) -> No
 
     client, _, sent = await harness.start()
     _, server, received = await harness.start(handler)
-    assert await client.send(server, SYN, TIMEOUT_SECONDS) == ACK
-    assert await client.send(server, ACK2, TIMEOUT_SECONDS) == GossipDigestAck2Reply(1)
-    assert await client.send(server, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
-    assert await client.send(server, INDIRECT_ECHO, TIMEOUT_SECONDS) == INDIRECT_ECHO_REPLY
-    messages: dict[str, Request] = {
-        "syn": SYN,
-        "ack2": ACK2,
-        "echo_request": ECHO,
-        "indirect_echo_request": INDIRECT_ECHO,
-    }
-    assert requests == list(messages.values())
-    for kind, message in messages.items():
+    assert {*UNARY_REQUESTS, "watch"} == codec.DECODERS.keys()
+    for request in UNARY_REQUESTS.values():
+        assert await client.send(server, request, TIMEOUT_SECONDS) == reply_to(request)
+    assert requests == list(UNARY_REQUESTS.values())
+    for kind, message in UNARY_REQUESTS.items():
         size = len(codec.encode(message))
         for metrics, direction in ((sent, "sent"), (received, "received")):
             assert metrics.value("gossiper_messages_total", kind=kind, form="plain", direction=direction) == 1
@@ -390,6 +409,104 @@ async def test_concurrent_calls_all_succeed(harness: Harness) -> None:
     assert replies == [ACK] * 60
 
 
+@pytest.mark.parametrize(("version_min", "version_max"), [(1, 1), (3, 4)])
+async def test_incompatible_version_is_reported_at_both_ends(
+    harness: Harness, caplog: pytest.LogCaptureFixture, version_min: int, version_max: int
+) -> None:
+    sender = replace(make_sender(), protocol_version=version_min, version_min=version_min, version_max=version_max)
+    client, _, _ = await harness.start()
+    _, server, _ = await harness.start(lambda _: EchoReply(sender, 1))
+    ranges = f"2-2, and 127.0.0.1:7001 supports {version_min}-{version_max}"
+    for request in (EchoRequest(sender, 1), ECHO):  # The second request is accepted, but its reply is not.
+        with pytest.raises(TransportError, match=ranges) as caught:
+            await client.send(server, request, TIMEOUT_SECONDS)
+        assert (caught.value.reason, caught.value.retriable) == ("refused", False)
+    assert caplog.text.count(ranges) == 1
+
+
+# -- heartbeat streams -------------------------------------------------------------------------------------------------
+
+
+class Watcher:
+    """A task that watches a peer for two further heartbeats, and records their numbers."""
+
+    def __init__(self, client: Transport, peer: str, timeout_seconds: float = 60.0) -> None:
+        self.heartbeats: list[int] = []
+        request = WatchRequest(make_sender(), 100, 2)
+        self.task = asyncio.create_task(
+            client.watch(peer, request, lambda message: self.heartbeats.append(message.heartbeat), timeout_seconds)
+        )
+
+    async def wait_until_open(self) -> Watcher:
+        await wait_until(lambda: bool(self.heartbeats))
+        return self
+
+    async def get_failure(self) -> str:
+        with pytest.raises(TransportError) as caught:
+            await asyncio.wait_for(self.task, 15)
+        return caught.value.reason
+
+
+def send_heartbeats(server: Transport, *numbers: int) -> None:
+    for number in numbers:
+        server.send_heartbeat(replace(HEARTBEAT, heartbeat=number))
+
+
+async def test_stream_delivers_the_requested_heartbeats_and_survives_a_disconnect(harness: Harness) -> None:
+    (client, _, received), (server, endpoint, sent) = await harness.start(), await harness.start()
+    watchers = [await Watcher(client, endpoint).wait_until_open() for _ in range(2)]
+    await client.disconnect(endpoint)
+    send_heartbeats(server, 1, 2, 3)
+    for watcher in watchers:
+        await watcher.task
+        assert watcher.heartbeats == [0, 1, 2]
+    for metrics, direction in ((sent, "sent"), (received, "received")):
+        assert metrics.value("gossiper_messages_total", kind="heartbeat", form="plain", direction=direction) == 6
+
+
+async def test_stream_reports_a_rejection_a_timeout_and_a_refused_connection(harness: Harness) -> None:
+    def reject(request: Request) -> Reply:
+        raise PeerProtocolError("cluster_mismatch", "wrong cluster name")
+
+    client, _, metrics = await harness.start()
+    assert await Watcher(client, (await harness.start(reject))[1]).get_failure() == "refused"
+    assert await Watcher(client, (await harness.start())[1], 0.2).get_failure() == "deadline"
+    server, endpoint, _ = await harness.start()
+    await server.stop(0)
+    assert await Watcher(client, endpoint).get_failure() == CONNECTION_REFUSED
+    assert metrics.value("gossiper_send_failures_total", reason="deadline") == 1
+
+
+@pytest.mark.parametrize("side", ["client", "server"])
+async def test_stop_ends_streams_without_waiting_for_the_grace_period(harness: Harness, side: str) -> None:
+    (client, _, _), (server, endpoint, _) = await harness.start(), await harness.start()
+    watcher = await Watcher(client, endpoint).wait_until_open()
+    await asyncio.wait_for((client if side == "client" else server).stop(600), 15)
+    assert await watcher.get_failure() == "unavailable"
+
+
+async def test_new_stream_evicts_the_oldest_at_the_limit(harness: Harness) -> None:
+    (client, _, _), (server, endpoint, _) = await harness.start(), await harness.start()
+    oldest, *others = [await Watcher(client, endpoint).wait_until_open() for _ in range(limits.WATCHERS_MAX + 1)]
+    assert await oldest.get_failure() == "unavailable"
+    send_heartbeats(server, 1, 2)
+    await asyncio.gather(*(watcher.task for watcher in others))
+
+
+async def test_cancelled_watcher_frees_its_slot(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "WATCHERS_MAX", 2)
+    client, _, _ = await harness.start()
+    server: Any
+    server, endpoint, _ = await harness.start()
+    first, cancelled = [await Watcher(client, endpoint).wait_until_open() for _ in range(2)]
+    cancelled.task.cancel()
+    await wait_until(lambda: sum(stream.is_open for stream in server._coder._streams) == 1)
+    last = await Watcher(client, endpoint).wait_until_open()
+    send_heartbeats(server, 1, 2)
+    await asyncio.gather(first.task, last.task)
+    assert cancelled.task.cancelled()
+
+
 # -- gRPC transport ----------------------------------------------------------------------------------------------------
 
 
@@ -422,7 +539,7 @@ async def call_and_get_error(
     return caught.value.code(), caught.value.details() or ""
 
 
-@pytest.mark.parametrize("method", ["Exchange", "Deliver", "Echo", "IndirectEcho"])
+@pytest.mark.parametrize("method", [method.name for method in METHODS])
 async def test_garbage_is_rejected_and_counted(raw_channel: RawChannel, method: str) -> None:
     channel, metrics, requests = raw_channel
     status, details = await call_and_get_error(channel, b"\xff\xfe garbage", f"/gossiper.v1.GossipService/{method}")
@@ -534,17 +651,56 @@ async def test_rejection_reason_maps_to_a_grpc_status(
     assert len(details) == 300
 
 
-async def test_connection_loss_is_reported_unless_closed_locally(grpc_harness: GrpcHarness) -> None:
-    lost_peers: list[str] = []
-    client, _, _ = await grpc_harness.start(on_connection_lost=lost_peers.append)
-    (_, closed, _), (stopping, stopped, _), (_, running, _) = [await grpc_harness.start() for _ in range(3)]
-    for peer in (closed, stopped, running):
-        await client.send(peer, ACK2, TIMEOUT_SECONDS)
-    await client.disconnect(closed)
-    await stopping.stop(0)
-    await wait_until(lambda: bool(lost_peers))
-    await client.stop(0)
-    assert lost_peers == [stopped]
+async def test_each_method_decodes_the_request_type_that_the_proto_file_declares(raw_channel: RawChannel) -> None:
+    channel, _, requests = raw_channel
+    request_by_type = {type(request).__name__: request for request in UNARY_REQUESTS.values()}
+    for method in METHODS:
+        if not method.server_streaming:
+            call: Any = channel.unary_unary(f"/gossiper.v1.GossipService/{method.name}")
+            await call(codec.encode(request_by_type[method.input_type.name]), timeout=TIMEOUT_SECONDS)
+            assert type(requests.pop()).__name__ == method.input_type.name
+
+
+async def test_reply_that_grpc_left_compressed_is_a_timeout(grpc_harness: GrpcHarness) -> None:
+    """The fake peer returns what gRPC hands over if the deadline expires just as a compressed reply arrives."""
+
+    async def exchange(*_: Any) -> bytes:
+        return gzip.compress(codec.encode(ACK))
+
+    client, _, metrics = await grpc_harness.start()
+    peer = await grpc_harness.start_fake_peer({"Exchange": grpc.unary_unary_rpc_method_handler(exchange)})
+    with pytest.raises(TransportError) as caught:
+        await client.send(peer, SYN, TIMEOUT_SECONDS)
+    assert (caught.value.reason, caught.value.retriable) == ("deadline", True)
+    assert metrics.value("gossiper_refused_total", reason="malformed") == 0
+
+
+@pytest.mark.parametrize(("data", "count"), [(b"\xff", 0), (codec.encode(HEARTBEAT), 3)], ids=["garbage", "flood"])
+async def test_hostile_stream_is_closed(grpc_harness: GrpcHarness, data: bytes, count: int) -> None:
+    async def watch(*_: Any) -> AsyncIterator[bytes]:
+        for _index in range(100):
+            yield data
+
+    client, _, _ = await grpc_harness.start()
+    watcher = Watcher(
+        client, await grpc_harness.start_fake_peer({"Watch": grpc.unary_stream_rpc_method_handler(watch)})
+    )
+    assert await watcher.get_failure() == "malformed"
+    assert len(watcher.heartbeats) == count
+
+
+@pytest.mark.parametrize("side", ["client", "server"])
+async def test_simulated_outage_silences_a_stream(grpc_harness: GrpcHarness, side: str) -> None:
+    (client, _, metrics), (server, endpoint, _) = await grpc_harness.start(), await grpc_harness.start()
+    watcher = await Watcher(client, endpoint).wait_until_open()
+    assert await client.send(endpoint, ACK2, TIMEOUT_SECONDS) == Receipt(1)
+    assert metrics.value("gossiper_channels") == 1
+    (client if side == "client" else server).cut_off = True
+    send_heartbeats(server, 1, 2)
+    server.cut_off = False
+    send_heartbeats(server, 3, 4)
+    await watcher.task
+    assert watcher.heartbeats == ([0] if side == "client" else [0, 3, 4])
 
 
 async def test_application_services_share_the_listener(grpc_harness: GrpcHarness) -> None:
@@ -740,6 +896,62 @@ async def test_hung_node_replies_when_resumed_and_resets_calls_when_stopped(memo
     await b.stop(0)
     with pytest.raises(TransportError, match="reset"):
         await waiting
+
+
+@pytest.mark.parametrize("dropped_index", [1, 2])
+async def test_dropped_heartbeat_is_lost_without_failing_the_stream(
+    memory_harness: MemoryHarness, dropped_index: int
+) -> None:
+    def drop(crossing: Crossing) -> Fault | None:
+        return Fault(FaultKind.DROP) if crossing.index == dropped_index and not crossing.is_request else None
+
+    memory_harness.network.faults = drop
+    (client, _, _), (server, endpoint, _) = await memory_harness.start(), await memory_harness.start()
+    watcher = await Watcher(client, endpoint).wait_until_open()
+    send_heartbeats(server, 1, 2)
+    await watcher.task
+    assert watcher.heartbeats == [0, 3 - dropped_index]
+
+
+async def test_cut_loses_heartbeats_and_a_hang_holds_them(memory_harness: MemoryHarness) -> None:
+    network = memory_harness.network
+    (client, client_endpoint, _), (server, endpoint, _) = await memory_harness.start(), await memory_harness.start()
+    watcher = await Watcher(client, endpoint).wait_until_open()
+    network.cut(endpoint, client_endpoint, both=False)
+    send_heartbeats(server, 1)
+    await asyncio.sleep(0)
+    network.heal_all()
+    network.hang(endpoint)
+    send_heartbeats(server, 2)
+    await asyncio.sleep(0)
+    assert watcher.heartbeats == [0]
+    network.resume(endpoint)
+    await watcher.task
+    assert watcher.heartbeats == [0, 2]
+
+
+@pytest.mark.parametrize(("host", "reason"), [(False, "unavailable"), (True, "deadline")])
+async def test_killed_process_resets_its_streams_but_a_dead_host_does_not(
+    memory_harness: MemoryHarness, host: bool, reason: str
+) -> None:
+    (client, _, _), (server, endpoint, _) = await memory_harness.start(), await memory_harness.start()
+    watcher = Watcher(client, endpoint, 0.2)
+    await asyncio.sleep(0)
+    memory_harness.network.kill(endpoint, host=host)
+    send_heartbeats(server, 1, 2)
+    assert await watcher.get_failure() == reason
+    assert watcher.heartbeats == [0]
+
+
+async def test_network_tracks_open_connections(memory_harness: MemoryHarness) -> None:
+    (client, a, _), (_, b, _), (_, c, _) = [await memory_harness.start() for _ in range(3)]
+    for peer in (b, c, b):
+        await client.send(peer, ECHO, TIMEOUT_SECONDS)
+    assert memory_harness.network.connections == {(a, b), (a, c)}
+    await client.disconnect(b)
+    memory_harness.network.kill(c)
+    assert await is_unavailable(client, c)
+    assert not memory_harness.network.connections
 
 
 async def test_ports_are_assigned_in_order(memory_harness: MemoryHarness) -> None:

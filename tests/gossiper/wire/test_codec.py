@@ -14,25 +14,33 @@ from hypothesis import strategies as st
 from gossiper import limits
 from gossiper.core.endpoints import ENDPOINT_LENGTH_MAX
 from gossiper.core.messages import (
+    Conviction,
     DigestColumns,
     EchoReply,
     EchoRequest,
     EndpointState,
+    Farewell,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
-    IndirectEchoReply,
+    Heartbeat,
+    IndirectEchoAck,
     IndirectEchoRequest,
     Liveness,
     Message,
     Opinion,
     Query,
     QueryAnswer,
+    QueryResponse,
+    Receipt,
+    Removal,
+    Rumour,
     Sender,
+    SilentMember,
     Suspicion,
     UserEvent,
     VersionedValue,
+    WatchRequest,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK
 from gossiper.errors import PeerProtocolError
@@ -40,21 +48,18 @@ from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
 
 A, B = "10.0.0.1:7000", "10.0.0.2:7000"
-SENDER = Sender("test", 1, A, 100)
+SENDER = Sender("test", 2, A, 100)
 STATE = EndpointState(B, 100, 1000, 9, 16, 130, (("x", VersionedValue(17, "1")), ("y", VersionedValue(144, "2"))))
 SYN = GossipDigestSyn(SENDER, 1, DigestColumns.from_tuples([(A, 100, 9, 130), (B, 99, 8, 128)]))
 ACK = GossipDigestAck(SENDER, 1, SYN.digests, SYN.digests, (STATE,))
 ACK2 = GossipDigestAck2(SENDER, (STATE,))
 
 DECODERS: dict[type[Message], Callable[[bytes], Message]] = {
-    GossipDigestSyn: codec.decode_syn,
+    **{message_type: codec.DECODERS[kind] for message_type, kind in codec.KINDS.items() if kind in codec.DECODERS},
     GossipDigestAck: partial(codec.decode_reply_to, SYN),
-    GossipDigestAck2: codec.decode_ack2,
-    GossipDigestAck2Reply: partial(codec.decode_reply_to, ACK2),
-    EchoRequest: codec.decode_echo_request,
+    Receipt: partial(codec.decode_reply_to, ACK2),
     EchoReply: partial(codec.decode_reply_to, EchoRequest(SENDER, 1)),
-    IndirectEchoRequest: codec.decode_indirect_echo_request,
-    IndirectEchoReply: partial(codec.decode_reply_to, IndirectEchoRequest(SENDER, B, 1)),
+    Heartbeat: partial(codec.decode_reply_to, WatchRequest(SENDER, 1, 1)),
 }
 KNOWN_REASONS = {
     "malformed",
@@ -85,9 +90,11 @@ STRINGS = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
 SENDERS = st.builds(
     Sender,
     STRINGS.filter(lambda text: 1 <= len(text.encode()) <= limits.CLUSTER_NAME_BYTES_MAX),
-    st.integers(1, 2**32 - 1),
+    st.just(2),
     ENDPOINTS,
     INTEGERS,
+    version_min=st.integers(1, 2),
+    version_max=st.integers(2, 2**32 - 1),
 )
 
 
@@ -98,7 +105,9 @@ def digest_columns(draw: st.DrawFn) -> DigestColumns:
         heartbeat = draw(INTEGERS)
         version = draw(st.integers(0, min((heartbeat + 1) * COUNTERS_PER_TICK, limits.INTEGER_MAX) - 1))
         rows.append((endpoint, draw(INTEGERS), heartbeat, version))
-    return DigestColumns.from_tuples(rows)
+    digests = DigestColumns.from_tuples(rows)
+    digests.verdicts[:] = [draw(INTEGERS) for _ in rows]
+    return digests
 
 
 @st.composite
@@ -124,6 +133,7 @@ def endpoint_states(draw: st.DrawFn, endpoint: str) -> EndpointState:
         values=tuple(draw(st.dictionaries(KEYS, values, max_size=5)).items()),
         gc_version=draw(versions),
         reset=reset,
+        verdict=draw(INTEGERS),
     )
 
 
@@ -132,8 +142,21 @@ def states_tuples(draw: st.DrawFn) -> tuple[EndpointState, ...]:
     return tuple(draw(endpoint_states(endpoint)) for endpoint in draw(st.lists(ENDPOINTS, unique=True, max_size=4)))
 
 
-def suspicions() -> st.SearchStrategy[tuple[Suspicion, ...]]:
-    return st.lists(st.builds(Suspicion, ENDPOINTS, INTEGERS, INTEGERS, ENDPOINTS), max_size=4).map(tuple)
+SILENT_MEMBERS = st.lists(
+    st.builds(SilentMember, ENDPOINTS, INTEGERS, INTEGERS), max_size=4, unique_by=lambda member: member.endpoint
+).map(tuple)
+CONVICTIONS = st.lists(
+    st.builds(
+        Conviction,
+        ENDPOINTS,
+        INTEGERS,
+        TICKS.map(lambda count: 2 * count),
+        st.lists(ENDPOINTS, unique=True, max_size=3).map(tuple),
+    ),
+    max_size=3,
+    unique_by=lambda conviction: conviction.endpoint,
+).map(tuple)
+HEALTH_SCORES = st.integers(0, limits.HEALTH_SCORE_MAX)
 
 
 def user_events() -> st.SearchStrategy[UserEvent | Query]:
@@ -152,8 +175,7 @@ def user_events() -> st.SearchStrategy[UserEvent | Query]:
 
 
 @st.composite
-def rumours(draw: st.DrawFn) -> GossipDigestAck2:
-    """Generate an ACK2 that uses all rumour fields."""
+def query_responses(draw: st.DrawFn) -> QueryResponse:
     sender = draw(SENDERS)
     silences = st.none() | st.integers(0, 10**9).map(lambda ms: ms / 1000)
     opinions = st.builds(
@@ -162,26 +184,33 @@ def rumours(draw: st.DrawFn) -> GossipDigestAck2:
     answers = st.builds(
         QueryAnswer, st.just(sender.endpoint), st.binary(max_size=40), INTEGERS, INTEGERS, st.none() | opinions
     )
-    return GossipDigestAck2(
-        sender,
-        draw(states_tuples()),
-        draw(st.integers(1, limits.HOPS_MAX)),
-        draw(suspicions()),
-        tuple(draw(st.lists(user_events(), max_size=3))),
-        tuple(draw(st.lists(answers, max_size=3))),
-    )
+    return QueryResponse(sender, tuple(draw(st.lists(answers, max_size=3))), draw(STRINGS))
 
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(GossipDigestSyn, SENDERS, INTEGERS, digest_columns(), receiver=st.text(max_size=40)),
     st.builds(GossipDigestAck, SENDERS, INTEGERS, digest_columns(), digest_columns(), states_tuples()),
     st.builds(GossipDigestAck2, SENDERS, states_tuples(), receiver=st.text(max_size=40)),
-    rumours(),
-    st.builds(GossipDigestAck2Reply, st.integers(0, limits.ENDPOINTS_MAX)),
+    st.builds(
+        Rumour,
+        SENDERS,
+        states_tuples(),
+        st.integers(1, limits.HOPS_MAX),
+        CONVICTIONS,
+        st.lists(user_events(), max_size=3).map(tuple),
+        STRINGS,
+    ),
+    SENDERS.flatmap(lambda sender: st.builds(Farewell, st.just(sender), endpoint_states(sender.endpoint), STRINGS)),
+    st.builds(Removal, SENDERS, ENDPOINTS.flatmap(endpoint_states), STRINGS),
+    query_responses(),
+    st.builds(Receipt, st.integers(0, limits.ENDPOINTS_MAX)),
     st.builds(EchoRequest, SENDERS, INTEGERS),
-    st.builds(EchoReply, SENDERS, INTEGERS),
-    st.builds(IndirectEchoRequest, SENDERS, ENDPOINTS, INTEGERS),
-    st.builds(IndirectEchoReply, SENDERS),
+    st.builds(EchoReply, SENDERS, INTEGERS, INTEGERS, HEALTH_SCORES),
+    st.builds(WatchRequest, SENDERS, INTEGERS, st.integers(1, limits.WATCH_HEARTBEATS_MAX)),
+    st.builds(Heartbeat, SENDERS, INTEGERS, INTEGERS, HEALTH_SCORES),
+    st.builds(IndirectEchoRequest, SENDERS, SILENT_MEMBERS),
+    st.builds(IndirectEchoAck, SENDERS, ENDPOINTS, INTEGERS, INTEGERS),
+    st.builds(Suspicion, SENDERS, SILENT_MEMBERS),
 )
 
 
@@ -234,11 +263,25 @@ def test_mutated_bytes_are_valid_or_rejected_with_a_known_reason(case: tuple[typ
 # -- details -----------------------------------------------------------------------------------------------------------
 
 
-def test_encoding_is_stable_across_releases() -> None:
-    assert (
-        codec.encode(EchoRequest(SENDER, 100)).hex()
-        == "0a190a0474657374100" + "11a0d31302e302e302e313a373030302064" + "1064"
-    )
+def test_equal_values_are_shared_between_messages_but_validated_against_each_heartbeat() -> None:
+    def decode(**change: Any) -> EndpointState:
+        return codec.decode_ack2(
+            codec.encode(GossipDigestAck2(SENDER, (dataclasses.replace(STATE, **change),)))
+        ).states[0]
+
+    assert decode().values is decode(heartbeat=10, verdict=1).values
+    with pytest.raises(PeerProtocolError, match="version of y"):
+        decode(heartbeat=8)
+
+
+def test_large_states_are_not_cached() -> None:
+    caches = codec._serialize_cached_values, codec._decode_cached_values
+    statistics = [cache.cache_info() for cache in caches]
+    for count, text in (1, "v" * 3000), (40, ""):
+        values = tuple((f"x{index}", VersionedValue(17, text)) for index in range(count))
+        message = GossipDigestAck2(SENDER, (dataclasses.replace(STATE, values=values),))
+        assert codec.decode_ack2(codec.encode(message)) == message
+    assert [cache.cache_info() for cache in caches] == statistics
 
 
 def test_unknown_fields_of_a_later_version_are_ignored() -> None:
@@ -268,16 +311,73 @@ def test_invalid_protobuf_is_malformed(kind: type[Message]) -> None:
 
 def test_oversized_message_and_missing_sender_are_rejected() -> None:
     assert_rejected("too_large", "limit", b"\xff" * (limits.MESSAGE_BYTES_MAX + 1), GossipDigestSyn)
-    for kind in DECODERS.keys() - {GossipDigestAck2Reply}:
+    for kind in DECODERS.keys() - {Receipt}:
         assert_rejected("malformed", "no sender", b"", kind)
 
 
-def test_excess_hops_and_invalid_suspicions_are_rejected() -> None:
-    assert_rejected("invalid_field", "hops .* 65", dataclasses.replace(ACK2, hops=65))
-    suspicions_over_limit = (Suspicion(A, 1, 1, B),) * (limits.SUSPICIONS_PER_MESSAGE_MAX + 1)
-    assert_rejected("too_large", "257 suspicions", dataclasses.replace(ACK2, suspicions=suspicions_over_limit))
-    without_port = dataclasses.replace(ACK2, suspicions=(Suspicion("10.0.0.1", 1, 1, B),))
-    assert_rejected("invalid_field", "endpoint '10.0.0.1'", without_port)
+TOO_HIGH = limits.INTEGER_MAX
+MANY_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in range(1, limits.SUSPICIONS_PER_MESSAGE_MAX + 2))
+
+
+def make_rumour(*convictions: Conviction) -> Rumour:
+    return Rumour(SENDER, (), 1, convictions)
+
+
+@pytest.mark.parametrize(
+    ("message", "reason", "detail"),
+    [
+        (Rumour(SENDER, (), 0), "invalid_field", "hops .* got 0"),
+        (Rumour(SENDER, (), 65), "invalid_field", "hops .* got 65"),
+        (Rumour(SENDER, (STATE, STATE)), "invalid_field", "twice"),
+        (Rumour(SENDER, (), receiver="x" * 20_000), "too_large", "receiver"),
+        (make_rumour(*(Conviction(endpoint, 1, 2, ()) for endpoint in MANY_ENDPOINTS)), "too_large", "257 convictions"),
+        (make_rumour(Conviction(B, 1, 2, ()), Conviction(B, 1, 4, ())), "invalid_field", "twice"),
+        (make_rumour(Conviction("b", 1, 2, ())), "invalid_field", "endpoint 'b'"),
+        (make_rumour(Conviction(B, TOO_HIGH, 2, ())), "invalid_generation", "generation"),
+        (make_rumour(Conviction(B, 1, 0, ())), "invalid_field", "even"),
+        (make_rumour(Conviction(B, 1, 3, ())), "invalid_field", "even"),
+        (make_rumour(Conviction(B, 1, TOO_HIGH, ())), "invalid_field", "verdict"),
+        (make_rumour(Conviction(B, 1, 2, (A, A))), "invalid_field", "observer occurs twice"),
+        (make_rumour(Conviction(B, 1, 2, ("a",))), "invalid_field", "endpoint 'a'"),
+        (make_rumour(Conviction(B, 1, 2, MANY_ENDPOINTS[:65])), "too_large", "65 observers"),
+        (Farewell(SENDER, STATE), "invalid_field", "farewell"),
+        (Farewell(SENDER, dataclasses.replace(STATE, endpoint=A, generation=0)), "invalid_generation", "generation"),
+        (Removal(SENDER, dataclasses.replace(STATE, endpoint="")), "invalid_field", "endpoint"),
+        (Removal(SENDER, dataclasses.replace(STATE, verdict=TOO_HIGH)), "invalid_field", "verdict"),
+        (WatchRequest(SENDER, 1, 0), "invalid_field", "count"),
+        (WatchRequest(SENDER, 1, 65), "invalid_field", "count"),
+        (WatchRequest(SENDER, TOO_HIGH, 1), "invalid_generation", "generation"),
+        (Heartbeat(SENDER, TOO_HIGH), "invalid_heartbeat", "heartbeat"),
+        (Heartbeat(SENDER, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat_age_ms"),
+        (Heartbeat(SENDER, 1, 0, 9), "invalid_field", "health_score"),
+        (EchoReply(SENDER, 1, 0, 9), "invalid_field", "health_score"),
+        (IndirectEchoAck(SENDER, "b", 1, 1), "invalid_field", "endpoint 'b'"),
+        (IndirectEchoAck(SENDER, B, TOO_HIGH, 1), "invalid_generation", "generation"),
+        (IndirectEchoAck(SENDER, B, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat"),
+        (
+            GossipDigestSyn(SENDER, 1, dataclasses.replace(SYN.digests, verdicts=SYN.digests.verdicts + TOO_HIGH)),
+            "invalid_field",
+            "verdict",
+        ),
+    ],
+)
+def test_invalid_field_is_rejected(message: Message, reason: str, detail: str) -> None:
+    assert_rejected(reason, detail, message)
+
+
+@pytest.mark.parametrize("message_type", [IndirectEchoRequest, Suspicion])
+@pytest.mark.parametrize(
+    ("members", "reason", "detail"),
+    [
+        (tuple(SilentMember(endpoint, 1) for endpoint in MANY_ENDPOINTS), "too_large", "got 257"),
+        ((SilentMember(B, 1), SilentMember(B, 2)), "invalid_field", "twice"),
+        ((SilentMember("b", 1),), "invalid_field", "endpoint 'b'"),
+        ((SilentMember(B, TOO_HIGH),), "invalid_generation", "generation"),
+        ((SilentMember(B, 1, TOO_HIGH),), "invalid_field", "silence_ms"),
+    ],
+)
+def test_invalid_silent_member_is_rejected(message_type: Any, members: Any, reason: str, detail: str) -> None:
+    assert_rejected(reason, detail, message_type(SENDER, members))
 
 
 EVENT = UserEvent(A, "deploy", b"v2", 100, 1)
@@ -309,7 +409,7 @@ OPINION = Opinion(A, Liveness.ALIVE)
     ],
 )
 def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
-    assert_rejected(reason, detail, GossipDigestAck2(SENDER, (), 1, (), (EVENT, dataclasses.replace(event, **change))))
+    assert_rejected(reason, detail, Rumour(SENDER, (), 1, (), (EVENT, dataclasses.replace(event, **change))))
 
 
 @pytest.mark.parametrize(
@@ -322,14 +422,13 @@ def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reas
     ],
 )
 def test_invalid_query_reply_is_rejected(reply: QueryAnswer, reason: str, detail: str) -> None:
-    assert_rejected(reason, detail, GossipDigestAck2(SENDER, (), answers=(reply,)))
+    assert_rejected(reason, detail, QueryResponse(SENDER, (reply,)))
 
 
-def test_too_many_user_events_and_events_outside_a_rumour_are_rejected() -> None:
+def test_too_many_user_events_and_query_replies_are_rejected() -> None:
     count = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
-    assert_rejected("too_large", "257 user events", GossipDigestAck2(SENDER, (), 1, user_events=(EVENT,) * count))
-    assert_rejected("too_large", "257 query replies", GossipDigestAck2(SENDER, (), answers=(QueryAnswer(A),) * count))
-    assert_rejected("invalid_field", "rumours", GossipDigestAck2(SENDER, (), user_events=(EVENT,)))
+    assert_rejected("too_large", "257 user events", Rumour(SENDER, (), 1, user_events=(EVENT,) * count))
+    assert_rejected("too_large", "257 query replies", QueryResponse(SENDER, (QueryAnswer(A),) * count))
 
 
 def test_invalid_utf8_is_malformed() -> None:
@@ -343,6 +442,7 @@ def test_invalid_utf8_is_malformed() -> None:
         ({"cluster_name": ""}, "invalid_field", "cluster name"),
         ({"cluster_name": "ü" * 65}, "invalid_field", "cluster name .* 128"),
         ({"protocol_version": 0}, "protocol_version", "no protocol version"),
+        ({"version_min": 3}, "protocol_version", "own range"),
         ({"endpoint": ""}, "invalid_field", "endpoint"),
         ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation of the sender"),
     ],
@@ -394,7 +494,7 @@ def test_non_canonical_endpoint_is_rejected(endpoint: str, detail: str) -> None:
 def test_invalid_digest_is_rejected(row: tuple[str, int, int, int], reason: str, detail: str) -> None:
     rows = [gossip_pb2.GossipDigest(endpoint=A, generation=1, heartbeat=1, states_version=31)]
     rows.append(gossip_pb2.GossipDigest(endpoint=row[0], generation=row[1], heartbeat=row[2], states_version=row[3]))
-    wire_sender = gossip_pb2.Sender(cluster_name="test", protocol_version=1, endpoint=A, generation=1)
+    wire_sender = gossip_pb2.Sender(cluster_name="test", protocol_version=2, endpoint=A, generation=1)
     syn = gossip_pb2.GossipDigestSyn(sender=wire_sender, digests=rows)
     assert_rejected(reason, detail, syn.SerializeToString(), GossipDigestSyn)
     for ack in (
@@ -500,6 +600,6 @@ def test_too_many_digests_or_states_are_rejected(monkeypatch: pytest.MonkeyPatch
 def test_out_of_range_scalar_fields_are_rejected() -> None:
     assert_rejected("invalid_field", "as_of_ms", dataclasses.replace(SYN, as_of_ms=limits.INTEGER_MAX))
     assert_rejected("invalid_field", "as_of_ms", dataclasses.replace(ACK, as_of_ms=2**64 - 1))
-    assert_rejected("invalid_field", "100001", GossipDigestAck2Reply(limits.ENDPOINTS_MAX + 1))
+    assert_rejected("invalid_field", "100001", Receipt(limits.ENDPOINTS_MAX + 1))
     assert_rejected("invalid_generation", "generation", EchoRequest(SENDER, limits.INTEGER_MAX))
     assert_rejected("invalid_heartbeat", "heartbeat", EchoReply(SENDER, limits.INTEGER_MAX))

@@ -32,7 +32,7 @@ from gossiper.wire.compact import (
 )
 
 AS_OF_MS = 1_700_000_000_000
-SENDER = Sender("test", 1, "10.0.0.1:7000", 100)
+SENDER = Sender("test", 2, "10.0.0.1:7000", 100)
 NO_VALUES = np.zeros(0, dtype=np.int64)
 NO_SYMBOLS = np.zeros(0, dtype=np.uint8)
 INTEGERS = st.integers(0, limits.INTEGER_MAX - 1)

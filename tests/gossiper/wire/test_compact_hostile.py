@@ -281,7 +281,7 @@ def test_hostile_replies_change_nothing_but_heartbeats(data: st.DataObject) -> N
         assert legs <= 3
         sent_reply = data.draw(hostile_replies(request.compact))
         empty = request.digests.from_tuples([])
-        ack = GossipDigestAck(Sender("c", 1, B, int(WALL) - 1000), AS_OF_MS, empty, empty, (), 0, sent_reply)
+        ack = GossipDigestAck(Sender("c", 2, B, int(WALL) - 1000), AS_OF_MS, empty, empty, (), 0, sent_reply)
         reply = codec.decode_reply_to(request, codec.encode(ack))
         effects = one.handle(ReplyReceived(B, request, reply), NOW)
         assert_only_heartbeats_changed(one, before)

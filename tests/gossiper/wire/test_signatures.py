@@ -154,3 +154,7 @@ def test_a_removal_needs_a_matching_operator_order(tls: Credentials, change: dic
 def test_the_error_for_a_removal_without_an_order_names_the_operator(tls: Credentials) -> None:
     removal = build_delta(A, {"STATUS": f"removed,{OWNER_ID},1", "HOST_ID": OWNER_ID, "REMOVED_BY": PEER_ID})
     assert "operator" in StateSignatures(tls["peer"]).find_error(sign_as(tls, "peer", removal))
+
+
+def test_verdict_is_not_signed(tls: Credentials) -> None:
+    assert is_accepted(tls, replace(sign_as(tls, "owner"), verdict=2))

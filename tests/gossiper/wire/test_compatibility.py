@@ -1,0 +1,167 @@
+"""Tests that the wire format of protocol version 2 does not change, and that ranges of versions are negotiated.
+
+Released nodes send the recorded messages, so a recording must never be edited. A new version adds its own file.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, get_args
+
+import numpy as np
+import pytest
+
+from gossiper.core import messages as m
+from gossiper.core.protocol import check_protocol_version
+from gossiper.errors import PeerProtocolError
+from gossiper.v1 import gossip_pb2
+from gossiper.wire import codec
+
+RECORDING: Final = Path(__file__).parents[2] / "data" / "gossip_protocol_2.txt"
+A, B, C = "127.0.0.1:7000", "127.0.0.2:7000", "[::1]:7000"
+GENERATION: Final = 1_700_000_000
+AS_OF_MS: Final = 1_700_000_009_500
+
+
+def make_column(*values: int) -> m.Int64Column:
+    return np.array(values, dtype=np.int64)
+
+
+SENDER = m.Sender("shop", 2, A, GENERATION, version_min=2, version_max=2)
+DIGESTS = m.DigestColumns(
+    (A, C), make_column(GENERATION, 5), make_column(9, 8), make_column(130, 17), make_column(1, 2)
+)
+VALUES = (
+    ("STATUS", m.VersionedValue(17, "NORMAL")),
+    ("city", m.VersionedValue(18, "Zürich", expires_at_ms=AS_OF_MS)),
+    ("old", m.VersionedValue(130, "", deleted=True)),
+)
+STATE = m.EndpointState(A, GENERATION, 1000, 9, 0, 130, VALUES, gc_version=16, reset=True, verdict=3)
+PARTIAL_STATES = (m.PartialState(m.EndpointState(B, 5, 500, 8, 16, 18, VALUES[1:2]), (4,), (20,)),)
+CURSORS = (m.Cursor(B, 5, 18, "city", 4),)
+SYMBOLS = np.array([19] * 30 + [20] * 8 + [0, 1], dtype=np.uint8)
+COMPACT_SYN = m.GossipDigestSyn(
+    SENDER,
+    AS_OF_MS,
+    m.DigestColumns.empty(),
+    m.CompactDigests(
+        AS_OF_MS - 5000,
+        40,
+        bytes(range(16)),
+        -1,
+        SYMBOLS,
+        make_column(7),
+        11,
+        4,
+        make_column(2, 9),
+        make_column(1, 3),
+        12,
+    ),
+)
+COMPACT_ANSWER = m.CompactAnswer(
+    SYMBOLS, make_column(300), make_column(1, 5), make_column(17, 33), make_column(6), True
+)
+SILENT_MEMBERS = (m.SilentMember(B, 5, 1500), m.SilentMember(C, 6))
+USER_EVENTS = (
+    m.UserEvent(B, "deploy", b"v2", 5, 1),
+    m.Query(B, "load", b"?", 1000, (A,), (("city", "Bern"),), "", 5, 2),
+    m.Query(B, "", timeout_ms=500, opinion_of=C, generation=5, lamport_time=3),
+)
+OPINION = m.Opinion(A, m.Liveness.SUSPECT, 6, 8, 1.5, 2.5, monitoring=True, suspecting=True)
+MESSAGES: Final[dict[str, m.Message]] = {
+    "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, DIGESTS, receiver="b", budget_bytes=4096, cursors=CURSORS),
+    "syn.compact": COMPACT_SYN,
+    "ack": m.GossipDigestAck(SENDER, AS_OF_MS, DIGESTS, DIGESTS, (STATE,), 2, None, PARTIAL_STATES, CURSORS),
+    "ack.compact": m.GossipDigestAck(SENDER, AS_OF_MS, COMPACT_SYN.digests, COMPACT_SYN.digests, (), 0, COMPACT_ANSWER),
+    "ack2": m.GossipDigestAck2(SENDER, (STATE,), "b", PARTIAL_STATES),
+    "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b", PARTIAL_STATES),
+    "farewell": m.Farewell(SENDER, STATE, "b"),
+    "removal": m.Removal(SENDER, replace(STATE, endpoint=B), "b"),
+    "query_response": m.QueryResponse(
+        SENDER, (m.QueryAnswer(A, b"0.5", 5, 2), m.QueryAnswer(A, b"", 5, 3, OPINION)), "b"
+    ),
+    "receipt": m.Receipt(2),
+    "watch": m.WatchRequest(SENDER, 5, 15),
+    "heartbeat": m.Heartbeat(SENDER, 9, 250, 1),
+    "echo_request": m.EchoRequest(SENDER, 5),
+    "echo_request.range": m.EchoRequest(replace(SENDER, version_min=1, version_max=3), 5),
+    "echo_reply": m.EchoReply(SENDER, 9, 500, 8),
+    "indirect_echo_request": m.IndirectEchoRequest(SENDER, SILENT_MEMBERS),
+    "indirect_echo_ack": m.IndirectEchoAck(SENDER, B, 5, 8),
+    "suspicion": m.Suspicion(SENDER, SILENT_MEMBERS),
+}
+REQUEST_BY_REPLY: Final[dict[str, Any]] = {
+    "ack": COMPACT_SYN,
+    "receipt": MESSAGES["rumour"],
+    "heartbeat": MESSAGES["watch"],
+    "echo_reply": MESSAGES["echo_request"],
+}
+
+
+def read_recording() -> dict[str, bytes]:
+    lines = [line.split() for line in RECORDING.read_text().splitlines() if not line.startswith("#")]
+    return {name: bytes.fromhex(data) for name, data in lines}
+
+
+@pytest.mark.parametrize("name", MESSAGES)
+def test_recorded_message_is_encoded_and_decoded_as_before(name: str) -> None:
+    message, data, kind = MESSAGES[name], read_recording()[name], name.partition(".")[0]
+    assert codec.KINDS[type(message)] == kind
+    assert codec.encode(message) == data
+    decoded = (
+        codec.DECODERS[kind](data) if kind in codec.DECODERS else codec.decode_reply_to(REQUEST_BY_REPLY[kind], data)
+    )
+    assert repr(decoded) == repr(message)  # Compact columns do not define equality.
+
+
+def test_every_message_type_is_recorded() -> None:
+    assert read_recording().keys() == MESSAGES.keys()
+    assert {type(message) for message in MESSAGES.values()} == set(get_args(m.Message)) == codec.KINDS.keys()
+
+
+def test_methods_keep_their_names() -> None:
+    methods = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods
+    assert {method.name: method.input_type.name for method in methods} == {
+        "Exchange": "GossipDigestSyn",
+        "Deliver": "GossipDigestAck2",
+        "Spread": "Rumour",
+        "Depart": "Farewell",
+        "Remove": "Removal",
+        "Respond": "QueryResponse",
+        "Watch": "WatchRequest",
+        "Echo": "EchoRequest",
+        "IndirectEcho": "IndirectEchoRequest",
+        "ConfirmEcho": "IndirectEchoAck",
+        "Suspect": "Suspicion",
+    }
+
+
+@pytest.mark.parametrize(("version_min", "version_max"), [(2, 2), (2, 3), (1, 2), (1, 9)])
+def test_overlapping_ranges_agree_on_the_highest_common_version(version_min: int, version_max: int) -> None:
+    request = m.EchoRequest(replace(SENDER, version_min=version_min, version_max=version_max), 5)
+    assert check_protocol_version(codec.decode_echo_request(codec.encode(request)).sender) == 2
+
+
+@pytest.mark.parametrize(
+    ("version", "version_min", "version_max", "advice"),
+    [(1, 1, 1, f"upgrade gossiper on {A}"), (3, 3, 4, "upgrade gossiper on the receiver"), (3, 2, 3, "resend it in 2")],
+)
+def test_unsupported_version_is_rejected_before_any_other_field(
+    version: int, version_min: int, version_max: int, advice: str
+) -> None:
+    sender = replace(SENDER, protocol_version=version, version_min=version_min, version_max=version_max)
+    with pytest.raises(PeerProtocolError, match=advice) as caught:
+        codec.DECODERS["rumour"](codec.encode(m.Rumour(sender, (STATE, STATE), hops=0)))
+    assert str(caught.value).startswith("protocol_version: the receiver supports protocol versions 2-2")
+    assert f"{A} supports {version_min}-{version_max}" in str(caught.value)
+
+
+def test_states_that_version_1_saved_to_disk_are_still_decoded() -> None:
+    data = bytes.fromhex(
+        "0a170a016310011a0e3132372e302e302e313a37303030200512240a0e31"
+        "32372e302e302e323a37303030100518e80720014a0b0a02444310111a03646331"
+    )
+    assert codec.decode_saved_states(data) == (
+        m.EndpointState(B, 5, 1000, 1, 0, 0, (("DC", m.VersionedValue(17, "dc1")),)),
+    )
