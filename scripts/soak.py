@@ -2,8 +2,8 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N gossip clusters, N / 4 clusters with leaders, N / 20 key-value stores and N / 20 clusters with TLS, and
-checks that the memory use of real nodes stays constant over 50 * N requests.
+simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, clusters with TLS and
+overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SEEDS = 20_000
 #: The number of random messages to send to the listeners.
 FUZZ_INPUTS = 1_000_000
-#: The number of gossip simulations per store or TLS simulation, which are more expensive.
+#: The number of gossip simulations per store, TLS or overload simulation, which are more expensive.
 SEEDS_PER_STORE = 20
 #: The number of gossip simulations per simulation of leadership.
 SEEDS_PER_LEADERSHIP = 4
@@ -48,7 +48,7 @@ def main() -> int:
         [*pytest, "tests/antientropy/tables/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],
         [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
-        *([*simulation, "--count", reduced_count, kind] for kind in ("--store", "--tls")),
+        *([*simulation, "--count", reduced_count, kind] for kind in ("--store", "--tls", "--overload")),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}

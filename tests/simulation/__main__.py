@@ -20,6 +20,7 @@ from tests.simulation.run import run_seed
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds.")
 @click.option("--store", is_flag=True, help="Simulate key-value store nodes, with replication and repair.")
 @click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
+@click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
 @click.option("--tls", is_flag=True, help="Make members sign what they publish. Has no effect with --store.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
@@ -31,6 +32,8 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
     """Simulate clusters in virtual time, inject faults derived from a seed, and check invariants."""
     if settings["leaders"] and (settings["store"] or settings["tls"]):
         raise click.UsageError("--leaders cannot be combined with --store or --tls")
+    if settings["overload"] and (settings["store"] or settings["leaders"]):
+        raise click.UsageError("--overload cannot be combined with --store or --leaders")
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()
     measurements: defaultdict[str, list[float]] = defaultdict(list)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from itertools import chain
 from random import Random
 from typing import Final
 
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.engine import GossipEngine
 from gossiper.core.messages import VersionedValue
+from gossiper.core.state import is_conviction
 from gossiper.core.table import LIVENESS, NO_EXPIRY, LivenessCode
 from tests.simulation.machine import Machine
 from tests.simulation.violation import Violation
@@ -23,6 +25,8 @@ from tests.simulation.world import World
 AGREEMENT_ROUNDS_MAX: Final = 20
 #: The number of rounds within which all views must be equal, and no core node may consider a silent node alive.
 CONVERGENCE_ROUNDS_MAX: Final = 100
+#: The additional rounds that a member may stay down after its first, second, third and any later conviction.
+PROBATION_ROUNDS: Final = (0, 8, 32, 120)
 #: The number of consecutive rounds for which the core must stay converged.
 STABLE_ROUNDS: Final = 5
 
@@ -45,6 +49,7 @@ async def wait_for_convergence(world: World, core: list[Machine]) -> None:
 
     Within ``AGREEMENT_ROUNDS_MAX`` rounds, every node must know what the others had published when the faults stopped.
     All views must then stay equal for ``STABLE_ROUNDS`` rounds. This can take longer if values are still expiring.
+    Both limits are extended by the probation of a member that was convicted repeatedly.
 
     Raises:
         Violation: If the machines do not converge in time.
@@ -52,15 +57,20 @@ async def wait_for_convergence(world: World, core: list[Machine]) -> None:
     await asyncio.sleep(2.0)
     engines = [_get_engine(world, machine) for machine in core]
     target_versions = {engine.config.endpoint: (engine.generation, engine.local.states_version) for engine in engines}
-    stable_rounds = 0
-    for round_number in range(1, CONVERGENCE_ROUNDS_MAX + 1):
+    stable_rounds = round_number = probation_rounds = 0
+    while (round_number := round_number + 1) <= CONVERGENCE_ROUNDS_MAX + probation_rounds:
         await asyncio.sleep(1.0)
         engines = [_get_engine(world, machine) for machine in core]
-        lag = next(_find_lagging_peers(engines, target_versions), None)
-        if lag is not None and round_number >= AGREEMENT_ROUNDS_MAX:
-            raise Violation(*lag)
-        difference = (
-            lag or next(_find_unequal_views(engines), None) or next(_find_silent_live_peers(world, engines), None)
+        difference = None
+        for difference, extra_rounds in _find_lagging_peers(world, engines, target_versions):
+            probation_rounds = max(probation_rounds, extra_rounds)
+            if round_number >= AGREEMENT_ROUNDS_MAX + extra_rounds:
+                raise Violation(*difference)
+        difference = difference or next(
+            chain(
+                _find_unequal_views(engines), _find_unequal_verdicts(engines), _find_silent_live_peers(world, engines)
+            ),
+            None,
         )
         stable_rounds = stable_rounds + 1 if difference is None else 0
         if stable_rounds == STABLE_ROUNDS:
@@ -81,21 +91,39 @@ def _get_engine(world: World, machine: Machine) -> GossipEngine:
 
 
 def _find_lagging_peers(
-    engines: list[GossipEngine], target_versions: dict[str, tuple[int, int]]
-) -> Iterator[Difference]:
-    """Yield a difference for each peer that an engine considers down or knows only at an outdated version."""
+    world: World, engines: list[GossipEngine], target_versions: dict[str, tuple[int, int]]
+) -> Iterator[tuple[Difference, int]]:
+    """Yield a difference for each member that an engine considers down or knows only at an outdated version.
+
+    Each comes with the number of additional rounds for which it may last.
+    """
     for engine in engines:
         table, observer = engine.state.table, engine.config.endpoint
         for endpoint, target_version in target_versions.items():
             slot = table.find_slot(endpoint)
             known_version = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
             if slot is None or known_version < target_version:
-                yield (
-                    "core_state_outdated",
-                    f"{observer} has {endpoint} at (generation, version) {known_version}, expected {target_version}",
-                )
-            elif endpoint != observer and table.liveness[slot] != LivenessCode.ALIVE:
-                yield "core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"
+                detail = f"{observer} has {endpoint} at (generation, version) {known_version}, not {target_version}"
+                yield ("core_state_outdated", detail), 0
+                continue
+            counts = world.owners.generations[endpoint][known_version[0]].conviction_counts
+            rounds = PROBATION_ROUNDS[min(max(counts.values(), default=1), len(PROBATION_ROUNDS)) - 1]
+            if table.liveness[slot] != LivenessCode.ALIVE:
+                yield ("core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"), rounds
+            elif endpoint == observer and engine.state.follows_verdicts and is_conviction(table.verdict.item(slot)):
+                yield ("core_not_alive", f"{observer} considers itself convicted"), rounds
+
+
+def _find_unequal_verdicts(engines: list[GossipEngine]) -> Iterator[Difference]:
+    """Yield a difference for each endpoint on whose verdict the engines disagree."""
+    verdicts: dict[str, int] = {}
+    for engine in engines:
+        table = engine.state.table
+        for slot in (table.in_use & (table.generation > 0)).nonzero()[0].tolist():
+            endpoint, verdict = table.get_endpoint(slot), table.verdict.item(slot)
+            if verdicts.setdefault(endpoint, verdict) != verdict:
+                detail = f"{engine.config.endpoint} has verdict {verdict} on {endpoint}, others {verdicts[endpoint]}"
+                yield "verdicts_differ", detail
 
 
 def _find_unequal_views(engines: list[GossipEngine]) -> Iterator[Difference]:
@@ -128,12 +156,23 @@ def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, Versi
 
 
 def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterator[Difference]:
-    """Yield a difference for each endpoint that a healed node considers alive although it is stopped or paused."""
+    """Yield a difference for each endpoint that a healed node considers alive although it is stopped or paused.
+
+    With monitors, the same applies to a node that is running, but that no other running node can call.
+    """
     running_endpoints = {
         machine.endpoint for machine in world.machines if machine.node is not None and not machine.paused
+    }
+    is_cut = world.network.is_cut
+    unreachable_endpoints = {
+        endpoint
+        for endpoint in running_endpoints
+        if all(is_cut(other, endpoint) or is_cut(endpoint, other) for other in running_endpoints - {endpoint})
     }
     for engine in engines:
         for slot in engine.state.live_slots().tolist():
             endpoint = engine.state.table.get_endpoint(slot)
             if endpoint not in running_endpoints:
                 yield "silent_but_alive", f"{engine.config.endpoint} considers the silent node {endpoint} alive"
+            elif endpoint in unreachable_endpoints and engine.state.follows_verdicts:
+                yield "unreachable_but_alive", f"{engine.config.endpoint} considers the unreachable {endpoint} alive"

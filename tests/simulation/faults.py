@@ -34,6 +34,10 @@ _HEAL_TIMEOUT_SECONDS: Final = 90.0
 KEYS: Final = tuple(f"key{number}" for number in range(8))
 #: The number of publish calls in a burst, which exceeds the number of versions in one tick.
 BURST_SIZE: Final = 20
+#: The time after which the digest exchanges of a quiet cluster have backed off.
+_IDLE_SECONDS: Final = 5.0
+#: The number of live members that ``check_live_members_are_not_replaced`` tries to replace.
+_REPLACEMENT_ATTEMPTS: Final = 4
 
 
 async def inject_faults(world: World, seconds: float) -> None:
@@ -396,6 +400,25 @@ async def replace_alive(world: World, machine: Machine, rng: Random, _seconds: f
         await world.hold_fault(10.0)
     finally:
         world.network.cut_off(*sides, "both", heal=True)
+
+
+async def check_live_members_are_not_replaced(world: World) -> None:
+    """Try to replace members of a healthy, idle cluster, in which gossiped heartbeats spread slowly.
+
+    Raises:
+        Violation: If a replacement starts.
+    """
+    await asyncio.sleep(_IDLE_SECONDS)
+    targets = world.machines[-_REPLACEMENT_ATTEMPTS:]
+    replacements = [world.add_machine() for _ in targets]
+    for replacement, target in zip(replacements, targets, strict=True):
+        replacement.replaces = target.host_id
+    errors = await asyncio.gather(*(replacement.start() for replacement in replacements))
+    for replacement, target, error in zip(replacements, targets, errors, strict=True):
+        if error is None:
+            raise Violation("live_member_replaced", f"{replacement.endpoint} replaced the healthy {target.endpoint}")
+        world.machines.remove(replacement)
+        shutil.rmtree(replacement.directory)
 
 
 async def half_writes(world: World, machine: Machine, _rng: Random, seconds: float) -> None:

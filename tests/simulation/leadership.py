@@ -126,7 +126,7 @@ async def _check_handover(world: World) -> None:
         name, seconds_max = "failover", FAILOVER_SECONDS_MAX
         detections = [at for (_, endpoint), at in tenures.marked_down_at.items() if endpoint == leader.endpoint]
         # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
-        since = (max if world.swarm.detection == "heartbeats" else min)(detections)
+        since = (min if world.swarm.detection == "monitors" else max)(detections)
     seconds = successor.began_at - since
     world.measure(f"{name} seconds", seconds)
     if seconds > seconds_max:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from gossiper.errors import PeerProtocolError
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
-from tests.simulation.process import get_current_process
+from tests.simulation.process import Process, get_current_process
 from tests.simulation.violation import Report, Violation
 
 #: The maximum extra delay of a message. It is less than any propagation delay that repair is configured with.
 LAG_SECONDS_MAX: Final = 3.0
+#: The CPU time for sending or receiving a message. A real call, which has four such parts, takes about 1 ms.
+MESSAGE_CPU_SECONDS: Final = 0.00025
 #: The reasons for which a correct node may reject a valid message.
 EXPECTED_REJECTION_REASONS: Final = frozenset({"not_running", "wrong_receiver"})
 
@@ -47,6 +51,46 @@ class SimulatedNetwork(MemoryNetwork):
         """The endpoints among which links are reliable, regardless of ``links``."""
         self.counts: Counter[str] = Counter()
         """The number of injected message faults, by kind."""
+        self.processes: dict[str, Process] = {}
+        """The processes that pay for their messages with CPU time, by endpoint."""
+        self._faulty_until: dict[frozenset[str], float] = {}
+        """The last time at which a fault affected the link between two endpoints, or one endpoint was paused."""
+
+    def was_faulty(self, endpoint: str, peer: str | None, seconds: float) -> bool:
+        """Return True if ``endpoint`` was paused in the last ``seconds``, or its link to ``peer`` had a fault.
+
+        If ``peer`` is None, a fault of any of its links counts.
+        """
+        since = asyncio.get_running_loop().time() - seconds
+        return any(
+            time >= since and endpoint in link and (peer is None or link <= {endpoint, peer})
+            for link, time in self._faulty_until.items()
+        )
+
+    def _record_fault(self, *endpoints: str, seconds: float = 0.0) -> None:
+        link, time = frozenset(endpoints), asyncio.get_running_loop().time() + seconds
+        self._faulty_until[link] = max(time, self._faulty_until.get(link, time))
+
+    def hang(self, endpoint: str) -> None:
+        """Hold the messages of a paused endpoint."""
+        super().hang(endpoint)
+        self._record_fault(endpoint, seconds=math.inf)
+
+    def resume(self, endpoint: str) -> None:
+        """Release the messages of an endpoint that was paused."""
+        self._faulty_until[frozenset({endpoint})] = asyncio.get_running_loop().time()
+        super().resume(endpoint)
+
+    def _transmit(self, crossing: Crossing, deliver: Callable[[], None], **options: Any) -> None:
+        if self.is_cut(crossing.origin, crossing.destination):
+            self._record_fault(crossing.origin, crossing.destination)
+        super()._transmit(crossing, deliver, **options)
+
+    def _deliver(self, destination: str, deliver: Callable[[], None]) -> None:
+        if (process := self.processes.get(destination)) is None:
+            super()._deliver(destination, deliver)
+        else:
+            process.call_soon(deliver, cpu_seconds=MESSAGE_CPU_SECONDS)
 
     def cut_off(self, inside: Iterable[str], outside: Iterable[str], direction: str, *, heal: bool = False) -> None:
         """Cut the links between two groups of endpoints, or restore them if ``heal`` is set.
@@ -69,11 +113,14 @@ class SimulatedNetwork(MemoryNetwork):
     def _draw_fault(self, crossing: Crossing) -> Fault:
         rng, links = self._rng, self.links
         seconds = rng.uniform(*links.latency_seconds)
+        if (process := self.processes.get(crossing.origin)) is not None:
+            seconds += process.use_cpu(MESSAGE_CPU_SECONDS)
         if crossing.origin in self.reliable_endpoints and crossing.destination in self.reliable_endpoints:
             return Fault(FaultKind.DELAY, seconds)
         draw = rng.random()
         if draw < links.loss:
             self.counts["lost"] += 1
+            self._record_fault(crossing.origin, crossing.destination)
             return Fault(FaultKind.DROP)
         if draw < links.loss + links.repeat:
             self.counts["repeated"] += 1
@@ -82,6 +129,8 @@ class SimulatedNetwork(MemoryNetwork):
             self.counts["late"] += 1
             seconds += rng.uniform(0.0, LAG_SECONDS_MAX)
         seconds += self.slow_seconds.get(crossing.origin, 0.0) + self.slow_seconds.get(crossing.destination, 0.0)
+        if seconds > links.latency_seconds[1]:
+            self._record_fault(crossing.origin, crossing.destination, seconds=seconds)
         return Fault(FaultKind.DELAY, seconds)
 
     async def call(self, source: str, target: str, service: str, method: str, data: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """Invariant checks that run after every engine step and compare its view with what each node actually published.
 
 An observer remembers its node's view from before the step, and checks every slot that has changed. It does not rely on
-the engine's own bookkeeping.
+the engine's own bookkeeping. The invariants of failure detection are in ``liveness``.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from dataclasses import dataclass, field
 from typing import Final
 from unittest.mock import patch
 
+import numpy as np
+
 from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, parse_status
 from gossiper.core.effects import (
     AssassinateRequested,
     Count,
     Effect,
     EngineEvent,
+    HeartbeatReceived,
     Notify,
     Publish,
     Published,
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
-    RoundDue,
-    Send,
     SendFailed,
     SendReply,
+    WatchEnded,
 )
 from gossiper.core.engine import GossipEngine
-from gossiper.core.events import EndpointDead, EndpointForgotten, EndpointReplaced, Event
-from gossiper.core.messages import EchoReply, GossipDigestAck2, VersionedValue
-from gossiper.core.table import LIVENESS, LivenessCode
+from gossiper.core.events import EndpointForgotten, EndpointReplaced, Event
+from gossiper.core.messages import VersionedValue
+from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now, tick_of
 from gossiper.errors import CONNECTION_REFUSED, GossipError
 from gossiper.limits import ENDPOINTS_MAX, STATES_PER_ENDPOINT_MAX
+from tests.simulation.liveness import LivenessChecker, LivenessView
+from tests.simulation.network import SimulatedNetwork
 from tests.simulation.owners import Generation, Owners
 from tests.simulation.violation import Report, Violation
 
-#: The minimum silence before an endpoint may be convicted, unless its process has exited.
-SILENCE_SECONDS_MIN: Final = 2.0
 #: The keys that must survive a restart for a member that has left or was removed.
 GONE_KEYS: Final = (ApplicationState.STATUS, ApplicationState.HOST_ID, ApplicationState.REMOVED_BY)
-#: After a local pause longer than this, a node must not convict peers on its own for the same length of time.
-PAUSE_SECONDS: Final = 5.0
 #: The reasons for which an entry of a valid message may be rejected.
 EXPECTED_ENTRY_REJECTIONS: Final = frozenset({"quarantined", "expired"})
 #: The reasons for which sending a valid message may fail.
@@ -55,7 +55,7 @@ EXPECTED_SEND_FAILURES: Final = frozenset(
 
 
 @contextmanager
-def observe_engines(owners: Owners, report: Report) -> Iterator[dict[str, Observer]]:
+def observe_engines(owners: Owners, network: SimulatedNetwork, report: Report) -> Iterator[dict[str, Observer]]:
     """Check every step of every engine, and yield a mapping from each endpoint to its latest observer."""
     observers: dict[str, Observer] = {}
     handle = GossipEngine.handle
@@ -65,7 +65,7 @@ def observe_engines(owners: Owners, report: Report) -> Iterator[dict[str, Observ
         try:
             observer = observers.get(endpoint)
             if observer is None or observer.engine is not engine:
-                observer = observers[endpoint] = Observer(engine, owners)
+                observer = observers[endpoint] = Observer(engine, owners, network)
             effects = handle(engine, event, now)
             observer.check(event, effects, now)
         except Violation as violation:
@@ -89,31 +89,30 @@ class EndpointView:
     generation: int = 0
     heartbeat: int = 0
     states_version: int = 0
-    liveness: int = LivenessCode.UNKNOWN
+    liveness: LivenessView = field(default_factory=LivenessView)
     states: Mapping[str, VersionedValue] = field(default_factory=dict)
     stopped: bool = False
     """Whether the endpoint has announced its shutdown in this generation."""
-    last_alive_at: float = -math.inf
-    """The time of the endpoint's latest known heartbeat or probe reply."""
+    heartbeat_at: float = -math.inf
+    """The time at which the endpoint produced its latest known heartbeat."""
 
 
 class Observer:
     """The invariant checker for one engine."""
 
-    def __init__(self, engine: GossipEngine, owners: Owners) -> None:
+    def __init__(self, engine: GossipEngine, owners: Owners, network: SimulatedNetwork) -> None:
         self.engine = engine
+        self._liveness = LivenessChecker(engine, owners, network)
         self._owners = owners
         self._name = engine.config.endpoint
         self._table = engine.state.table
         self._views: dict[str, EndpointView] = {}
-        self._columns: tuple[object, ...] = ()
+        self._columns = np.zeros(0, dtype=np.int64)
         self._highest_generations: dict[str, int] = {}
         """The highest generation ever seen for each endpoint."""
         self._retired_generations: dict[str, int] = {}
         """The replaced or expired generation of each endpoint, which must not reappear."""
         self._publishes: dict[int, Publish] = {}
-        self._last_round_at = math.inf
-        self._distrust_until = -math.inf
         self._local_state: tuple[int, int, object] = (0, 0, None)
         if owners.get_generation(self._name, engine.generation) is not None:
             raise Violation("generation_reused", f"{self._name} reused generation {engine.generation}")
@@ -123,42 +122,32 @@ class Observer:
         """Check the step that handled ``event`` against the node's previous view and what its peers published."""
         self._check_effects(event, effects)
         self._check_local_slot(event, now)
-        if type(event) is RoundDue:
-            if now.monotonic - self._last_round_at > PAUSE_SECONDS:
-                self._distrust_until = now.monotonic + PAUSE_SECONDS
-            self._last_round_at = now.monotonic
+        self._liveness.check_messages(event, effects, now.monotonic)
         table = self._table
-        columns = (
-            table.in_use.tobytes(),
-            table.generation.tobytes(),
-            table.heartbeat.tobytes(),
-            table.states_version.tobytes(),
-            table.liveness.tobytes(),
+        columns = np.array(
+            (table.in_use, table.generation, table.heartbeat, table.states_version, table.liveness, table.verdict)
         )
         notifications = [effect.event for effect in effects if type(effect) is Notify]
-        if columns != self._columns or notifications:
-            self._columns = columns
-            self._record_retired_generations(notifications)
-            peer_slots = {
-                table.get_endpoint(slot): slot
-                for slot in table.used_slots().tolist()
-                if slot != self.engine.state.local_slot
-            }
-            for endpoint in self._views.keys() - peer_slots.keys():
-                del self._views[endpoint]
-            for endpoint, slot in peer_slots.items():
-                self._check_slot(endpoint, slot, event, notifications, now)
-        if isinstance(event, ReplyReceived) and isinstance(event.reply, EchoReply):
-            view = self._views.get(event.peer)
-            if view is not None and view.generation == event.reply.sender.generation:
-                view.last_alive_at = now.monotonic
+        old_columns, self._columns = self._columns, columns
+        if notifications or columns.shape != old_columns.shape:
+            is_changed = table.in_use
+        else:
+            is_changed = (columns != old_columns).any(axis=0)
+        if not (slots := is_changed.nonzero()[0].tolist()):
+            return
+        self._record_retired_generations(notifications)
+        for endpoint in [endpoint for endpoint in self._views if endpoint not in table]:
+            del self._views[endpoint]
+        for slot in slots:
+            if table.in_use[slot] and slot != self.engine.state.local_slot:
+                self._check_slot(table.get_endpoint(slot), slot, event, notifications)
 
     # -- effects -----------------------------------------------------------------------------------------------------
 
     def _check_effects(self, event: EngineEvent, effects: list[Effect]) -> None:
         if isinstance(event, Publish):
             self._publishes[event.ticket] = event
-        if isinstance(event, SendFailed) and event.reason not in EXPECTED_SEND_FAILURES:
+        if isinstance(event, SendFailed | WatchEnded) and event.reason and event.reason not in EXPECTED_SEND_FAILURES:
             raise Violation(
                 "valid_message_rejected", f"{self._name}: exchange with {event.peer} failed ({event.reason})"
             )
@@ -168,15 +157,11 @@ class Observer:
         for effect in effects:
             if isinstance(effect, Published):
                 values_by_version.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
-            elif isinstance(effect, Count):
-                if effect.name == "gossiper_refused_entries_total" and effect.label not in EXPECTED_ENTRY_REJECTIONS:
+            elif isinstance(effect, Count) and effect.name == "gossiper_refused_entries_total":
+                if effect.label not in EXPECTED_ENTRY_REJECTIONS:
                     raise Violation(
                         "valid_entry_rejected", f"{self._name} rejected a valid entry (reason: {effect.label})"
                     )
-            elif isinstance(effect, Send) and isinstance(effect.request, GossipDigestAck2):
-                for suspicion in effect.request.suspicions:
-                    if suspicion.observer == self._name:
-                        self._owners.suspicions.add((suspicion.endpoint, suspicion.generation, self._name))
         for version, values in values_by_version.items():
             self._check_published(version, values)
 
@@ -197,7 +182,7 @@ class Observer:
         generation, version, states = self._local_state
         has_changed = self._table.states[slot] is not states or self._table.states_version[slot] != version
         if has_changed or self._table.generation[slot] != generation:
-            if isinstance(event, RequestReceived | ReplyReceived | SendFailed):
+            if isinstance(event, RequestReceived | ReplyReceived | SendFailed | HeartbeatReceived | WatchEnded):
                 raise Violation("write_by_non_owner", f"{self._name}: {type(event).__name__} changed the local slot")
             self.record_local_slot()
         truth, heartbeat = (
@@ -207,6 +192,7 @@ class Observer:
         if truth is None or heartbeat < truth.heartbeat:
             raise Violation("owner_state_regressed", f"{self._name}: the local heartbeat decreased to {heartbeat}")
         truth.record_heartbeat(heartbeat, now)
+        truth.has_ended |= self.engine.stopped
 
     def record_local_slot(self) -> None:
         """Record the current contents of the local slot as ground truth."""
@@ -214,6 +200,8 @@ class Observer:
         generation, version, states = int(table.generation[slot]), int(table.states_version[slot]), table.states[slot]
         if generation < self._local_state[0]:
             raise Violation("generation_regressed", f"{self._name}: the local generation decreased to {generation}")
+        if generation > self._local_state[0] > 0:
+            self._owners.generations[self._name][self._local_state[0]].has_ended = True
         heartbeat, gc_version = int(table.heartbeat[slot]), int(table.gc_version[slot])
         self._owners.record_write(self._name, generation, heartbeat, version, gc_version, states)
         self._local_state = generation, version, states
@@ -228,7 +216,7 @@ class Observer:
             if isinstance(event, EndpointReplaced | EndpointForgotten) and (is_replaced or is_expired):
                 self._retired_generations[event.old.endpoint] = event.old.generation
 
-    def _check_slot(self, endpoint: str, slot: int, event: EngineEvent, notifications: list[Event], now: Now) -> None:
+    def _check_slot(self, endpoint: str, slot: int, event: EngineEvent, notifications: list[Event]) -> None:
         table = self._table
         generation, liveness = int(table.generation[slot]), int(table.liveness[slot])
         if not generation:  # a peer saved by an earlier run, with no known state
@@ -258,9 +246,9 @@ class Observer:
             raise Violation("phantom_generation", f"{location} was never started by its owner")
         self._check_heartbeat(view, int(table.heartbeat[slot]), truth, location)
         self._check_states(slot, view, truth, location)
-        if liveness != view.liveness:
-            self._check_liveness(endpoint, view, liveness, event, notifications, now, location)
-            view.liveness = liveness
+        self._liveness.check_peer(
+            slot, view.liveness, notifications, is_stopped=view.stopped, heartbeat_at=view.heartbeat_at
+        )
 
     def _check_heartbeat(self, view: EndpointView, heartbeat: int, truth: Generation, location: str) -> None:
         if heartbeat == view.heartbeat:
@@ -278,7 +266,7 @@ class Observer:
                 f"{location}: heartbeat rose from {view.heartbeat} to {heartbeat} after shutdown",
             )
         view.heartbeat = heartbeat
-        view.last_alive_at = max(view.last_alive_at, truth.heartbeat_times.get(heartbeat, -math.inf))
+        view.heartbeat_at = max(view.heartbeat_at, truth.heartbeat_times.get(heartbeat, -math.inf))
 
     def _check_states(self, slot: int, view: EndpointView, truth: Generation, location: str) -> None:
         """Check that the owner wrote every value, and that none is missing up to ``states_version``."""
@@ -328,66 +316,6 @@ class Observer:
                 )
         view.states_version, view.states = version, states
         view.stopped |= status_name in STOPPED_STATUSES
-
-    # -- liveness ----------------------------------------------------------------------------------------------------
-
-    def _check_liveness(
-        self,
-        endpoint: str,
-        view: EndpointView,
-        liveness: int,
-        event: EngineEvent,
-        notifications: list[Event],
-        now: Now,
-        location: str,
-    ) -> None:
-        """Check that a liveness change is justified and was announced by an event."""
-        alive_codes = {LivenessCode.ALIVE, LivenessCode.SUSPECT}
-        has_changed = (liveness in alive_codes) != (view.liveness in alive_codes)
-        if has_changed and not any(getattr(notification, "endpoint", "") == endpoint for notification in notifications):
-            raise Violation("event_missing", f"{location}: liveness changed to {LIVENESS[liveness]} without an event")
-        if liveness == LivenessCode.ALIVE:
-            if view.stopped:
-                raise Violation("stopped_generation_revived", f"{location} was marked alive after it shut down")
-            if view.liveness != LivenessCode.SUSPECT:
-                self._check_confirmed(endpoint, view, event, location)
-        if liveness == LivenessCode.DOWN and view.liveness in alive_codes and not view.stopped:
-            dead_event = next(
-                notification
-                for notification in notifications
-                if isinstance(notification, EndpointDead) and notification.endpoint == endpoint
-            )
-            self._check_conviction(endpoint, view, dead_event.observers, now, location)
-
-    def _check_confirmed(self, endpoint: str, view: EndpointView, event: EngineEvent, location: str) -> None:
-        """Check that the endpoint was marked alive only because of a probe reply from its current generation."""
-        if isinstance(event, ReplyReceived) and isinstance(event.reply, EchoReply):
-            sender = event.reply.sender
-            if (sender.endpoint, sender.generation) == (endpoint, view.generation):
-                return
-        raise Violation(
-            "alive_without_probe_reply",
-            f"{location} was marked alive without a probe reply (event: {type(event).__name__})",
-        )
-
-    def _check_conviction(
-        self, endpoint: str, view: EndpointView, observers: tuple[str, ...], now: Now, location: str
-    ) -> None:
-        """Check that a conviction follows enough silence, is not due to a local pause, and cites only real votes."""
-        silence_seconds = now.monotonic - view.last_alive_at
-        truth = self._owners.get_generation(endpoint, view.generation)
-        is_running = truth is not None and truth.process is not None and truth.process.alive
-        if silence_seconds < SILENCE_SECONDS_MIN and is_running:
-            raise Violation(
-                "conviction_without_silence", f"{location} was convicted after only {silence_seconds:.3f} s of silence"
-            )
-        if not observers and now.monotonic < self._distrust_until:
-            raise Violation("conviction_after_pause", f"{location} was convicted right after a local pause")
-        for observer in observers:
-            if (endpoint, view.generation, observer) not in self._owners.suspicions:
-                raise Violation(
-                    "conviction_without_agreement", f"{location} was convicted with a vote that {observer} never cast"
-                )
 
 
 def _format_value(value: VersionedValue | None) -> str:

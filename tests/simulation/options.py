@@ -17,6 +17,12 @@ NODES_MAX: Final = 100
 #: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
 SEEDS_PER_CHURN: Final = 8
 CHURN_NODES: Final = 7
+#: The fraction of seeds whose cluster is too large for the overlay to be a full mesh, and the range of its size.
+LARGE_FRACTION: Final = 0.15
+LARGE_NODES: Final = (10, 16)
+#: The fraction of seeds in which each machine draws its own mode of failure detection.
+MIXED_FRACTION: Final = 0.2
+OVERLOAD_NODES: Final = (15, 40)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +34,8 @@ class Options:
     """Whether to run key-value store nodes instead of standalone gossipers."""
     leaders: bool = False
     """Whether to check leadership instead of the convergence of states."""
+    overload: bool = False
+    """Whether to starve the members of CPU instead of injecting faults."""
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
@@ -41,7 +49,7 @@ class Options:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
-        arguments += ["--leaders"] * self.leaders
+        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
@@ -120,7 +128,7 @@ class Swarm:
     plain_digest_fraction: float
     """The fraction of members that emulate an older release without support for compact digests."""
     detection: str
-    """The failure detection mode, as in ``GossipConfig.failure_detection``."""
+    """The failure detection mode, as in ``GossipConfig.failure_detection``, or "mixed"."""
     keys: int
     operations_per_second: float
     """The rate of client operations on the store."""
@@ -160,6 +168,12 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         repair_period_seconds=draw_rate(0.7, 5.0, 30.0),
         clock_skew_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
     )
+    if options.overload:
+        return replace(swarm, nodes=options.nodes or rng.randint(*OVERLOAD_NODES), detection="monitors")
+    if rng.random() < MIXED_FRACTION:
+        swarm = replace(swarm, detection="mixed")
+    if rng.random() < LARGE_FRACTION and not options.store:  # Every store node is a replica of every row.
+        swarm = replace(swarm, nodes=options.nodes or rng.randint(*LARGE_NODES))
     if not options.leaders:
         return swarm
     if options.seed % SEEDS_PER_CHURN == 0:

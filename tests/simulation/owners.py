@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -32,6 +33,22 @@ class Generation:
     """The monotonic time at which each heartbeat was produced."""
     process: Process | None = field(default_factory=get_current_process)
     """The process that runs this generation."""
+    has_ended: bool = False
+    """Whether the process has disabled gossip or moved on to another generation."""
+
+    reached_by: set[str] = field(default_factory=set)
+    """The members that got a probe reply or a pushed heartbeat from this generation."""
+    voters: set[str] = field(default_factory=set)
+    """The members that have voted against this generation."""
+    verdicts: set[int] = field(default_factory=lambda: {0})
+    """The verdicts for which some member had evidence."""
+    conviction_counts: Counter[str] = field(default_factory=Counter)
+    """The number of times that each member has convicted this generation on votes."""
+
+    @property
+    def is_gossiping(self) -> bool:
+        """Whether a process still takes calls for this generation, unless it is paused."""
+        return self.process is not None and self.process.alive and not self.has_ended
 
     def record_heartbeat(self, heartbeat: int, now: Now) -> None:
         """Record the time at which the owner first reached ``heartbeat``."""
@@ -51,8 +68,6 @@ class Owners:
 
     def __init__(self) -> None:
         self.generations: dict[str, dict[int, Generation]] = {}
-        self.suspicions: set[tuple[str, int, str]] = set()
-        """The suspicions that observers have sent first-hand, as (endpoint, generation, observer)."""
 
     def get_generation(self, endpoint: str, generation: int) -> Generation | None:
         """Return the history of a generation, or None if it was never started."""

@@ -3,6 +3,9 @@
 The current process is stored in a context variable, so every task and timer inherits it from its creator. When a
 process is killed, its pending thread jobs are dropped and its tasks are cancelled. Their cleanup code has no effect on
 the disk or the network, because both check that the process is alive.
+
+A process that uses CPU time is busy until that time has passed. Its timers and messages then wait in a queue, as they
+do on a real event loop.
 """
 
 from __future__ import annotations
@@ -10,7 +13,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import heapq
+import math
+from collections import deque
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, Self, TypeVar, TypeVarTuple
 
@@ -33,6 +39,14 @@ class KilledError(Exception):
     """The process was killed before the operation finished. Any error that the operation raised is discarded."""
 
 
+@dataclass(slots=True)
+class Cpu:
+    """The processor of a machine, which is divided evenly among its busy processes."""
+
+    cores: float = math.inf
+    busy_count: int = 0
+
+
 class Process:
     """One run of a node, from start to exit.
 
@@ -45,6 +59,10 @@ class Process:
         self.name = name
         self.thread_seconds = thread_seconds
         self.alive = True
+        self.cpu = Cpu()
+        self.cores = 1.0
+        """The share of a core that this process can use at most."""
+        self.busy_until = -math.inf
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self.jobs: dict[asyncio.Future[Any], None] = {}
         self._context = contextvars.copy_context()
@@ -71,6 +89,19 @@ class Process:
         finally:
             if not task.done():
                 task.cancel()
+
+    def call_soon(self, callback: Callable[[], None], *, cpu_seconds: float) -> None:
+        """Run ``callback`` after the work that this process has queued, and charge it ``cpu_seconds``."""
+
+        def run() -> None:
+            self.use_cpu(cpu_seconds)
+            callback()
+
+        _get_loop().call_soon(run, context=self._context.copy())
+
+    def use_cpu(self, cpu_seconds: float) -> float:
+        """Keep this process busy with ``cpu_seconds`` of work, and return the seconds until that is done."""
+        return _get_loop().use_cpu(self, cpu_seconds)
 
     def kill(self, rng: Random, *, lose_writes: bool) -> None:
         """Kill the process, so that it runs no further thread jobs and can no longer use the disk or the network.
@@ -114,8 +145,8 @@ class ProcessLoop(VirtualEventLoop):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._paused: dict[Process, list[asyncio.Handle]] = {}
-        """The deferred callbacks of each paused process."""
+        self._paused: dict[Process, deque[asyncio.Handle]] = {}
+        """The deferred callbacks of each paused or busy process."""
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         """Create a task and register it with its process."""
@@ -150,11 +181,33 @@ class ProcessLoop(VirtualEventLoop):
 
     def pause(self, process: Process) -> None:
         """Start deferring the callbacks of ``process``."""
-        self._paused.setdefault(process, [])
+        self._paused.setdefault(process, deque())
 
     def resume(self, process: Process) -> None:
         """Schedule the deferred callbacks of ``process``, and stop deferring new ones."""
         self._ready.extend(self._paused.pop(process, ()))
+
+    def use_cpu(self, process: Process, cpu_seconds: float) -> float:
+        """Defer the callbacks of ``process`` while it works, and return the seconds until it is done."""
+        if process not in self._paused:
+            self.pause(process)
+            process.cpu.busy_count += 1
+            self.call_soon(self._continue, process, context=contextvars.Context())
+        cores = min(process.cores, process.cpu.cores / max(1, process.cpu.busy_count))
+        process.busy_until = max(process.busy_until, self.time()) + cpu_seconds / cores
+        return process.busy_until - self.time()
+
+    def _continue(self, process: Process) -> None:
+        """Run the deferred callbacks of a process in order, until one of them makes it busy again."""
+        queue = self._paused.get(process)
+        while process.busy_until <= self.time() + self._clock_resolution:
+            if not queue:
+                self.resume(process)
+                process.cpu.busy_count -= 1
+                return
+            if not (handle := queue.popleft()).cancelled():
+                handle._run()
+        self.call_at(process.busy_until, self._continue, process, context=contextvars.Context())
 
     def _process_events(self, event_list: list[Any]) -> None:
         """Defer the callbacks of paused processes. Each loop iteration calls this before it collects due timers."""

@@ -16,10 +16,11 @@ from unittest.mock import patch
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.clients import Clients
 from tests.simulation.convergence import choose_core, wait_for_convergence
-from tests.simulation.faults import heal, inject_faults
+from tests.simulation.faults import check_live_members_are_not_replaced, heal, inject_faults
 from tests.simulation.leadership import run_leadership_phases
 from tests.simulation.observer import observe_engines
-from tests.simulation.options import Options
+from tests.simulation.options import LARGE_NODES, Options
+from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
@@ -56,8 +57,8 @@ def run_seed(options: Options) -> SeedResult:
     ):
         world = World(options, Path(directory))
         with ExitStack() as stack:
-            if not options.leaders:
-                world.observers = stack.enter_context(observe_engines(world.owners, world.report))
+            if not (options.leaders or options.overload):
+                world.observers = stack.enter_context(observe_engines(world.owners, world.network, world.report))
             try:
                 runner.run(_run_until_violation(world))
             except* Violation as group:
@@ -90,7 +91,12 @@ async def _run_phases(world: World) -> None:
     for _ in range(world.swarm.nodes):
         world.add_machine()
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
-    await (run_leadership_phases(world) if world.options.leaders else _run_state_phases(world))
+    if world.options.leaders:
+        await run_leadership_phases(world)
+    elif world.options.overload:
+        await run_overload_phases(world)
+    else:
+        await _run_state_phases(world)
     await asyncio.gather(*(machine.stop() for machine in world.machines))
     await world.network.close()
     leaked_tasks = [task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()]
@@ -103,6 +109,8 @@ async def _run_state_phases(world: World) -> None:
         # Compact digests only cover generations that are at least a minute old.
         get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
         await asyncio.sleep(_RECONNECT_SECONDS)
+        if world.swarm.nodes >= LARGE_NODES[0] and world.swarm.detection == "monitors":
+            await check_live_members_are_not_replaced(world)
     clients = Clients(world, world.rows)
     async with asyncio.TaskGroup() as group:
         group.create_task(inject_faults(world, world.options.seconds), name="faults")

@@ -22,7 +22,9 @@ from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
 from gossiper.core.exchange import compact
 from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.identity.shadow import _ReportedNode
 from gossiper.core.leadership import Leadership
+from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
@@ -137,7 +139,7 @@ GOSSIP_BUGS = (
         "generation fence: a probe reply from another generation is ignored",
         9,
         "alive_without_probe_reply",
-        SourcePatch(ClusterState, "handle_probe_reply", ("generation != int(table.generation[slot]) or ", "")),
+        SourcePatch(ClusterState, "handle_probe_reply", ("generation != table.generation.item(slot) or ", "")),
     ),
     PlantedBug(
         "a value for an absent key is only accepted above states_version",
@@ -173,7 +175,7 @@ GOSSIP_BUGS = (
         SourcePatch(
             ClusterState,
             "_apply_one",
-            ("if state.generation > known_generation:", "if state.generation != known_generation:"),
+            ("state.generation > table.generation.item(slot)", "state.generation != table.generation.item(slot)"),
         ),
     ),
     PlantedBug(
@@ -189,7 +191,7 @@ GOSSIP_BUGS = (
         SourcePatch(
             GossipEngine,
             "_handle_send_failure",
-            ("self.state.handle_probe_failure(slot, event.request.generation)", "pass"),
+            ("self.state.handle_probe_failure(slot, generation)", "pass"),
         ),
     ),
     PlantedBug(
@@ -257,15 +259,54 @@ GOSSIP_BUGS = (
         ),
     ),
     PlantedBug(
-        "a conviction requires enough monitor votes and lists the voters",
+        "a conviction requires enough votes",
         0,
         "conviction_without_agreement",
+        SourcePatch(Monitors, "_convict", (" and len(voters) >= required_votes", "")),
+    ),
+    PlantedBug(
+        "a monitor that was asked to probe has not voted yet",
+        0,
+        "vote_never_cast",
+        SourcePatch(Monitors, "list_voters", ("self._list_valid(investigation.votes)", "investigation.relays")),
+    ),
+    PlantedBug(
+        "a conviction without votes takes effect only after the receiver's own probe has failed",
+        0,
+        "conviction_without_probe",
+        SourcePatch(
+            ClusterState,
+            "apply_verdict",
+            ("table.liveness[slot] == LivenessCode.UNKNOWN", "table.liveness[slot] != LivenessCode.DOWN"),
+        ),
+    ),
+    PlantedBug(
+        "local pause: a monitor does not vote right after a local pause",
+        0,
+        "vote_after_pause",
+        SourcePatch(GossipEngine, "_detect_pause", ("if is_late and", "if False and")),
+    ),
+    PlantedBug(
+        "gossiped heartbeats do not end an investigation",
+        0,
+        "unreachable_but_alive",
         SourcePatch(
             Monitors,
-            "decide",
-            ("and self.count_votes(endpoint) >= self.required_votes(len(self.find_monitors(slot)))", ""),
-            ("tuple(suspicion.observer for suspicion in suspicions)", "tuple(self.find_monitors(slot))"),
+            "_should_vote",
+            ("timeout_seconds *= RUNNING_TIMEOUT_FACTOR", "self.handle_reply(slot); return False"),
         ),
+    ),
+    PlantedBug(
+        "compact digests: the hash covers the verdicts",
+        0,
+        "verdicts_differ",
+        SourcePatch(compact, "_hash_states", ("np.concatenate((versions, verdicts))", "versions")),
+    ),
+    PlantedBug(
+        "the shadow round does not replace an admitted member whose heartbeats spread slowly",
+        0,
+        "live_member_replaced",
+        SourcePatch(_ReportedNode, "record_verdict", ("bool(verdict % 2)", "False")),
     ),
     PlantedBug(
         "a tick has sixteen versions, and further updates wait for the next tick",
@@ -354,6 +395,14 @@ STORE_BUGS = (
 )
 
 
+OVERLOAD_BUGS = (
+    PlantedBug(
+        "late timers extend the timeouts, and make a member send less",
+        0,
+        "healthy_member_convicted",
+        SourcePatch(LocalHealth, "record_delay", ("if late_seconds < self._late_threshold_seconds:", "if True:")),
+    ),
+)
 LEADERSHIP_BUGS = (
     PlantedBug(
         "a member does not claim while it knows of a running leader",
@@ -388,7 +437,7 @@ LEADERSHIP_BUGS = (
 
 @pytest.mark.parametrize("bug", GOSSIP_BUGS, ids=lambda bug: bug.safeguard)
 def test_planted_gossip_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
-    assert_detected(bug, apply_patch, store=False)
+    assert_detected(bug, apply_patch)
 
 
 @pytest.mark.parametrize("bug", STORE_BUGS, ids=lambda bug: bug.safeguard)
@@ -398,17 +447,22 @@ def test_planted_store_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch)
 
 @pytest.mark.parametrize("bug", LEADERSHIP_BUGS, ids=lambda bug: bug.safeguard)
 def test_planted_leadership_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
-    assert_detected(bug, apply_patch, store=False, leaders=True)
+    assert_detected(bug, apply_patch, leaders=True)
 
 
-def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, *, store: bool, leaders: bool = False) -> None:
+@pytest.mark.parametrize("bug", OVERLOAD_BUGS, ids=lambda bug: bug.safeguard)
+def test_planted_overload_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
+    assert_detected(bug, apply_patch, overload=True)
+
+
+def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, **mode: Any) -> None:
     """Plant ``bug``, and fail unless a seed violates the expected invariant."""
     for patch in bug.patches:
         apply_patch(patch)
     outcomes: list[str] = []
-    seconds = bug.seconds or (30 if store else 45)
+    seconds = bug.seconds or (30 if "store" in mode else 45)
     for seed in (bug.seed, *FALLBACK_SEEDS):
-        violation = run_seed(Options(seed=seed, store=store, leaders=leaders, seconds=seconds)).violation
+        violation = run_seed(Options(seed=seed, seconds=seconds, **mode)).violation
         if violation is not None and violation.invariant == bug.invariant:
             return
         outcomes.append(str(violation))

@@ -16,7 +16,7 @@ from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.options import GOSSIP_RATES, LEADER_RATES, STORE_RATES, Options
-from tests.simulation.process import KilledError, Process, ProcessRunner
+from tests.simulation.process import Cpu, KilledError, Process, ProcessRunner
 from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
 
@@ -25,6 +25,8 @@ GOSSIP_SEEDS = range(100, 108)
 STORE_SEEDS = range(1, 4)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 49, 55)
+#: With this seed, the cluster collapses if the rules for overload are removed.
+OVERLOAD_SEED = 0
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -52,6 +54,10 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
 
 
+def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
+    assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
+
+
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
 
@@ -70,11 +76,10 @@ def test_run_is_deterministic(kind: list[str]) -> None:
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.simulation.observer.GONE_KEYS", ())
-    monkeypatch.setattr("tests.simulation.observer.SILENCE_SECONDS_MIN", 1e9)
+    monkeypatch.setattr("tests.simulation.liveness.SILENCE_SECONDS_MIN", 1e9)
     result = CliRunner().invoke(main, ["--seed", "100", "--count", "3", "--seconds", "50"])
     assert result.exit_code == 1
-    assert "conviction_without_silence: 10.0.0." in result.output
+    assert "_without_silence: 10.0.0." in result.output
     assert "replay: python -m tests.simulation --seed 10" in result.output
 
 
@@ -110,6 +115,34 @@ def test_paused_process_makes_no_progress_and_killed_process_exits() -> None:
 
     with ProcessRunner(limit_seconds=100) as runner:
         runner.run(scenario())
+
+
+@pytest.mark.parametrize(("cores", "expected_seconds"), [(2.0, [0, 1, 2]), (0.5, [0, 4, 8])])
+def test_messages_and_timers_wait_while_a_process_is_busy(cores: float, expected_seconds: list[int]) -> None:
+    """A process that shares its machine with another busy one handles two messages of 1 s each, and then a timer."""
+    times: list[float] = []
+
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        neighbor, process = (Process(name, lambda: 0.0) for name in ("neighbor", "process"))
+        neighbor.cpu = process.cpu = Cpu(cores)
+        started_at = loop.time()
+
+        def record_time() -> None:
+            times.append(loop.time() - started_at)
+
+        async def receive() -> None:
+            process.call_soon(record_time, cpu_seconds=1.0)
+            await asyncio.sleep(0.1)
+            record_time()
+
+        neighbor.use_cpu(10.0)
+        process.call_soon(record_time, cpu_seconds=1.0)
+        await process.run(receive())
+
+    with ProcessRunner(limit_seconds=100) as runner:
+        runner.run(scenario())
+    assert times == pytest.approx(expected_seconds, abs=0.11)
 
 
 # -- row checks --------------------------------------------------------------------------------------------------------

@@ -105,10 +105,11 @@ class World:
             "seeds": tuple(f"10.0.0.{seed}:7000" for seed in range(1, self.swarm.seeds + 1)),
             "interval_seconds": 1.0,
         }
+        detection = self.swarm.detection
         gossip = {
             "shadow_timeout_seconds": 10.0,
             "digest_form": "plain" if rng.random() < self.swarm.plain_digest_fraction else "compact",
-            "failure_detection": self.swarm.detection,
+            "failure_detection": rng.choice(["monitors", "heartbeats"]) if detection == "mixed" else detection,
         }
         if self.options.store:
             settings |= {

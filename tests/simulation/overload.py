@@ -1,0 +1,86 @@
+"""The phases of a run with ``--overload``, in which members are starved of CPU and no other fault occurs.
+
+Every message costs CPU time on a machine that all members share (see ``process.Cpu``). Late heartbeats can then cause
+probes, which make more heartbeats late. No member may be convicted, and the message rate must return to its idle level.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final
+
+from gossiper import EndpointDead, Event
+from tests.simulation.machine import Machine
+from tests.simulation.network import MESSAGE_CPU_SECONDS
+from tests.simulation.process import Cpu
+from tests.simulation.violation import Violation
+from tests.simulation.world import World
+
+STARVATION_SECONDS: Final = 30.0
+#: The time after the starvation at which the message rate must be back within ``IDLE_RATE_FACTOR`` of its idle level.
+RECOVERY_SECONDS_MAX: Final = 30.0
+IDLE_RATE_FACTOR: Final = 1.25
+#: The range of the share of its CPU time that a starved member would need for its idle traffic alone.
+_LOAD_RANGE: Final = (0.3, 1.5)
+#: The time after the start at which the cluster is idle, and the time over which a message rate is measured.
+_SETTLE_SECONDS: Final = 15.0
+_RATE_SECONDS: Final = 10.0
+
+
+async def run_overload_phases(world: World) -> None:
+    """Run all phases on a world whose machines have been started."""
+    rng, machines = world.create_rng("overload"), world.machines
+    await asyncio.sleep(_SETTLE_SECONDS)
+    for machine in machines:
+        _forbid_convictions(world, machine)
+    idle_rate = await _measure_rate(world, _RATE_SECONDS)
+
+    cpu = Cpu(cores=2.0)
+    processes = world.network.processes = {machine.endpoint: machine.process for machine in machines if machine.process}
+    for process in processes.values():
+        process.cpu = cpu
+    load = math.exp(rng.uniform(*map(math.log, _LOAD_RANGE)))
+    idle_cores = idle_rate * 2 * MESSAGE_CPU_SECONDS  # Both the sender and the receiver pay for a message.
+    if rng.random() < 0.5:
+        world.log(f"starving the machine, which then has a load of {load:.2f}")
+        cpu.cores = idle_cores / load
+    else:
+        victims = rng.sample(list(processes), rng.choice([1, len(machines) // 4, len(machines) // 2, len(machines)]))
+        world.log(f"starving {len(victims)} members, which then have loads of up to {load:.2f}")
+        for endpoint in victims:
+            processes[endpoint].cores = idle_cores / len(machines) / (load * rng.uniform(0.5, 1.0))
+    world.measure("rate while starved / idle rate", await _measure_rate(world, STARVATION_SECONDS) / idle_rate)
+
+    world.log("the starvation ends")
+    cpu.cores = 2.0
+    for process in processes.values():
+        process.cores = 1.0
+    await asyncio.sleep(RECOVERY_SECONDS_MAX - _RATE_SECONDS)
+    rate = await _measure_rate(world, _RATE_SECONDS)
+    world.measure("rate after recovery / idle rate", rate / idle_rate)
+    if rate > IDLE_RATE_FACTOR * idle_rate:
+        raise Violation("overload_persists", f"{rate:.0f} messages per second, but only {idle_rate:.0f} when idle")
+    world.network.processes = {}
+
+
+def _forbid_convictions(world: World, machine: Machine) -> None:
+    """Check that a machine's member considers all members alive, and report any conviction from now on."""
+    member = machine.member
+    assert member is not None
+    if sum(view.alive for view in member.members()) != len(world.machines):
+        raise Violation("core_not_alive", f"{member.endpoint} has not found all members in {_SETTLE_SECONDS:g} s")
+
+    def check(event: Event) -> None:
+        if isinstance(event, EndpointDead) and event.reason == "convicted":
+            detail = f"{member.endpoint} convicted {event.endpoint} with the votes of {event.observers}"
+            world.report(Violation("healthy_member_convicted", detail))
+
+    member.on_event(check)
+
+
+async def _measure_rate(world: World, seconds: float) -> float:
+    """Wait for ``seconds``, and return the number of messages per second in that time."""
+    count = world.network.messages.total()
+    await asyncio.sleep(seconds)
+    return (world.network.messages.total() - count) / seconds
