@@ -14,7 +14,7 @@ from typing import Final
 
 from benchmarks.common import ROOT, log_progress
 
-#: The benchmarks, in the order of docs/measured.md. A full run takes about 50 minutes on two idle cores.
+#: The benchmarks, in the order of docs/measured.md. A full run takes about 90 minutes on two idle cores.
 NAMES: Final = (
     "exchange",
     "tls",
@@ -22,6 +22,8 @@ NAMES: Final = (
     "scrape",
     "spread",
     "detection",
+    "cold_start",
+    "large_table",
     "processes",
     "tree",
     "repair",

@@ -8,6 +8,7 @@ import os
 import platform
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -59,11 +60,9 @@ def _format_cell(value: object) -> str:
 
 def read_cpu_seconds(pids: Iterable[int]) -> float:
     """Return the total CPU time that the given processes have used. Works only on Linux."""
-    ticks = 0
-    for pid in pids:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    # This is the clock id that clock_getcpuclockid(3) returns. The clock sums the scheduler's nanosecond counters of
+    # all threads, including those that have exited.
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def collect_environment() -> Json:

@@ -2,13 +2,15 @@
 
 Usage: ``python -m benchmarks.detection [--nodes N] [--crashes N] [--json]``
 
-Complete members run in virtual time. Some are disconnected from the network, two per second, and the benchmark measures
+Complete members run in virtual time. The hosts of some fail, two per second, and the benchmark measures
 the time until the last live member marks each of them down. Each remaining member then pauses once for up to 3 s,
 during which it neither sends nor receives. The pauses are repeated with 20 % of requests lost. No member should be
 convicted for pausing.
 
 ``Cassandra-style`` uses the same members, but each one decides independently from the heartbeats in digests, with the
-exponential model and a phi threshold of 8. The benchmark takes about 15 minutes with 1,000 nodes.
+exponential model and a phi threshold of 8. The benchmark takes about 30 minutes with 1,000 nodes.
+
+In the second table, a share of 90 hosts fails at the same moment. It shows the slowest of three runs.
 """
 
 from __future__ import annotations
@@ -22,12 +24,11 @@ import numpy as np
 
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.members import ConvergedCluster
-from gossiper import EndpointDead, Event
 from gossiper.testing import run
 
 VARIANTS: Final[dict[str, Json]] = {
     "gossiper": {},
-    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0, "partners": 0},
+    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0},
 }
 #: The time that every member needs to learn the heartbeat intervals of its peers.
 SETTLE_SECONDS: Final = {"gossiper": 10.0, "Cassandra-style": 60.0}
@@ -36,6 +37,9 @@ PAUSE_WINDOW_SECONDS: Final = 30.0
 #: The fractions of requests that are lost while members pause.
 LOSS_RATES: Final[dict[str, Sequence[float]]] = {"gossiper": (0.0, 0.2), "Cassandra-style": ()}
 CRASH_INTERVAL_SECONDS: Final = 0.5
+CORRELATED_NODES: Final = 90
+CORRELATED_SHARES: Final = (0.1, 0.5, 0.8)
+CORRELATED_RUNS: Final = 3
 
 
 async def measure(nodes: int, crashes: int, settle_seconds: float, loss_rates: Sequence[float], **config: Any) -> Json:
@@ -43,26 +47,11 @@ async def measure(nodes: int, crashes: int, settle_seconds: float, loss_rates: S
 
     Every live member pauses once for each entry of ``loss_rates``.
     """
-    conviction_times: dict[str, dict[str, float]] = {}
-
-    def on_event(observer: str, event: Event) -> None:
-        if isinstance(event, EndpointDead) and observer not in cluster.dead_endpoints:
-            conviction_times.setdefault(event.endpoint, {}).setdefault(observer, cluster.now())
-
     async with ConvergedCluster(**config) as cluster:
-        members = [member.endpoint for member in await cluster.start(nodes, on_event)]
+        await cluster.start(nodes)
         await asyncio.sleep(settle_seconds)
-
-        crash_times: dict[str, float] = {}
-        for endpoint in cluster.rng.sample(members, crashes):
-            await asyncio.sleep(CRASH_INTERVAL_SECONDS)
-            cluster.dead_endpoints.add(endpoint)
-            crash_times[endpoint] = cluster.now()
-        live_endpoints = [endpoint for endpoint in members if endpoint not in crash_times]
-        await cluster.wait_until(
-            lambda: all(len(conviction_times.get(endpoint, ())) >= len(live_endpoints) for endpoint in crash_times),
-            90.0,
-        )
+        seconds = await cluster.measure_crashes(crashes, CRASH_INTERVAL_SECONDS)
+        live_endpoints = cluster.list_live_endpoints()
 
         async def pause(endpoint: str) -> None:
             await asyncio.sleep(cluster.rng.uniform(0.0, PAUSE_WINDOW_SECONDS))
@@ -75,13 +64,24 @@ async def measure(nodes: int, crashes: int, settle_seconds: float, loss_rates: S
             await asyncio.gather(*(pause(endpoint) for endpoint in live_endpoints))
             await asyncio.sleep(2 * PAUSE_SECONDS_MAX)
     return {
-        "seconds": [
-            max(conviction_times[endpoint][observer] for observer in live_endpoints) - crash_time
-            for endpoint, crash_time in crash_times.items()
-        ],
+        "seconds": seconds,
         "pauses": len(loss_rates) * len(live_endpoints),
-        "healthy_convicted": len(conviction_times.keys() - crash_times.keys()),
+        "healthy_convicted": len(cluster.falsely_convicted),
     }
+
+
+async def measure_correlated(nodes: int, share: float, seed: int) -> tuple[float, int]:
+    """Power off ``share`` of the hosts together.
+
+    Returns:
+        The seconds until every survivor knew of every loss, and the number of survivors that were convicted.
+    """
+    async with ConvergedCluster(seed=seed) as cluster:
+        await cluster.start(nodes)
+        await asyncio.sleep(SETTLE_SECONDS["gossiper"])
+        seconds = await cluster.measure_crashes(round(nodes * share), 0.0)
+        await asyncio.sleep(SETTLE_SECONDS["gossiper"])
+        return max(seconds), len(cluster.falsely_convicted)
 
 
 def main() -> None:
@@ -100,8 +100,17 @@ def main() -> None:
         median, p99 = np.quantile(measurement.pop("seconds"), [0.5, 0.99]).round(2).tolist()
         results.append({"way": variant, "median_seconds": median, "p99_seconds": p99, **measurement})
     header = [f"{options.nodes:,} nodes", "median, s", "p99, s", "pauses", "healthy nodes convicted"]
-    result = {"nodes": options.nodes, "crashes": options.crashes, "detection": results}
-    print_result(result, format_table(header, [list(row.values()) for row in results]), as_json=options.json)
+    text = format_table(header, [list(row.values()) for row in results])
+    correlated = []
+    for share in CORRELATED_SHARES:
+        log_progress(f"{CORRELATED_NODES} nodes, {share:.0%} lost")
+        runs = [run(measure_correlated(CORRELATED_NODES, share, seed)) for seed in range(CORRELATED_RUNS)]
+        seconds, convicted = zip(*runs, strict=True)
+        correlated.append({"lost": f"{share:.0%}", "max_seconds": max(seconds), "healthy_convicted": sum(convicted)})
+    header = [f"share of {CORRELATED_NODES} nodes lost", "all know all, s", "healthy nodes convicted"]
+    text += "\n\n" + format_table(header, [list(row.values()) for row in correlated])
+    result = {"nodes": options.nodes, "crashes": options.crashes, "detection": results, "correlated": correlated}
+    print_result(result, text, as_json=options.json)
 
 
 if __name__ == "__main__":

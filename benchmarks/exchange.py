@@ -17,7 +17,7 @@ import pytest
 
 from benchmarks import micro
 from benchmarks.common import Json
-from benchmarks.states import INTERVAL_MS, build_snapshot
+from benchmarks.states import INTERVAL_MS, admit_all, build_snapshot
 from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.exchange.digests import DigestExchange
@@ -27,10 +27,8 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Reply,
     Request,
-    Sender,
     VersionedValue,
 )
-from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
 from gossiper.wire import codec
 
@@ -55,14 +53,12 @@ class EnginePair:
             now=self._now,
         )
         others = tuple(_parse_endpoint_state(entry) for entry in entries.values())
-        ack2 = GossipDigestAck2(Sender(self._cluster_name, 1, "192.0.2.1:7000", 1), others)
-        engine.handle(RequestReceived(ack2), self._now)
+        engine.state.apply(others, others[0].endpoint)
         table, local = engine.state.table, engine.state.local_slot
         table.heartbeat[local], table.states_version[local] = local_entry["heartbeat"], local_entry["states_version"]
         table.states[local] = dict(_parse_endpoint_state(local_entry).values)
-        for slot in table.used_slots().tolist():
-            table.set_liveness(slot, LivenessCode.ALIVE)
-        table.needs_probe[:] = False
+        admit_all(table)
+        engine.state.drain_events()
         assert len(table) == len(side["view"]), f"the engine accepted {len(table)} of {len(side['view'])} endpoints"
         return engine
 

@@ -1,16 +1,25 @@
 """Compare failure detection time and resource usage of real processes with those of other libraries.
 
-Usage: ``python -m benchmarks.processes [--nodes N] [--block-seconds S] [--json]``
+Usage: ``python -m benchmarks.processes [--nodes N] [--only LIBRARY] [--tls] [--skip PHASE] [--json]``
 
-Runs clusters of gossiper, kinship and memberlist in sequence, with default settings. Requires Linux. The members share
-a network namespace in which each has its own address. After the cluster has converged and idled for a while, some
-processes are killed. Then the event loops of other members are blocked, and meanwhile some hosts fail: their processes
-are suspended and their packets are dropped. The benchmark measures the time until the last live member detects each
-failure. A healthy member counts as convicted if any member ever reports it down.
+Runs clusters of gossiper (without and with TLS), kinship and memberlist in sequence, with default settings. Requires
+Linux. The members share a network namespace in which each has its own address. Python members import their library
+and wait for each other, so that the start can be reported with and without imports. These phases follow:
+
+* ``idle``: After 15 quiet seconds, CPU time, packets and connections are measured for 30 s.
+* ``overload``: Busy loops starve all members of CPU time. Afterward, the benchmark measures the time until the packet
+  rate stays within 25 % of the idle rate. This phase requires ``idle``.
+* ``failures``: Some processes are killed. Then the event loops of other members are blocked, and meanwhile some hosts
+  fail: their processes are suspended and their packets are dropped. The benchmark measures the time until the last live
+  member detects each failure.
+* ``small``: The idle CPU time is measured again in a new cluster of 10 members.
+
+A healthy member counts as convicted if any member ever reports it down. Each cluster takes about six minutes.
 """
 
 from __future__ import annotations
 
+import argparse
 import math
 import os
 import signal
@@ -19,163 +28,144 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
 from benchmarks.common import ROOT, Json, create_parser, format_table, log_progress, print_result, read_cpu_seconds
 from benchmarks.peers import BUILD, MEMBERLIST, PYTHON, skip_if_unavailable
+from benchmarks.process_cluster import Cluster, Command, list_hosts, open_cluster
 
-NETWORK: Final = "10.77.0.0/16"
-START_SECONDS_MAX: Final = 120.0
-#: A failure that is not detected within this time counts as undetected.
-DETECTION_SECONDS_MAX: Final = 40.0
-IDLE_SECONDS: Final = 10.0
+LIBRARIES: Final = ("gossiper", "kinship", "memberlist")
+PHASES: Final = ("idle", "overload", "failures", "small")
+QUIET_SECONDS: Final = 15.0
+#: A multiple of the periods at which an idle member exchanges digests and renews its heartbeat stream.
+IDLE_SECONDS: Final = 30.0
+SMALL_NODES: Final = 10
+#: After an overload, the packet rate is observed for this long, as a moving average over the window.
+RECOVERY_SECONDS: Final = 60
+RATE_WINDOW_SECONDS: Final = 10
+#: The multiple of the idle packet rate that still counts as idle.
+RATE_TOLERANCE: Final = 1.25
 #: One in this many members is killed. Equally large groups are stopped and blocked.
 MEMBERS_PER_FAILURE: Final = 10
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-
-Command = Sequence[str]
-
-
-@contextmanager
-def network_namespace() -> Iterator[Command]:
-    """Create a network namespace, and yield the prefix that runs a command inside it."""
-    with subprocess.Popen(["unshare", "--map-root-user", "--net", "cat"], stdin=subprocess.PIPE) as holder:
-        namespace_prefix = ("nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials")
-        while Path(f"/proc/{holder.pid}/comm").read_text() != "cat\n":
-            time.sleep(0.01)
-        for command in (
-            "link set lo up",
-            f"route add local {NETWORK} dev lo",
-            "link add hole type veth peer name bottom",
-            "link set bottom up",
-            "link set hole arp off up",
-        ):
-            subprocess.run([*namespace_prefix, "ip", *command.split()], check=True)
-        yield namespace_prefix
-
-
-class Cluster:
-    """A cluster of member processes of one library.
-
-    Each process runs ``command`` with its own endpoint and the seed's endpoint as arguments.
-    """
-
-    def __init__(self, command: Command, nodes: int, namespace_prefix: Command, log: Path) -> None:
-        self.endpoints = [f"10.77.{number // 250}.{number % 250 + 1}:7000" for number in range(nodes)]
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.report_times: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
-        """The time at which each observer first reported an event, keyed by status ("up" or "down") and endpoint."""
-        self.failure_times: dict[str, float] = {}
-        """The time at which each failed member was killed or stopped."""
-        self._command = command
-        self._namespace_prefix = namespace_prefix
-        self._log = log
-
-    def start(self) -> float:
-        """Start the seed and then all other members concurrently. Return the seconds until the cluster converged."""
-        first, *others = self.endpoints
-        start_time = time.time()
-        self._spawn(first)
-        self.wait_for_status("up", [first], [first], START_SECONDS_MAX)
-        for endpoint in others:
-            self._spawn(endpoint, first)
-        return max(self.wait_for_status("up", self.endpoints, self.endpoints, START_SECONDS_MAX)) - start_time
-
-    def _spawn(self, endpoint: str, *seeds: str) -> None:
-        command = [*self._namespace_prefix, *self._command, endpoint, *seeds]
-        with self._log.open("ab") as log:
-            self.processes[endpoint] = subprocess.Popen(command, stdout=log, stderr=subprocess.DEVNULL)
-
-    def wait_for_status(
-        self, status: str, targets: Sequence[str], observers: Sequence[str], seconds_max: float
-    ) -> list[float]:
-        """Wait until all observers report ``status`` for every target. Return each target's time, or inf on timeout."""
-        deadline = time.time() + seconds_max
-        partial_line = ""
-        with self._log.open() as log:
-            while True:
-                *lines, partial_line = (partial_line + log.read()).split("\n")
-                for line in lines:
-                    timestamp, observer, event, endpoint = line.split()
-                    self.report_times[event, endpoint].setdefault(observer, float(timestamp))
-                detection_times = [
-                    max(self.report_times[status, endpoint].get(observer, math.inf) for observer in observers)
-                    for endpoint in targets
-                ]
-                if max(detection_times) < math.inf or time.time() > deadline:
-                    return detection_times
-                time.sleep(0.2)
-
-    def fail_members(
-        self, endpoints: Sequence[str], stop: Callable[[str], None], blocked: Sequence[str] = ()
-    ) -> list[float]:
-        """Call ``stop`` on one endpoint per second, and return each detection time, ignoring ``blocked`` observers."""
-        for endpoint in endpoints:
-            self.failure_times[endpoint] = time.time()
-            stop(endpoint)
-            time.sleep(1.0)
-        observers = [endpoint for endpoint in self.endpoints if endpoint not in {*self.failure_times, *blocked}]
-        detection_times = self.wait_for_status("down", endpoints, observers, DETECTION_SECONDS_MAX)
-        return [
-            timestamp - self.failure_times[endpoint]
-            for endpoint, timestamp in zip(endpoints, detection_times, strict=True)
-        ]
-
-    def kill(self, endpoint: str) -> None:
-        """Kill a member with SIGKILL."""
-        self.processes[endpoint].kill()
-
-    def stop_host(self, endpoint: str) -> None:
-        """Simulate a host failure by suspending the process and dropping all packets sent to it."""
-        self.processes[endpoint].send_signal(signal.SIGSTOP)
-        route = f"ip route add {endpoint.partition(':')[0]}/32 dev hole table local"
-        subprocess.run([*self._namespace_prefix, *route.split()], check=True)
-
-    def count_false_convictions(self) -> int:
-        """Return the number of members that were reported down while they were healthy."""
-        return sum(
-            status == "down"
-            and min(report_times.values(), default=math.inf) < self.failure_times.get(endpoint, math.inf)
-            for (status, endpoint), report_times in self.report_times.items()
-        )
-
-    def close(self) -> None:
-        """Kill all processes and wait for them to exit."""
-        for process in self.processes.values():
-            process.kill()
-        for process in self.processes.values():
-            process.wait()
+ROW_TITLES: Final = {
+    "start_seconds": "start until all know all, s",
+    "start_after_imports_seconds": "the same after imports, s",
+    "kill_seconds": "`kill -9`, detection time: median / max, s",
+    "stopped_host_seconds": "stopped host, detection time: median / max, s",
+    "blocked": "members with a blocked event loop",
+    "healthy_convicted": "healthy members convicted, in all phases",
+    "idle_cpu_percent": "CPU of an idle member, %",
+    "small_idle_cpu_percent": f"the same with {SMALL_NODES} members, %",
+    "idle_packets_per_second": "packets of an idle member per second",
+    "connections": "open connections of a member: median / max",
+    "memory_mb": "memory of a member, MB",
+    "starved_cpu_percent": "overload: CPU that a member got, %",
+    "starved_convicted": "overload: healthy members convicted",
+    "overload_logged": "overload: members that logged it",
+    "recovery_seconds": "overload: time until the packet rate is idle again, s",
+    "import_cpu_seconds": "import alone: CPU, s",
+    "import_mb": "import alone: memory, MB",
+}
 
 
-def measure(command: Command, nodes: int, block_seconds: float) -> Json:
-    """Benchmark the members that ``command`` starts. Pass ``block_seconds=0`` if they have no event loop."""
-    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, network_namespace() as namespace_prefix:
-        cluster = Cluster(command, nodes, namespace_prefix, Path(directory, "events"))
-        try:
-            return {**_start_and_idle(cluster), **_measure_failures(cluster, block_seconds)}
-        finally:
-            cluster.close()
+def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> Json:
+    """Benchmark the members of ``library``. A cluster that does not converge is not measured any further."""
+    name, is_python = f"{library}-tls" if tls else library, library != "memberlist"
+    phases = set(PHASES) - set(options.skip)
+    result: Json = {}
+
+    def record(phase: str, values: Json) -> None:
+        log_progress(f"{name}, {phase}: {values}")
+        result.update(values)
+
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
+        certificates = _issue_certificates(Path(directory), max(options.nodes, SMALL_NODES)) if tls else ""
+        command = _build_command(library, options.block_seconds, certificates)
+        logs = options.log_dir or Path(directory)
+        with open_cluster(command, options.nodes, logs / name) as cluster:
+            record("start", _measure_start(cluster, has_imports=is_python))
+            if result["start_seconds"] == math.inf:
+                phases.clear()
+            if "idle" in phases:
+                record("idle", _measure_idle(cluster))
+                if "overload" in phases and options.starve_seconds:
+                    record("overload", _measure_overload(cluster, options, result["idle_packets_per_second"]))
+            if "failures" in phases:
+                record("failures", _measure_failures(cluster, options.block_seconds if is_python else 0.0))
+            record("end", {"healthy_convicted": cluster.count_false_convictions()})
+        if "small" in phases:
+            with open_cluster(command, SMALL_NODES, logs / f"{name}-small") as cluster:
+                cluster.start(has_imports=is_python)
+                record("small", {"small_idle_cpu_percent": _measure_idle(cluster)["idle_cpu_percent"]})
+    return result
 
 
-def _start_and_idle(cluster: Cluster) -> Json:
-    start_seconds = cluster.start()
-    pids = [process.pid for process in cluster.processes.values()]
-    start_cpu = read_cpu_seconds(pids)
-    time.sleep(IDLE_SECONDS / 2)
-    before = read_cpu_seconds(pids)
+def _issue_certificates(directory: Path, nodes: int) -> str:
+    from peerkit.tls.ca import create_ca, issue_certificate  # noqa: PLC0415 - requires an optional dependency
+
+    create_ca(directory, "benchmark")
+    for host in list_hosts(nodes):
+        issue_certificate(directory, directory / host, "node", hosts=[host])
+    return str(directory)
+
+
+def _build_command(library: str, block_seconds: float, certificates: str) -> Command:
+    if library == "memberlist":
+        return [str(BUILD / "memberlist" / "bin" / "member")]
+    program = Path(__file__).parent / "peers" / "python" / "member.py"
+    return [sys.executable, "-P", str(program), library, str(block_seconds), certificates]
+
+
+def _measure_start(cluster: Cluster, *, has_imports: bool) -> Json:
+    import_seconds, join_seconds = cluster.start(has_imports=has_imports)
+    result = {"start_seconds": import_seconds + join_seconds}
+    return result | {"start_after_imports_seconds": join_seconds} if has_imports else result
+
+
+def _measure_idle(cluster: Cluster) -> Json:
+    pids = cluster.pids
+    time.sleep(QUIET_SECONDS)
+    cpu_seconds, packets = read_cpu_seconds(pids), cluster.count_packets()
     time.sleep(IDLE_SECONDS)
-    idle_cpu = (read_cpu_seconds(pids) - before) / IDLE_SECONDS
-    memory = statistics.median(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
+    cpu_seconds, packets = read_cpu_seconds(pids) - cpu_seconds, cluster.count_packets() - packets
+    pages = statistics.median(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     return {
-        "start_seconds": start_seconds,
-        "start_cpu_seconds": start_cpu / len(pids),
-        "idle_cpu_percent": 100 * idle_cpu / len(pids),
-        "memory_mb": memory * PAGE_BYTES / 1e6,
+        "idle_cpu_percent": 100 * cpu_seconds / IDLE_SECONDS / len(pids),
+        "idle_packets_per_second": packets / IDLE_SECONDS / len(pids),
+        "connections": cluster.count_connections(),
+        "memory_mb": pages * PAGE_BYTES / 1e6,
     }
+
+
+def _measure_overload(cluster: Cluster, options: argparse.Namespace, idle_rate: float) -> Json:
+    pids, old_warnings = cluster.pids, cluster.count_in_logs("overload")
+    start_time, cpu_seconds = time.time(), read_cpu_seconds(pids)
+    cluster.starve(options.starve_seconds, options.busy_loops)
+    cpu_share = (read_cpu_seconds(pids) - cpu_seconds) / (time.time() - start_time) / len(pids)
+    rates = []
+    for _ in range(RECOVERY_SECONDS):
+        sample_time, packets = time.monotonic(), cluster.count_packets()
+        time.sleep(1.0)
+        rates.append((cluster.count_packets() - packets) / (time.monotonic() - sample_time) / len(pids))
+    warnings = cluster.count_in_logs("overload")
+    return {
+        "starved_cpu_percent": 100 * cpu_share,
+        "starved_convicted": cluster.count_false_convictions(start_time),
+        "overload_logged": sum(new > old for old, new in zip(old_warnings, warnings, strict=True)),
+        "recovery_seconds": find_recovery_seconds(rates, idle_rate),
+        "recovery_packets_per_second": [round(rate, 1) for rate in rates],
+    }
+
+
+def find_recovery_seconds(rates: Sequence[float], idle_rate: float) -> float:
+    """Return the second from which the moving average of ``rates`` stays idle, or inf if it is still high."""
+    starts = range(len(rates) - RATE_WINDOW_SECONDS + 1)
+    limit = RATE_TOLERANCE * idle_rate
+    last = max((start for start in starts if statistics.mean(rates[start:][:RATE_WINDOW_SECONDS]) > limit), default=-1)
+    return math.inf if last == starts[-1] else last + 1.0
 
 
 def _measure_failures(cluster: Cluster, block_seconds: float) -> Json:
@@ -185,27 +175,12 @@ def _measure_failures(cluster: Cluster, block_seconds: float) -> Json:
     )
     kill_seconds = cluster.fail_members(kill_targets, cluster.kill)
     block_end = time.time() + block_seconds
-    if block_seconds:
-        for endpoint in sleep_targets:
-            cluster.processes[endpoint].send_signal(signal.SIGUSR1)
-        cluster.processes[spin_target].send_signal(signal.SIGUSR2)
-    stop_seconds = cluster.fail_members(
-        stop_targets, cluster.stop_host, [*sleep_targets, spin_target] if block_seconds else []
-    )
+    blocked = [*sleep_targets, spin_target] if block_seconds else []
+    for endpoint in blocked:
+        cluster.processes[endpoint].send_signal(signal.SIGUSR2 if endpoint == spin_target else signal.SIGUSR1)
+    stop_seconds = cluster.fail_members(stop_targets, cluster.stop_host, blocked)
     time.sleep(max(0.0, block_end - time.time()))
-    cluster.wait_for_status("up", cluster.endpoints[:1], cluster.endpoints[:1], 1.0)
-    return {
-        "kill_seconds": kill_seconds,
-        "stopped_host_seconds": stop_seconds,
-        "blocked": len(sleep_targets) + 1 if block_seconds else 0,
-        "healthy_convicted": cluster.count_false_convictions(),
-    }
-
-
-def build_member_command(library: str, block_seconds: float) -> Command:
-    """Return the command that starts a member of a Python library."""
-    program = Path(__file__).parent / "peers" / "python" / "member.py"
-    return [sys.executable, "-P", str(program), library, str(block_seconds)]
+    return {"kill_seconds": kill_seconds, "stopped_host_seconds": stop_seconds, "blocked": len(blocked)}
 
 
 def measure_import(statement: str) -> Json:
@@ -217,54 +192,58 @@ def measure_import(statement: str) -> Json:
 
 
 def format_result(result: Json) -> str:
-    """Return a table with one column per library."""
+    """Return a table with one column per library, without the rows of skipped phases."""
 
-    def format_median_and_max(seconds: Sequence[float]) -> str:
-        return f"{statistics.median(seconds):.1f} / {max(seconds):.1f}"
+    def format_cell(value: object) -> object:
+        return f"{statistics.median(value):.3g} / {max(value):.3g}" if isinstance(value, list) else value
 
     columns = result["members"]
-    rows: dict[str, Callable[[Json], object]] = {
-        "time from start to convergence, s": lambda column: column["start_seconds"],
-        "`kill -9`, detection time: median / max, s": lambda column: format_median_and_max(column["kill_seconds"]),
-        "stopped host, detection time: median / max, s": lambda column: format_median_and_max(
-            column["stopped_host_seconds"]
-        ),
-        "members with a blocked event loop": lambda column: column["blocked"] or "-",
-        "healthy members convicted": lambda column: column["healthy_convicted"],
-        "CPU of an idle member, %": lambda column: column["idle_cpu_percent"],
-        "memory of a member, MB": lambda column: column["memory_mb"],
-        "import alone: CPU, s": lambda column: column.get("import_cpu_seconds", "-"),
-        "import alone: memory, MB": lambda column: column.get("import_mb", "-"),
-    }
-    header = [f"{result['nodes']} processes", *(column["title"] for column in columns)]
-    return format_table(header, [[title, *map(cell, columns)] for title, cell in rows.items()])
+    rows = [
+        [title, *(format_cell(column.get(key, "-")) for column in columns)]
+        for key, title in ROW_TITLES.items()
+        if any(key in column for column in columns)
+    ]
+    return format_table([f"{result['nodes']} processes", *(column["title"] for column in columns)], rows)
+
+
+def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse ``arguments``, or the command line."""
+    parser = create_parser(__doc__)
+    add = parser.add_argument
+    add("--nodes", type=int, default=100, help="cluster size, at least 5 (default: %(default)s)")
+    add("--only", action="append", choices=LIBRARIES, help="run only this library; may be repeated")
+    add("--tls", action=argparse.BooleanOptionalAction, help="run gossiper only with or without TLS (default: both)")
+    add("--skip", nargs="+", action="extend", default=[], choices=PHASES, help="phases to skip")
+    add("--block-seconds", type=float, default=60.0, help="how long event loops block, or 0 (default: 60)")
+    add("--starve-seconds", type=float, default=30.0, help="how long the overload lasts, or 0 (default: 30)")
+    add("--busy-loops", type=int, default=16, help="busy loops per core during the overload (default: %(default)s)")
+    add("--log-dir", type=Path, help="keep the events and each member's standard error in this directory")
+    return parser.parse_args(arguments)
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = create_parser(__doc__)
-    parser.add_argument("--nodes", type=int, default=20, help="cluster size; two cores support 40 to 50 (default: 20)")
-    parser.add_argument("--block-seconds", type=float, default=60.0, help="how long event loops block (default: 60)")
-    options = parser.parse_args()
-    results: list[Json] = []
-
-    def run(title: str, command: Command, block_seconds: float = 0.0) -> None:
-        log_progress(f"{title}: {options.nodes} processes")
-        results.append({"title": title, **measure(command, options.nodes, block_seconds)})
-
-    def run_python(title: str, library: str, member: str) -> None:
-        run(title, build_member_command(library, options.block_seconds), options.block_seconds)
-        results[-1].update(measure_import(f"from {library} import {member}"))
-
+    options = parse_options()
+    libraries: Collection[str] = options.only or LIBRARIES
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Exit through the blocks that kill the members.
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # Cache bytecode, as an installed package would.
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(BUILD / "python" / "packages")])
-    run_python("gossiper", "gossiper", "AsyncGossiper")
-    with skip_if_unavailable(PYTHON):
-        PYTHON.build()
-        run_python(PYTHON.title, "kinship", "Cluster")
-    with skip_if_unavailable(MEMBERLIST):
-        MEMBERLIST.build()
-        run(MEMBERLIST.title, [str(BUILD / "memberlist" / "bin" / "member")])
+    results: list[Json] = []
+    if "gossiper" in libraries:
+        imports = measure_import("from gossiper import AsyncGossiper; import gossiper.transport.grpc")
+        if options.tls is not True:
+            results.append({"title": "gossiper", **imports, **measure("gossiper", options)})
+        if options.tls is not False:
+            results.append({"title": "gossiper, TLS", **measure("gossiper", options, tls=True)})
+    if "kinship" in libraries:
+        with skip_if_unavailable(PYTHON):
+            PYTHON.build()
+            imports = measure_import("from kinship import Cluster")
+            results.append({"title": PYTHON.title, **imports, **measure("kinship", options)})
+    if "memberlist" in libraries:
+        with skip_if_unavailable(MEMBERLIST):
+            MEMBERLIST.build()
+            results.append({"title": MEMBERLIST.title, **measure("memberlist", options)})
     result = {"nodes": options.nodes, "members": results}
     print_result(result, format_result(result), as_json=options.json)
 

@@ -15,9 +15,9 @@ from contextlib import closing
 from typing import Final
 
 from benchmarks.common import Json, create_parser, format_table, parse_numbers, print_result
+from benchmarks.states import admit_all
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.messages import EndpointState, VersionedValue
-from gossiper.core.table import LivenessCode
 from gossiper.web import WebPage
 from peerkit.http import WebListener
 
@@ -39,9 +39,7 @@ def measure(endpoints: int) -> Json:
             state.apply(
                 (EndpointState(name, generation, INTERVAL_MS, 1, 0, 16, values) for name in names), "127.0.0.1:1"
             )
-            for slot in state.table.used_slots().tolist():
-                state.table.set_liveness(slot, LivenessCode.ALIVE)
-            state.table.needs_probe[:] = False
+            admit_all(state.table)
         times = []
         for _ in range(SCRAPES):
             start_time = time.perf_counter()

@@ -17,46 +17,24 @@ import numpy as np
 
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.members import ConvergedCluster
-from gossiper import Event, StateChanged
 from gossiper.testing import run
 
-#: The configurations to compare. Monitors are disabled: they do not affect dissemination, and cost more to simulate.
 VARIANTS: Final[dict[str, Json]] = {
-    "gossiper": {"failure_detection": "heartbeats"},
-    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0, "partners": 0},
+    "gossiper": {},
+    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0},
 }
 LOSS_RATES: Final = (0.0, 0.1)
 SETTLE_SECONDS: Final = 3.0
-#: The time between changes. It avoids the rate limit on pushes, and puts each change at a different phase of a round.
-CHANGE_INTERVAL_SECONDS: Final = 0.77
 
 
 async def measure(nodes: int, changes: int, **config: Any) -> list[list[float]]:
     """Return the dissemination time of each change in seconds, as one list per loss rate."""
-    publish_times: dict[str, float] = {}
-    receiver_counts: dict[str, int] = {}
-    seconds: dict[str, float] = {}
-
-    def on_event(_observer: str, event: Event) -> None:
-        if isinstance(event, StateChanged):
-            for key in event.keys & publish_times.keys():
-                receiver_counts[key] += 1
-                if receiver_counts[key] == nodes - 1:
-                    seconds[key] = cluster.now() - publish_times[key]
-
-    results: list[list[float]] = []
+    results = []
     async with ConvergedCluster(**config) as cluster:
-        members = await cluster.start(nodes, on_event)
+        await cluster.start(nodes)
         await asyncio.sleep(SETTLE_SECONDS)
         for cluster.loss_rate in LOSS_RATES:
-            seconds.clear()
-            for number, publisher in enumerate(cluster.rng.sample(members, changes)):
-                key = f"change{number}of{len(results)}"
-                publish_times[key], receiver_counts[key] = cluster.now(), 0
-                await publisher.publish({key: "new"})
-                await asyncio.sleep(CHANGE_INTERVAL_SECONDS)
-            await cluster.wait_until(lambda: len(seconds) == changes)
-            results.append(list(seconds.values()))
+            results.append(await cluster.measure_changes(changes))
     return results
 
 

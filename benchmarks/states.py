@@ -1,7 +1,7 @@
 """Snapshots of two nodes in a steady-state cluster just before they gossip, used as input for every library.
 
 In a steady state only heartbeats change, and an exchange leaves both nodes with the newer heartbeat of each endpoint.
-Only that is simulated, for one minute of rounds with random phases and the engine's peer selection. Every node has
+Only that is simulated, for one minute of rounds with random phases and Cassandra's peer selection. Every node has
 published eight values at startup and LOAD later. Uptimes are up to 30 days, because a new cluster has smaller numbers,
 which take fewer bytes to encode.
 
@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from gossiper.core.engine import CAPABILITIES
 from gossiper.core.messages import PROTOCOL_VERSION
+from gossiper.core.table import EndpointTable, LivenessCode
 from gossiper.core.versions import version_of
 
 EPOCH_SECONDS: Final = 1_700_000_000.0
@@ -48,7 +49,7 @@ def build_snapshot(endpoints: int, seed: int = 1) -> Json:
     b = rng.choice([node for node in range(endpoints) if node != a])
     heartbeats[a, a] += 1
     names = [f"10.{node >> 8 & 255}.{node & 255}.{node % 250 + 1}:7000" for node in range(endpoints)]
-    values = [_build_values(node, names[node], rng) for node in range(endpoints)]
+    values = [build_values(node, names[node], rng) for node in range(endpoints)]
     clock_errors = [rng.gauss(0.0, CLOCK_ERROR_SECONDS) for _ in range(endpoints)]
     generations = [math.floor(EPOCH_SECONDS + start_times[node] + clock_errors[node]) for node in range(endpoints)]
 
@@ -75,6 +76,15 @@ def build_snapshot(endpoints: int, seed: int = 1) -> Json:
     return {"cluster_name": "simulation", "as_of_ms": round(as_of * 1000), "a": build_view(a), "b": build_view(b)}
 
 
+def admit_all(table: EndpointTable) -> None:
+    """Mark every endpoint in ``table`` as admitted and alive, as if it had replied to a probe."""
+    slots = table.used_slots()
+    for slot in slots.tolist():
+        table.set_liveness(slot, LivenessCode.ALIVE)
+    table.verdict[slots] = 1
+    table.needs_probe[slots] = False
+
+
 def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[np.int64]:
     """Return the heartbeat that each node (row) has for each endpoint (column). Nodes 0 and 1 are the seeds."""
     nodes = len(start_times)
@@ -88,8 +98,8 @@ def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[n
 
 
 def _select_peers(node: int, nodes: int, rng: Random) -> list[int]:
-    """Select a random peer and occasionally a seed, with the same random draws as ``core/exchange/peers.py``."""
-    rng.random()  # The engine uses this draw to decide whether to stay in its rack.
+    """Select a random peer and occasionally a seed, as Cassandra does."""
+    rng.random()  # Removing this draw would change the snapshots, and with them the published figures.
     others = [other for other in range(nodes) if other != node]
     seeds = [seed for seed in range(min(2, nodes - 1)) if seed != node]
     peers = [others[rng.randrange(len(others))]]
@@ -98,7 +108,8 @@ def _select_peers(node: int, nodes: int, rng: Random) -> list[int]:
     return peers
 
 
-def _build_values(node: int, name: str, rng: Random) -> list[Json]:
+def build_values(node: int, name: str, rng: Random) -> list[Json]:
+    """Return the values that a node has published, in the form that a snapshot lists them."""
     load_version = version_of(int(rng.uniform(20.0, 40.0)), 0)
     initial_values = {
         "DC": "dc1",

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import math
+import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from benchmarks import detection, micro, processes, spread
+from benchmarks import detection, micro, process_cluster, processes, spread
 from benchmarks.__main__ import DOCUMENT, NAMES, replace_section
-from benchmarks.common import ROOT
+from benchmarks.common import ROOT, read_cpu_seconds
 from benchmarks.peers import __main__ as peers
 from gossiper.testing import run as run_virtual
 
@@ -88,13 +91,57 @@ def test_crash_is_detected_and_paused_members_are_not_convicted() -> None:
     assert (result["pauses"], result["healthy_convicted"]) == (11, 0)
 
 
+def test_survivors_detect_a_correlated_failure() -> None:
+    seconds, convicted = run_virtual(detection.measure_correlated(12, 0.5, 1))
+    assert 2 < seconds < 30
+    assert convicted == 0
+
+
+def test_cold_start_counts_requests_connections_and_heartbeats() -> None:
+    result = run_benchmark("cold_start", "--nodes", "12", "--changes", "2", "--crashes", "1")
+    assert 1 <= result["connections_mean"] <= result["requests_mean"] <= result["requests_max"]
+    assert 2 <= result["open_connections_max"] <= 16
+    assert result["bytes_per_second"] > result["bytes_per_second_by_method"]["watch"] > 0
+    assert 0 < result["change_median_seconds"] < 1 < result["dead_host_median_seconds"]
+    assert result["healthy_convicted"] == 0
+
+
+def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
+    (case,) = run_benchmark("large_table", "--endpoints", "300")["cases"]
+    assert case["idle_bytes_per_second"] / case["idle_exchanges_per_second"] < case["plain_bytes"] / 10
+    assert min(case.values()) > 0
+
+
 @pytest.mark.process
-def test_real_processes_distinguish_failed_from_blocked_members(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("tls", [False, True])
+def test_real_processes_distinguish_failed_from_blocked_members(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, tls: bool
+) -> None:
+    monkeypatch.setattr(processes, "QUIET_SECONDS", 0.5)
     monkeypatch.setattr(processes, "IDLE_SECONDS", 1.0)
-    result = processes.measure(processes.build_member_command("gossiper", 6.0), 6, 6.0)
-    assert result["start_seconds"] < processes.START_SECONDS_MAX
-    assert max(*result["kill_seconds"], *result["stopped_host_seconds"]) < processes.DETECTION_SECONDS_MAX
-    assert (result["blocked"], result["healthy_convicted"]) == (2, 0)
+    skipped = ["small", "overload", *(["failures"] if tls else [])]
+    options = processes.parse_options(["--nodes=6", "--block-seconds=6", f"--log-dir={tmp_path}", "--skip", *skipped])
+    result = processes.measure("gossiper", options, tls=tls)
+    assert result["start_after_imports_seconds"] < result["start_seconds"] < math.inf
+    assert min(result["idle_cpu_percent"], result["idle_packets_per_second"], *result["connections"]) > 0
+    assert result["healthy_convicted"] == 0
+    assert len(list(tmp_path.glob("*/*.log"))) == 6
+    if not tls:
+        assert max(*result["kill_seconds"], *result["stopped_host_seconds"]) < process_cluster.DETECTION_SECONDS_MAX
+        assert result["blocked"] == 2
+
+
+@pytest.mark.parametrize(
+    ("rates", "seconds"),
+    [([1.0] * 60, 0), ([9.0] * 20 + [1.0] * 40, 20), ([1.0] * 30 + [9.0] + [1.0] * 29, 31), ([2.0] * 60, math.inf)],
+)
+def test_recovery_ends_with_the_last_high_packet_rate(rates: list[float], seconds: float) -> None:
+    assert processes.find_recovery_seconds(rates, 1.0) == seconds
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_cpu_time_is_read_more_precisely_than_clock_ticks() -> None:
+    assert time.process_time() <= read_cpu_seconds([os.getpid()]) <= time.process_time()
 
 
 def test_push_pull_needs_fewer_rounds_than_push() -> None:

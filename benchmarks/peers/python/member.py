@@ -1,4 +1,7 @@
-"""Runs one member as a process: ``member.py gossiper|kinship BLOCK_SECONDS LISTEN [SEED]``.
+"""Runs one member as a process: ``member.py gossiper|kinship BLOCK_SECONDS CERTIFICATES LISTEN [SEED]``.
+
+It imports the library, reports "ready", and starts when its standard input is closed. ``CERTIFICATES`` is empty, or a
+directory with one TLS directory per host.
 
 Whenever a member comes up or goes down, including this one, it prints a line with the Unix time, the observer, "up" or
 "down", and the member's endpoint. SIGUSR1 blocks the event loop in ``time.sleep``, and SIGUSR2 in a pure Python loop.
@@ -6,16 +9,26 @@ Whenever a member comes up or goes down, including this one, it prints a line wi
 
 import asyncio
 import importlib
+import logging
 import os
 import signal
 import sys
 import time
+from pathlib import Path
 
-LIBRARY, BLOCK_SECONDS, LISTEN, *SEEDS = sys.argv[1:]
+LIBRARY, BLOCK_SECONDS, CERTIFICATES, LISTEN, *SEEDS = sys.argv[1:]
+#: The modules that gossiper would import on first use, during the start.
+LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc", "gossiper.explain.text")
+LATE_TLS_IMPORTS = ("gossiper.wire.signatures", "cryptography.hazmat.backends.openssl", "_strptime")
 
 
 def report(status: str, endpoint: str) -> None:
     os.write(1, f"{time.time()} {LISTEN} {status} {endpoint}\n".encode())
+
+
+def wait_for_start() -> None:
+    report("ready", "-")
+    os.read(0, 1)
 
 
 def block_in_sleep(*_: object) -> None:
@@ -30,10 +43,14 @@ def block_in_python(*_: object) -> None:
 
 async def run_gossiper() -> None:
     library = importlib.import_module("gossiper")
-    config = library.GossipConfig(cluster_name="benchmark", listen=LISTEN, seeds=tuple(SEEDS))
+    for module in (*LATE_IMPORTS, *(LATE_TLS_IMPORTS if CERTIFICATES else ())):
+        importlib.import_module(module)
+    wait_for_start()
+    tls = Path(CERTIFICATES, LISTEN.partition(":")[0]) if CERTIFICATES else None
+    config = library.GossipConfig(cluster_name="benchmark", listen=LISTEN, seeds=tuple(SEEDS), tls=tls)
     async with library.AsyncGossiper(config) as member:
         report("up", LISTEN)
-        async for event in member.events():
+        async for event in member.events():  # The first events describe the members that are already alive.
             if isinstance(event, library.EndpointAlive):
                 report("up", event.endpoint)
             elif isinstance(event, library.EndpointDead):
@@ -42,6 +59,7 @@ async def run_gossiper() -> None:
 
 async def run_kinship() -> None:
     library = importlib.import_module("kinship")
+    wait_for_start()
     config = library.Config.lan(
         name=LISTEN,
         bind=LISTEN,
@@ -60,6 +78,7 @@ async def run_kinship() -> None:
                 report("down", event.member.name)
 
 
+logging.basicConfig(format="%(created).3f %(levelname)s %(name)s %(message)s")
 signal.signal(signal.SIGUSR1, block_in_sleep)
 signal.signal(signal.SIGUSR2, block_in_python)
 asyncio.run({"gossiper": run_gossiper, "kinship": run_kinship}[LIBRARY]())
