@@ -87,7 +87,7 @@ from gossiper.core.messages import (
     is_within_state_limits,
 )
 from gossiper.core.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
-from gossiper.core.table import NEVER, NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
+from gossiper.core.table import NO_EXPIRY, NO_PEER, EndpointTable, LivenessCode
 from gossiper.core.versions import Now, next_tick
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 
@@ -639,9 +639,9 @@ class ClusterState:
         # that learned of it recently. Otherwise new nodes would keep passing on dead endpoints forever.
         alive_until = table.generation + table.heartbeat * (table.interval_ms / 1000)
         is_overdue = (self.now.wall - alive_until > self._forget_seconds) & (table.expire_ms == NO_EXPIRY)
-        # A probe reply proves that the endpoint was alive then, even if its clock was wrong when it started.
-        has_replied = table.replied_at > NEVER
-        is_overdue &= ~has_replied | (now - np.maximum(table.replied_at, table.generated_at) > self._forget_seconds)
+        # An endpoint that was alive for this node is dated locally too, because its clock may have been wrong.
+        silences_seconds = now - np.maximum(table.replied_at, table.generated_at)
+        is_overdue &= ~table.was_alive | (silences_seconds > self._forget_seconds)
         is_down = table.in_use & (table.liveness == LivenessCode.DOWN)
         # An unconfirmed endpoint may have been fabricated by a peer.
         is_unconfirmed = ~table.is_confirmed & ~table.has_dead_status

@@ -108,6 +108,8 @@ class EndpointTable:
         # Failure detection. Times are in seconds on the local monotonic clock.
         self._liveness = _new_column(np.int8, LivenessCode.UNKNOWN)
         self._liveness.setflags(write=False)
+        self.was_alive = _new_column(np.bool_, default=False)
+        """Whether the current generation has ever been ALIVE."""
         self.verdict = _new_column(np.int64, 0)
         """The number of admissions and convictions of the current generation. It is odd while that is admitted."""
         self.convicted_at = _new_column(np.float64, NEVER)
@@ -167,7 +169,7 @@ class EndpointTable:
         self.membership_version = 0
         """A counter that increases whenever the set of endpoints, a generation or an expiry time changes."""
         self.view_version = 0
-        """A counter that increases with ``membership_version``, and whenever a liveness or a status changes."""
+        """A counter that increases with ``membership_version``, and when a liveness, status or detection mode changes."""
         self._index: dict[str, int] = {}
         self._endpoints: list[str | None] = []
         self._free_slots: list[int] = []
@@ -304,6 +306,7 @@ class EndpointTable:
         self._liveness.setflags(write=True)
         self._liveness[slot] = code
         self.view_version += 1
+        self.was_alive[slot] = new is not Liveness.UNKNOWN and (new is Liveness.ALIVE or self.was_alive[slot])
         self._liveness.setflags(write=False)
 
     def start_generation(self, slot: int, generation: int, interval_ms: int, started_ms: int) -> None:
@@ -321,7 +324,7 @@ class EndpointTable:
         self.older_version_1[slot] = self.older_version_2[slot] = self.older_version_3[slot] = 0
         self.generated_at[slot] = self.replied_at[slot] = self.probe_failed_at[slot] = self.convicted_at[slot] = NEVER
         self.verdict[slot] = self.conviction_count[slot] = self.health_score[slot] = 0
-        self.responsive_since[slot] = np.inf
+        self.responsive_since[slot], self.was_alive[slot] = np.inf, False
         self.clock_origin[slot] = self.previous_clock_origin[slot] = np.inf
         self.acked_local_version[slot] = 0
         self._bump_membership_version()
@@ -346,6 +349,7 @@ class EndpointTable:
         self.has_replaces[slot] = ApplicationState.REPLACES in states
         capabilities = states.get(ApplicationState.CAPABILITIES)
         tokens = () if capabilities is None else capabilities.value.split(",")
+        self.view_version += self.uses_heartbeats.item(slot) != (HEARTBEATS in tokens)
         self.supports_compact[slot], self.uses_heartbeats[slot] = COMPACT in tokens, HEARTBEATS in tokens
         if value != old_status:
             self.view_version += 1

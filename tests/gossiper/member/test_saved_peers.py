@@ -12,11 +12,12 @@ from gossiper.core.effects import AssassinateRequested, RemoveRequested, Request
 from gossiper.core.identity.removal import STALL_INTERVALS
 from gossiper.core.identity.shadow import ShadowConfig, ShadowResult, ShadowRound
 from gossiper.core.messages import (
+    PROTOCOL_VERSION,
     DigestColumns,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
+    Receipt,
     Sender,
 )
 from gossiper.core.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
@@ -46,7 +47,9 @@ def make_restarted_cluster(*saved: SavedPeer, seconds: int = 0) -> Cluster:
 
 
 def make_shadow_syn(*digests: tuple[str, int, int, int]) -> GossipDigestSyn:
-    return GossipDigestSyn(Sender("test", 1, D, 0), round(WALL * 1000), DigestColumns.from_tuples(list(digests)))
+    return GossipDigestSyn(
+        Sender("test", PROTOCOL_VERSION, D, 0), round(WALL * 1000), DigestColumns.from_tuples(list(digests))
+    )
 
 
 def send_syn(cluster: Cluster, syn: GossipDigestSyn, target: str = A) -> GossipDigestAck:
@@ -82,7 +85,7 @@ def test_saved_peers_are_sent_only_in_a_shadow_round() -> None:
     assert get_saved_endpoints(send_syn(cluster, make_shadow_syn((C, GENERATION_C, 0, 0)))) == [], (
         "a saved peer that the sender already knows should not be sent"
     )
-    running_sender = Sender("test", 1, D, int(WALL))
+    running_sender = Sender("test", PROTOCOL_VERSION, D, int(WALL))
     ack = send_syn(cluster, GossipDigestSyn(running_sender, 0, DigestColumns.empty()))
     assert C not in {state.endpoint for state in ack.states}
     assert C not in cluster.engines[A].state.table.build_digests().endpoints
@@ -92,9 +95,11 @@ def test_running_node_ignores_a_pushed_saved_peer() -> None:
     cluster = make_restarted_cluster(make_saved_peer("10.9.9.9:7000"))
     node = cluster.engines[A]
     before = len(node.state.table)
-    ack2 = GossipDigestAck2(Sender("test", 1, B, int(WALL)), (build_saved_state(make_saved_peer(), 1000),))
+    ack2 = GossipDigestAck2(
+        Sender("test", PROTOCOL_VERSION, B, int(WALL)), (build_saved_state(make_saved_peer(), 1000),)
+    )
     effects = node.handle(RequestReceived(ack2), cluster.now)
-    assert [effect.reply for effect in effects if isinstance(effect, SendReply)] == [GossipDigestAck2Reply(0)]
+    assert [effect.reply for effect in effects if isinstance(effect, SendReply)] == [Receipt(0)]
     assert len(node.state.table) == before
 
 
@@ -115,7 +120,7 @@ def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
     cluster = make_restarted_cluster(seconds=1)
     cluster.cut_links |= {(A, C), (C, A)}
     cluster.add(C, seeds=(B,), host_id=HOST_C)
-    cluster.dispatch(B, RequestReceived(GossipDigestAck2(Sender("test", 1, C, int(WALL)), ())))
+    cluster.dispatch(B, RequestReceived(GossipDigestAck2(Sender("test", PROTOCOL_VERSION, C, int(WALL)), ())))
     cluster.run(8)
     with pytest.raises(JoinError, match="sending heartbeats"):
         run_shadow_round(cluster, replace=HOST_C)

@@ -157,7 +157,7 @@ async def test_node_that_dies_while_joining_is_forgotten_and_can_retry(cluster: 
     await cluster.converged()
 
 
-@cluster_of(3)
+@cluster_of(3, failure_detection="heartbeats")
 async def test_node_is_settled_when_all_peers_are_alive_or_known_to_be_down(cluster: Members) -> None:
     a, b, c = cluster.nodes
     await cluster.crash(c)

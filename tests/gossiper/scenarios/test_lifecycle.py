@@ -10,8 +10,9 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError, PeerProtocolError, TransportError
-from gossiper.core.engine import PROBES_IN_FLIGHT_MAX
+from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX
 from gossiper.core.messages import (
+    PROTOCOL_VERSION,
     EchoRequest,
     EndpointState,
     GossipDigestAck2,
@@ -221,7 +222,9 @@ async def test_generation_write_is_retried_when_no_thread_can_start(
             seen_generation = member.generation + 10
             state = EndpointState(LOCAL_ENDPOINT, seen_generation, 1000, 1, 0, 0, ())
             assert transport.handler is not None
-            transport.handler(GossipDigestAck2(Sender("test", 1, "10.0.0.2:7000", seen_generation), (state,)))
+            transport.handler(
+                GossipDigestAck2(Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", seen_generation), (state,))
+            )
             await asyncio.sleep(1)
             assert member.generation < seen_generation
         await asyncio.sleep(10)
@@ -281,13 +284,13 @@ class SilentTransport:
             for number in range(first, first + count)
         )
         assert self.handler is not None
-        self.handler(GossipDigestAck2(Sender("test", 1, "10.0.0.2:7000", generation), states))
+        self.handler(GossipDigestAck2(Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", generation), states))
 
 
 def create_silent_member(**settings: float) -> tuple[SilentTransport, AsyncGossiper]:
-    """Create a member whose peers never reply, and return it with its transport."""
+    """Create a member that probes every endpoint itself and gets no reply, and return it with its transport."""
     transport = SilentTransport()
-    config = GossipConfig(cluster_name="test", listen=LOCAL_ENDPOINT, **settings)  # type: ignore[arg-type]
+    config = GossipConfig(cluster_name="test", listen=LOCAL_ENDPOINT, failure_detection="heartbeats", **settings)  # type: ignore[arg-type]
     return transport, AsyncGossiper(config, transport=transport, clock=VirtualClock().now)
 
 
@@ -309,9 +312,9 @@ async def test_total_in_flight_requests_are_bounded(cluster: Members) -> None:
         for block in range(6):
             transport.deliver_gossip(1 + 40 * block, 40)
             await asyncio.sleep(1)
-        assert transport.in_flight.total() == PROBES_IN_FLIGHT_MAX
+        assert transport.sent[EchoRequest] == PROBES_IN_FLIGHT_MAX // 2
         await asyncio.sleep(25)
-        assert transport.in_flight_peak == SENDS_IN_FLIGHT_MAX
+        assert transport.in_flight_peak in range(SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_MAX + PROBES_IN_FLIGHT_MAX)
         assert member.metrics.value("gossiper_sends_skipped_total") > 0
         assert EchoRequest in {kind for _, kind in transport.in_flight}
     assert get_other_tasks() == set()

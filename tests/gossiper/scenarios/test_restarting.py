@@ -149,7 +149,7 @@ async def test_two_members_restart_with_swapped_addresses(cluster: Members) -> N
 async def test_delayed_message_from_earlier_generation_is_ignored(cluster: Members) -> None:
     a, b, c = cluster.nodes
     cluster.network.faults = lambda crossing: (
-        delay_by(30) if crossing.method == "ack2" and crossing.origin == c.endpoint else None
+        delay_by(30) if crossing.method == "farewell" and crossing.origin == c.endpoint else None
     )
     await cluster.stop(c)
     await cluster.wait_for_view(c, "down", "NORMAL")
@@ -200,7 +200,7 @@ async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Membe
 
 
 @pytest.mark.parametrize("lost", ["probes one way", "entire link"])
-@cluster_of(3)
+@cluster_of(3, failure_detection="heartbeats")
 async def test_member_is_marked_alive_as_soon_as_it_replies_to_probe(cluster: Members, lost: str) -> None:
     """Lost probes do not prevent the member from being marked alive when it later replies."""
     a, b, c = cluster.nodes

@@ -285,7 +285,11 @@ async def test_members_that_started_separately_merge_behind_round_robin_load_bal
     """
     turns = itertools.cycle(order)
     is_isolated = True
-    a, b = create_load_balanced_members(cluster, lambda sender, _: sender if is_isolated else next(turns), 1, A, B)
+
+    def pick_backend(sender: str, _listeners: object) -> str:
+        return sender if is_isolated else next(turns)
+
+    (a,), (b,) = (create_load_balanced_members(cluster, pick_backend, *member) for member in ((1, A), (2, B)))
     async with a, b:
         assert len(a.members()) == len(b.members()) == 1
         is_isolated = False

@@ -1,0 +1,200 @@
+"""The cost of a member does not grow with the cluster, and failures of many members or of one network are survived."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from random import Random
+
+import pytest
+from members import Members, cluster_of, delay_by
+
+from gossiper import AsyncGossiper, JoinError, LifecycleError
+from gossiper.testing import Crossing, Fault, FaultKind
+
+DROP = Fault(FaultKind.DROP)
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def start_together(cluster: Members, size: int, **config: object) -> list[AsyncGossiper]:
+    """Start ``size`` members from one seed within a second, and wait until all know all."""
+
+    async def start(number: int) -> AsyncGossiper:
+        await asyncio.sleep(number / size)
+        return await cluster.start_node(**config)
+
+    members = [await start(0), *await asyncio.gather(*map(start, range(1, size)))]
+    await cluster.wait_until(lambda: all(len(node._runner.engine.state.live_slots()) == size - 1 for node in members))
+    return members
+
+
+def count_requests(cluster: Members) -> Counter[str]:
+    """Return a counter of the requests from now on, by kind. Pushed heartbeats are counted too."""
+    counts = Counter[str]()
+
+    def count(message: Crossing) -> Fault:
+        counts[message.method if message.is_request else "heartbeat"] += message.is_request or message.method == "watch"
+        return delay_by(0.002)
+
+    cluster.network.faults = count
+    return counts
+
+
+def list_convicted(cluster: Members, members: list[AsyncGossiper]) -> set[str]:
+    """Return those of ``members`` that another of them has ever reported as down."""
+    return {
+        subject.endpoint
+        for observer in members
+        for subject in members
+        if "dead: convicted" in cluster.get_events(observer, subject)
+    }
+
+
+async def kill_all(cluster: Members) -> None:
+    for member in cluster.nodes:
+        await cluster.kill(member)
+
+
+@cluster_of(0, data_dir=None)
+async def test_cold_start_and_idle_traffic_are_bounded_per_member(cluster: Members) -> None:
+    size, counts = 60, count_requests(cluster)
+    members = await start_together(cluster, size)
+    assert counts.total() <= 30 * size
+    assert len(cluster.network.connections) <= 10 * size
+    await asyncio.sleep(15)
+    counts = count_requests(cluster)
+    await asyncio.sleep(15)
+    assert set(+counts) == {"syn", "watch", "heartbeat"}
+    assert counts["syn"] == pytest.approx(3 * size, rel=0.1)
+    assert counts["heartbeat"] == 16 * size
+    connections = Counter(endpoint for link in cluster.network.connections for endpoint in link)
+    assert max(connections.values()) <= 16
+    await members[7].publish({"color": "red"})
+    await cluster.wait_until(lambda: all(len(node.members(where={"color": "red"})) == 1 for node in members), 0.3)
+    await kill_all(cluster)
+
+
+@pytest.mark.parametrize(("lost_count", "seconds_max"), [(1, 5.5), (20, 15), (32, 60)])
+@cluster_of(0, data_dir=None)
+async def test_members_that_vanish_together_are_convicted_and_no_others(
+    cluster: Members, lost_count: int, seconds_max: float
+) -> None:
+    members = await start_together(cluster, 40)
+    await asyncio.sleep(8)
+    Random(lost_count).shuffle(members)
+    lost, survivors = members[:lost_count], members[lost_count:]
+    for member in lost:
+        await cluster.kill(member)
+        cluster.network.kill(member.endpoint, host=True)
+    await cluster.wait_until(
+        lambda: not any(node.is_alive(member.endpoint) for node in survivors for member in lost), seconds_max
+    )
+    await asyncio.sleep(5)
+    assert list_convicted(cluster, survivors) == set()
+    await kill_all(cluster)
+
+
+@pytest.mark.parametrize("direction", ["both", "out", "in"])
+@pytest.mark.parametrize("minority_size", [1, 4])
+@cluster_of(0, data_dir=None)
+async def test_convictions_from_across_a_partition_do_not_take_effect(
+    cluster: Members, minority_size: int, direction: str
+) -> None:
+    members = await start_together(cluster, 16)
+    minority, majority = members[-minority_size:], members[:-minority_size]
+    for inside in minority:
+        for outside in majority:
+            link = (outside.endpoint, inside.endpoint) if direction == "in" else (inside.endpoint, outside.endpoint)
+            cluster.network.cut(*link, both=direction == "both")
+    await asyncio.sleep(30)
+    assert not any(node.is_alive(member.endpoint) for node in majority for member in minority)
+    await cluster.heal()
+    await asyncio.sleep(10)
+    assert list_convicted(cluster, majority) == set()
+    await kill_all(cluster)
+
+
+@cluster_of(8, metadata={"role": "cron"})
+async def test_member_that_takes_no_calls_neither_owns_nor_leads(cluster: Members) -> None:
+    await cluster.wait_until(lambda: all(node.leader("cron") for node in cluster.nodes))
+    (leader,) = (node for node in cluster.nodes if (view := node.leader("cron")) and view.is_local)
+    others = [node for node in cluster.nodes if node is not leader]
+    cluster.block_calls_to(leader.endpoint)
+    await cluster.wait_for_view(leader, "down", within_seconds=30)
+    await asyncio.sleep(20)
+    for node in cluster.nodes:
+        assert (new_leader := node.leader("cron")) is not None
+        assert new_leader.endpoint != leader.endpoint
+        assert {owner.endpoint for owner in node.owners("key", 8)} == {other.endpoint for other in others}
+    assert list_convicted(cluster, others) == set()
+    await cluster.heal()
+    await cluster.wait_until(lambda: all(len(node.owners("key", 8)) == 8 for node in cluster.nodes))
+
+
+@cluster_of(5)
+async def test_member_that_restarts_behind_a_firewall_owns_no_keys(cluster: Members) -> None:
+    *others, member = cluster.nodes
+    await cluster.kill(member)
+    cluster.block_calls_to(member.endpoint)
+    member = await cluster.restart(member)
+    await asyncio.sleep(15)
+    for node in (*others, member):
+        assert {owner.endpoint for owner in node.owners("key", 5)} == {other.endpoint for other in others}
+
+
+@cluster_of(5)
+async def test_flapping_member_is_readmitted_more_and_more_slowly(cluster: Members) -> None:
+    *others, member = cluster.nodes
+    delays = []
+    for rest_seconds in (0, 0, 0, 620, 0):
+        cluster.split([member], others)
+        await cluster.wait_for_view(member, "down")
+        cluster.network.heal_all()
+        healed_at = now()
+        await cluster.wait_for_view(member, "alive", within_seconds=200)
+        delays.append(now() - healed_at)
+        await cluster.converged(timeout_seconds=200)
+        await asyncio.sleep(rest_seconds)
+    assert delays == pytest.approx([2, 10, 34, 122, 2], abs=4)
+    assert list_convicted(cluster, others) == set()
+
+
+@cluster_of(0, data_dir=None)
+async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartbeats_spread_slowly(
+    cluster: Members,
+) -> None:
+    seed, *members = await start_together(cluster, 10)
+    await asyncio.sleep(10)
+    target = next(node for node in members if seed._runner.engine.monitors.watches.find_target(node.endpoint) is None)
+    endpoints = {node.endpoint for node in cluster.nodes}
+    # Only streams and probes pass between the members, so the seed receives no new heartbeat of the target.
+    cluster.network.faults = lambda message: (
+        DROP
+        if message.method in {"syn", "echo_request"}
+        and {message.origin, message.destination} <= endpoints
+        and (message.method == "syn" or {message.origin, message.destination} == {seed.endpoint, target.endpoint})
+        else None
+    )
+    with pytest.raises(JoinError, match="alive"):
+        await cluster.start_node(replace=target.endpoint)
+    with pytest.raises(LifecycleError, match="alive"):
+        await seed.assassinate(target.endpoint)
+    await kill_all(cluster)
+
+
+@cluster_of(0)
+async def test_members_with_both_kinds_of_failure_detection_share_a_cluster(cluster: Members) -> None:
+    members = [
+        await cluster.start_node(failure_detection=mode) for mode in ("monitors", "heartbeats", "heartbeats") * 3
+    ]
+    await cluster.converged()
+    await cluster.assert_stays_converged(40)
+    for member in members[3:5]:
+        await cluster.kill(member)
+        cluster.network.kill(member.endpoint, host=True)
+        await cluster.wait_for_view(member, "down", by=[members[0], members[6]], within_seconds=8)
+    await cluster.converged()
+    assert list_convicted(cluster, list(cluster.nodes)) == set()
