@@ -32,12 +32,12 @@ LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
-    "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py"),
+    "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector_rules.py"),
     "monitors": ("gossiper/core/liveness/monitors.py", LIVENESS_TESTS),
-    "watches": ("gossiper/core/liveness/watches.py", LIVENESS_TESTS),
+    "watches": ("gossiper/core/liveness/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
-    "overlay": ("gossiper/core/overlay.py", LIVENESS_TESTS),
+    "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "leadership": ("gossiper/core/leadership.py", "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py"),
     "state_signatures": ("gossiper/wire/signatures.py", "gossiper/wire/test_signatures.py"),
     "signatures": ("peerkit/tls/signatures.py", "peerkit/test_signatures.py"),

@@ -648,7 +648,7 @@ class ProtocolRunner:
                 self.dispatch(HeartbeatReceived(peer, heartbeat))
 
         try:
-            timeout_seconds = watch.timeout_seconds * self.engine.monitors.health.multiplier
+            timeout_seconds = watch.timeout_seconds * self.engine.monitors.get_deadline_multiplier(peer)
             await self.transport.watch(peer, watch.request, handle_heartbeat, timeout_seconds)
         except TransportError as error:
             reason = error.reason
@@ -665,7 +665,7 @@ class ProtocolRunner:
     async def _deliver(self, peer: str, request: Request) -> None:
         event: EngineEvent
         try:
-            timeout_seconds = self.config.exchange_timeout_seconds * self.engine.monitors.health.multiplier
+            timeout_seconds = self.config.exchange_timeout_seconds * self.engine.monitors.get_deadline_multiplier(peer)
             sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)
             deadline_fraction = (self.clock().monotonic - sent_at) / self.config.exchange_timeout_seconds

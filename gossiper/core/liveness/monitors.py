@@ -51,7 +51,7 @@ from gossiper.core.overlay import Overlay, find_adjacent
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.errors import CONNECTION_REFUSED
-from gossiper.limits import OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
+from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 
 #: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
 LATE_INTERVALS: Final = 1.25
@@ -72,7 +72,7 @@ RUNNING_TIMEOUT_FACTOR: Final = 2.0
 VALID_INTERVALS: Final = 3
 #: The maximum numbers of probes and of requests for indirect probes in flight. Further ones wait.
 PROBES_IN_FLIGHT_MAX: Final = 32
-REQUESTS_IN_FLIGHT_MAX: Final = 16
+REQUESTS_IN_FLIGHT_MAX: Final = 32
 #: The amount by which a timer may fire early, because clocks are not exact.
 TIMER_RESOLUTION_SECONDS: Final = 0.001
 
@@ -150,6 +150,8 @@ class Monitors:
         """The peers to which a request for indirect probes is in flight."""
         self._queued_requests: dict[str, dict[int, None]] = {}
         """The slots that each peer has yet to be asked to probe."""
+        self._relayed_at: dict[int, float] = {}
+        """The time at which a relay last reached each slot for this node."""
 
     # -- monitors and votes ------------------------------------------------------------------------------------------
 
@@ -194,7 +196,16 @@ class Monitors:
 
     def get_multiplier(self, slot: int) -> float:
         """Return the factor that extends the timeouts for ``slot``, because this node or that member is slow."""
-        return compute_multiplier(max(self.health.score, self._state.table.health_score.item(slot)))
+        table = self._state.table
+        # Only the watcher receives the score regularly. An older one may have fallen by a point in every interval.
+        age_seconds = self._state.now.monotonic - table.replied_at.item(slot)
+        is_current = slot in self.watches.targets or age_seconds < HEALTH_SCORE_MAX * self._interval_seconds
+        return compute_multiplier(max(self.health.score, table.health_score.item(slot) if is_current else 0))
+
+    def get_deadline_multiplier(self, peer: str) -> float:
+        """Return the factor that extends the deadline of a call. A slow peer must handle abandoned calls too."""
+        slot = self._state.table.find_slot(peer)
+        return self.health.multiplier if slot is None else self.get_multiplier(slot)
 
     def _measure(self, since: float) -> float:
         return self.health.measure_seconds(since, self._state.now.monotonic) + TIMER_RESOLUTION_SECONDS
@@ -296,6 +307,8 @@ class Monitors:
                 probe_at,
             )
             self._wake(probe_at)
+        # A failed call may have opened the investigation, later than the start of the silence that the watcher saw.
+        investigation.silent_since = min(investigation.silent_since, max(silent_since, table.replied_at.item(slot)))
         return investigation
 
     def _find(self, slot: int | None) -> Investigation | None:
@@ -358,7 +371,7 @@ class Monitors:
     def handle_indirect_probe(self, request: IndirectEchoRequest) -> None:
         """Start or continue probing members for the sender of ``request``."""
         now, peer = self._state.now.monotonic, request.sender.endpoint
-        for target in request.targets if self.policy.count else ():
+        for target in request.targets if self.policy.count and peer in self._state.table else ():
             if (slot := self._find_live_slot(target.endpoint, target.generation)) is None:
                 continue
             silent_since = now - target.silence_ms / 1000
@@ -386,6 +399,7 @@ class Monitors:
             return []
         self._state.apply_heartbeats(np.array([slot]), np.array([ack.heartbeat]), ack.sender.endpoint)
         self._state.admit(slot)
+        self._relayed_at[slot] = self._state.now.monotonic
         return self.handle_reply(slot)
 
     def handle_suspicion(self, suspicion: Suspicion) -> None:
@@ -408,6 +422,7 @@ class Monitors:
             has_quorum = len(set(monitors).intersection(conviction.observers)) >= self.required_votes(len(monitors))
             if has_quorum and not self._is_streaming(slot):
                 state.convict(slot, conviction.observers)
+                self._find(slot)  # Drop its investigation, whose votes must not count after a readmission.
 
     def _is_streaming(self, slot: int) -> bool:
         target = self.watches.targets.get(slot)
@@ -493,11 +508,17 @@ class Monitors:
             voters = tuple(voter for voter in voters if not state.table.is_guest[state.table.find_slot(voter) or 0])
         # The suspect itself is not alive, and a small cluster has fewer monitors than a conviction normally needs.
         required_votes = self.required_votes(min(self.policy.count, state.count_monitoring_members()))
-        if investigation.is_coordinator and len(voters) >= required_votes:
+        if investigation.is_coordinator and len(voters) >= required_votes and not self._awaits_watcher(slot, voters):
             state.convict(slot, voters[:OBSERVERS_MAX])
         elif state.has_unverified_conviction(slot):
             state.convict(slot, (state.endpoint,))
         return self._find(slot) is None
+
+    def _awaits_watcher(self, slot: int, voters: tuple[str, ...]) -> bool:
+        """Return True if the member's watcher is probing it but has not voted. Only it knows if the member is slow."""
+        relays = self.investigations[slot].relays
+        watchers = [] if self.policy.majority else self.find_monitors(slot)[:1]
+        return any(relays.get(watcher) and watcher not in voters for watcher in watchers)
 
     def _ask(self, slot: int, investigation: Investigation) -> None:
         """Queue requests to probe ``slot`` for its monitors, and for this node's neighbors if they are not enough."""
@@ -521,11 +542,12 @@ class Monitors:
         return SilentMember(investigation.endpoint, investigation.generation, int(silence_seconds * 1000))
 
     def _probe_neighbors(self) -> None:
-        """Investigate the neighbors that have not replied recently, as long as some member is silent."""
+        """Investigate the neighbors that neither this node nor a relay has reached recently, while one is silent."""
         table, now = self._state.table, self._state.now.monotonic
         for peer in self._overlay.neighbors if self._overlay.silent_slots and not self.health.is_overloaded else ():
-            slot = table.find_slot(peer)
-            if slot is not None and now - table.replied_at[slot] > self.base_timeout_seconds:
+            if (slot := table.find_slot(peer)) is None:
+                continue
+            if now - max(table.replied_at.item(slot), self._relayed_at.get(slot, -math.inf)) > self.base_timeout_seconds:
                 self._coordinate(slot, now)
 
     # -- sending -----------------------------------------------------------------------------------------------------
@@ -562,9 +584,8 @@ class Monitors:
         neighbors = self._overlay.neighbors if self._queued_requests else ()
         # Requests to dead hosts last until their deadlines, and must not hold back those to the neighbors.
         for peer in list(self._queued_requests):
-            if peer in self._asked_peers or (
-                len(self._asked_peers) >= REQUESTS_IN_FLIGHT_MAX and peer not in neighbors
-            ):
+            limit = REQUESTS_IN_FLIGHT_MAX if peer in neighbors else REQUESTS_IN_FLIGHT_MAX // 2
+            if peer in self._asked_peers or len(self._asked_peers) >= limit:
                 continue
             investigations = filter(None, map(self._find, self._queued_requests.pop(peer)))
             targets = tuple(self._describe(item) for item in investigations if peer in item.relays)
