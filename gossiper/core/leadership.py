@@ -62,10 +62,9 @@ HEARTBEAT_FRESH_INTERVALS: Final = 8
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
 #: How far ahead of the local clock a published run of a job may be. A later one comes from a wrong clock.
 RUN_AHEAD_MS_MAX: Final = 60_000
+_CLAIM_KEYS: Final = frozenset({ApplicationState.LEADERSHIP, ApplicationState.JOB_RUNS})
 #: The keys whose changes can affect who leads.
-_RELEVANT_KEYS: Final = frozenset(
-    {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.JOB_RUNS, ApplicationState.STATUS, ApplicationState.HEALTH}
-)
+_RELEVANT_KEYS: Final = _CLAIM_KEYS | {ROLE_KEY, ApplicationState.STATUS, ApplicationState.HEALTH}
 
 
 @dataclass(slots=True)
@@ -149,7 +148,12 @@ class Leadership:
 
     def _read_claims(self, endpoint: str) -> None:
         slot = self._state.table.find_slot(endpoint)
-        view = None if slot is None else self._state.get_view(slot)
+        # Most members publish neither key, and a view of each would slow down the start of a large cluster.
+        view = (
+            None
+            if slot is None or _CLAIM_KEYS.isdisjoint(self._state.table.states[slot])
+            else self._state.get_view(slot)
+        )
         terms = {} if view is None else parse_role_numbers(view.get(ApplicationState.LEADERSHIP))
         self._claims.pop(endpoint, None)
         if any(terms.values()):

@@ -69,7 +69,8 @@ class ClusterBase(Generic[G]):
     @property
     def nodes(self) -> tuple[G, ...]:
         """The running nodes that have gossip enabled, in the order in which they were started."""
-        return tuple(node for node in tuple(self._nodes.values()) if node.info().gossip_active)
+        runners = [(node, node._runner) for node in tuple(self._nodes.values())]  # noqa: SLF001 - info() is slow
+        return tuple(node for node, runner in runners if runner.running and not runner.engine.stopped)
 
     def node(self, endpoint: str) -> G:
         """Look up a running node by its endpoint.

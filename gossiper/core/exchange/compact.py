@@ -39,6 +39,10 @@ BEHIND_TICKS: Final = 120
 #: The number of ticks for which a new version is listed individually. With 10% message loss and no rumours, an update
 #: takes up to 12 intervals to reach all of 1,000 nodes.
 RECENT_TICKS: Final = 12
+#: From this roster size on, the leads in an ACK are multiples of this many ticks, if no member detects failures from
+#: them. That saves 200 bytes per exchange at 1,000 members, where gossiped heartbeats are about 25 ticks old anyway.
+COARSE_ROSTER_SIZE: Final = 256
+COARSE_LEAD_TICKS: Final = 4
 #: The upper bound for heartbeats. Versions are heartbeats times 16 and must stay below ``INTEGER_MAX``.
 _HEARTBEAT_MAX: Final = INTEGER_MAX >> COUNTER_BITS
 #: The ACK symbol for a heartbeat that is not newer at the responder.
@@ -123,9 +127,11 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
 
 
 def compare_compact(
-    table: EndpointTable, rosters: Rosters, compact: CompactDigests, as_of_ms: int
+    table: EndpointTable, rosters: Rosters, compact: CompactDigests, as_of_ms: int, *, is_exact: bool = True
 ) -> tuple[CompactAnswer, Roster | None, Differences]:
     """Compare a peer's compact digests with the local state, without modifying that state.
+
+    Unless ``is_exact`` is True, the ACK for a large roster understates each newer heartbeat by up to three ticks.
 
     Returns:
         The columns of the ACK, the shared roster and the differences. If the rosters do not match, the roster is None
@@ -162,6 +168,8 @@ def compare_compact(
     lagging_heartbeats = local_heartbeats[compact.symbols == BEHIND]
     if not compact.behind_hash or _hash(lagging_heartbeats, as_of_ms) == compact.behind_hash:
         lagging_heartbeats = EMPTY_COLUMN
+    if not is_exact and len(roster) >= COARSE_ROSTER_SIZE:
+        local_lead -= local_lead % COARSE_LEAD_TICKS
     symbols, escapes = _encode_lead(local_lead)
     return CompactAnswer(symbols, escapes, index, versions, lagging_heartbeats, differs), roster, differences
 

@@ -308,7 +308,7 @@ class DigestExchange:
         uncovered_slots: Slots | None = None
         if syn.compact is not None:
             compact_reply, roster, compact_differences = compare_compact(
-                self._table, self._rosters, syn.compact, syn.as_of_ms
+                self._table, self._rosters, syn.compact, syn.as_of_ms, is_exact=state.needs_gossiped_heartbeats()
             )
             self.has_found_difference |= compact_reply.differs or bool(len(compact_reply.request_index))
             if roster is None:

@@ -56,10 +56,8 @@ class Batch(NamedTuple):
 
 def measure_state(state: EndpointState) -> int:
     """Return an upper estimate of the encoded size of ``state`` in bytes."""
-    value_bytes = sum(
-        _VALUE_OVERHEAD_BYTES + len(key.encode()) + len(value.value.encode()) for key, value in state.values
-    )
-    return _STATE_OVERHEAD_BYTES + len(state.endpoint) + value_bytes
+    text_bytes = len("".join([key + value.value for key, value in state.values]).encode())
+    return _STATE_OVERHEAD_BYTES + len(state.endpoint) + _VALUE_OVERHEAD_BYTES * len(state.values) + text_bytes
 
 
 def pack_states(
