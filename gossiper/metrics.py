@@ -12,8 +12,10 @@ TEXTS: Final = MappingProxyType(
     {
         "gossiper_members{liveness}": "Members that this node considers alive, suspect, down or unknown (not yet "
         "confirmed), including itself. Members that have left are not counted.",
-        "gossiper_messages_total{kind,form,direction}": "Gossip messages. form is compact, plain, or unknown if the "
-        "message could not be decoded. direction is sent or received.",
+        "gossiper_messages_total{kind,form,direction}": "Gossip messages. kind is syn, ack, ack2, rumour, farewell, "
+        "removal, query_response, receipt, watch, heartbeat, echo_request, echo_reply, indirect_echo_request, "
+        "indirect_echo_ack or suspicion. form is compact, plain, or unknown if the message could not be decoded. "
+        "direction is sent or received.",
         "gossiper_message_bytes_total{kind,form,direction}": "Size of gossip messages in bytes, before compression.",
         "gossiper_refused_total{reason}": "Messages from peers that were rejected.",
         "gossiper_refused_entries_total{reason}": "Entries that were rejected in otherwise valid messages.",
@@ -32,10 +34,11 @@ TEXTS: Final = MappingProxyType(
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "
         "deliver state changes later, but some nodes miss the user events.",
-        "gossiper_monitored": "Members whose heartbeat stream this node watches.",
-        "gossiper_suspects": "Members that this node is investigating because they do not reply.",
+        "gossiper_monitored": "Members whose heartbeat stream this node watches. It is normally 1.",
+        "gossiper_suspects": "Members that this node is investigating, because they do not reply or a peer suspects "
+        "them.",
         "gossiper_local_health_score": "Local health score, from 0 (healthy) to 8. A higher score makes this node "
-        "slower to suspect peers.",
+        "slower to suspect peers. From 3, it counts as overloaded and gossips less.",
         "gossiper_local_pauses_total": "Pauses of this process that temporarily suspended failure detection.",
         "gossiper_echo_mismatches_total": "Probes that were answered by a different endpoint than the target.",
         "gossiper_certificate_seconds_left": "Seconds until this node's certificate expires, or a negative number if "

@@ -15,7 +15,7 @@ from gossiper.core.application_states import GONE_EXPIRE_SECONDS, GONE_STATUSES,
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.engine import GossipEngine
 from gossiper.core.messages import Liveness, Opinion
-from gossiper.core.state import ClusterState
+from gossiper.core.state import ClusterState, is_conviction
 from gossiper.core.table import NO_EXPIRY, NO_PEER, LivenessCode
 from gossiper.core.versions import Now
 from gossiper.explain.explanation import (
@@ -28,6 +28,11 @@ from gossiper.explain.explanation import (
     SuspicionLevel,
 )
 from gossiper.explain.recorder import History, Recorder, measure_silences
+
+#: The number of intervals by which a heartbeat may be older than those of all live members, and still count as current.
+CURRENT_HEARTBEAT_INTERVALS: Final = 20
+#: The number of intervals after which a running member that no peer has reached counts as unreachable.
+ADMISSION_INTERVALS: Final = 5
 
 _REASON_BY_STATUS: Final = {
     Status.SHUTDOWN: Reason.SHUT_DOWN,
@@ -42,6 +47,7 @@ _REASON_BY_LIVENESS: Final = {
     Liveness.UNKNOWN: Reason.UNCONFIRMED,
     Liveness.DOWN: Reason.CONVICTED,
 }
+_CONVICTION_REASONS: Final = {Reason.CONVICTED, Reason.UNREACHABLE, Reason.PROBATION}
 #: The kinds of history entry that mark when each verdict began. All other verdicts begin with a "dead" entry.
 _CHANGE_KINDS_BY_REASON: Final = {
     Reason.RESPONSIVE: {"alive"},
@@ -95,6 +101,8 @@ def add_remote_results(
     if reason is Reason.SHUT_DOWN and probe_result is not None and probe_result.reason == GOSSIP_DISABLED_REASON:
         # Disabling gossip sends the same announcement as a shutdown, but the probe shows that the process is running.
         reason = Reason.GOSSIP_DISABLED
+    if explanation.probation_seconds and probe_result is not None and probe_result.succeeded:
+        reason = Reason.PROBATION  # Only its monitors and the members that it calls probe it regularly.
     return replace(explanation, reason=reason, live_probe=probe_result, opinions=opinions)
 
 
@@ -159,10 +167,12 @@ class _Collector:
             monitors=monitors,
             required_votes=required_votes,
             suspected_by=self.monitors.list_voters(self.slot) if is_monitored else (),
-            convicted_by=self._get_convicted_by() if reason is Reason.CONVICTED else (),
+            convicted_by=self._get_convicted_by() if reason in _CONVICTION_REASONS else (),
             probe_history=self._get_history(self.recorder.probe_history),
             changes=self.changes,
             not_serving=None if view is None or view.serving else view.health_reason or "no reason given",
+            conviction_count=table.conviction_count.item(self.slot) if view else 0,
+            probation_seconds=self.state.measure_probation(self.slot) if reason in _CONVICTION_REASONS else 0.0,
         )
 
     # -- verdict -----------------------------------------------------------------------------------------------------
@@ -172,19 +182,52 @@ class _Collector:
         if view is None:
             return Reason.FORGOTTEN if self.changes or self.quarantined_generation else Reason.UNKNOWN_ENDPOINT
         if self.slot == self.state.local_slot and view.status not in GONE_STATUSES:
-            return Reason.THIS_NODE
+            return Reason.UNREACHABLE if self._is_local_unreachable() else Reason.THIS_NODE
         if not view.generation:
             return Reason.SAVED_PEER_ONLY
         if view.get(ApplicationState.REMOVED_BY) is not None:
             return Reason.REMOVED
         if view.status in _REASON_BY_STATUS:
             return _REASON_BY_STATUS[Status(view.status)]
-        if view.liveness is Liveness.DOWN and not np.isfinite(self.table.replied_at[self.slot]):
-            return Reason.NEVER_ANSWERED
-        return _REASON_BY_LIVENESS[view.liveness]
+        return _REASON_BY_LIVENESS[view.liveness] if view.alive else self._get_absence_reason(view.liveness)
+
+    def _get_absence_reason(self, liveness: Liveness) -> Reason:
+        """Return the reason why a peer is not alive, although it has not announced that it stopped."""
+        table, slot = self.table, self.slot
+        if np.isfinite(table.responsive_since[slot]) and self.state.measure_probation(slot):
+            return Reason.PROBATION
+        was_reached = bool(np.isfinite(table.replied_at[slot]) or (self.state.follows_verdicts and table.verdict[slot]))
+        if self._has_current_heartbeat(1 if was_reached else ADMISSION_INTERVALS):
+            return Reason.UNREACHABLE
+        return _REASON_BY_LIVENESS[liveness] if was_reached or liveness is Liveness.UNKNOWN else Reason.NEVER_ANSWERED
+
+    def _has_current_heartbeat(self, intervals: int) -> bool:
+        """Return True if the peer was running ``intervals`` after it went down or appeared, and still seems to be."""
+        table, slot, now = self.table, self.slot, self.now
+        interval_seconds = table.interval_ms.item(slot) / 1000
+        down_times = (now.monotonic - change.age_seconds for change in self.changes if change.kind == "dead")
+        since = max(table.known_since.item(slot), table.convicted_at.item(slot), *down_times)
+        # The last heartbeats of a dead member arrive late. If all earlier ones did too, ``generated_at`` is too recent,
+        # so the member's own wall clock must confirm it.
+        wall_age_seconds = now.wall - table.generation.item(slot) - table.heartbeat.item(slot) * interval_seconds
+        generated_at = table.generated_at.item(slot)
+        oldest_live_time = float(table.generated_at[self.state.live_slots()].min(initial=now.monotonic))
+        return bool(
+            min(generated_at, now.monotonic - wall_age_seconds) > since + intervals * interval_seconds
+            and generated_at > oldest_live_time - CURRENT_HEARTBEAT_INTERVALS * interval_seconds
+        )
+
+    def _is_local_unreachable(self) -> bool:
+        """Return True if the peers that this node reaches have convicted it, or have failed to admit it."""
+        state, verdict = self.state, self.table.verdict.item(self.slot)
+        if self.engine.stopped or not state.follows_verdicts or state.count_monitoring_members() == 1:
+            return False
+        seconds_with_peers = self.now.monotonic - self.table.known_since[state.live_slots()].min()
+        intervals = min(1000 * seconds_with_peers / self.engine.config.interval_ms, self.engine.heartbeat)
+        return is_conviction(verdict) or (not verdict and bool(intervals > ADMISSION_INTERVALS))
 
     def _get_liveness(self) -> Liveness | None:
-        if self.view is not None and self.slot == self.state.local_slot and self.engine.stopped:
+        if self.slot == self.state.local_slot and (self.engine.stopped or self.reason is Reason.UNREACHABLE):
             return Liveness.DOWN  # this is how all other nodes see it
         return None if self.view is None else self.view.liveness
 
@@ -227,7 +270,8 @@ class _Collector:
 
     def _get_suspicion_level(self) -> SuspicionLevel | None:
         """Return the endpoint's current suspicion level, or None if no failure detector is tracking it."""
-        if self.reason not in {*_REASON_BY_LIVENESS.values(), Reason.NEVER_ANSWERED}:
+        reasons = {*_REASON_BY_LIVENESS.values(), *_CONVICTION_REASONS, Reason.NEVER_ANSWERED}
+        if self.reason not in reasons or self.slot == self.state.local_slot:
             return None
         monitors, uses_monitors = self.monitors, self.state.follows_verdicts
         silences, is_watched = self.recorder.get_silence_curve(self.slot)
@@ -246,12 +290,13 @@ class _Collector:
         base_timeout_seconds = float(detector.timeout_seconds(slots)[0])
         if silence_seconds is None or not np.isfinite(base_timeout_seconds):
             return None
+        multiplier = monitors.get_multiplier(self.slot) if uses_monitors and self.table.is_alive(self.slot) else 1.0
         return SuspicionLevel(
             detector="monitors" if uses_monitors else "heartbeats",
             phi=float(detector.phi(slots, np.array([silence_seconds]))[0]),
             threshold=detector.threshold,
             silence_seconds=silence_seconds,
-            timeout_seconds=base_timeout_seconds * (monitors.get_multiplier(self.slot) if uses_monitors else 1.0),
+            timeout_seconds=base_timeout_seconds * multiplier,
             base_timeout_seconds=base_timeout_seconds,
             silence_curve=tuple(silences.tolist()),
             round_seconds=self.engine.config.interval_ms / 1000,
@@ -263,8 +308,9 @@ class _Collector:
         was_paused = health.paused_seconds > 0
         return ObserverHealth(
             timeout_multiplier=health.multiplier if is_degraded else 1.0,
-            reason=health.reason if is_degraded else "",
+            reason=health.reason if is_degraded or health.is_overloaded else "",
             paused_seconds=health.paused_seconds if was_paused else None,
             pause_age_seconds=self._get_age(health.resumed_at) if was_paused else None,
-            grace_seconds=self.engine.grace_seconds,
+            grace_seconds=0.0 if self.state.follows_verdicts else self.engine.grace_seconds,
+            is_overloaded=health.is_overloaded,
         )

@@ -22,13 +22,17 @@ class Reason(StrEnum):
 
     THIS_NODE = "this_node"
     RESPONSIVE = "answers"
-    """UP: the endpoint replied to a probe in this generation and is still sending heartbeats."""
+    """UP: a member has reached the endpoint in this generation, and it has not been convicted since."""
     SUSPECTED = "suspected"
-    """SUSPECT: at least one monitor gets no reply from the endpoint."""
+    """SUSPECT: this node gets no reply from the endpoint, but too few monitors have confirmed that."""
     UNCONFIRMED = "unconfirmed"
-    """Other nodes have reported the endpoint, but it has not replied to the first probe yet."""
+    """Other nodes have reported the endpoint, but it has not replied to a probe yet."""
     CONVICTED = "convicted"
     """DOWN: the endpoint was silent for too long, according to its monitors or, without monitors, to this node."""
+    UNREACHABLE = "unreachable"
+    """DOWN or never admitted: the endpoint takes no calls, although its heartbeats advance. It may be this node."""
+    PROBATION = "probation"
+    """DOWN: the endpoint replies again, but was convicted repeatedly and must keep replying for a while."""
     NEVER_ANSWERED = "never_answered"
     """DOWN: the endpoint went silent before it ever replied to a probe."""
     SHUT_DOWN = "shut_down"
@@ -63,14 +67,14 @@ class SuspicionLevel:
     """An endpoint's phi value, the conviction threshold, and the period of silence from which phi was computed."""
 
     detector: str
-    """Either "monitors" if phi is based on this node's own probes, or "heartbeats" if it is based on gossip digests."""
+    """Either "monitors" if this node watches or probes the endpoint, or "heartbeats" if it relies on digests."""
     phi: float
     """The current phi value, or the value at the time of conviction if the endpoint is DOWN."""
     threshold: float
     silence_seconds: float
-    """The time since the last direct or relayed heartbeat, or since this node resumed after a pause."""
+    """The time without a heartbeat or reply. With monitors, it excludes the pauses of this node."""
     timeout_seconds: float
-    """The effective suspicion timeout in seconds. It is extended while local health is degraded."""
+    """The effective suspicion timeout in seconds. It is extended while this node or the endpoint is slow."""
     base_timeout_seconds: float
     """The base suspicion timeout: the seconds of silence after which phi reaches the threshold."""
     silence_curve: tuple[float, ...]
@@ -93,6 +97,8 @@ class ObserverHealth:
     """The time since that pause ended."""
     grace_seconds: float
     """The seconds left in the grace period after the pause, during which silence does not lead to a conviction."""
+    is_overloaded: bool = False
+    """Whether the observer's timers have been late repeatedly, so that it gossips less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,21 +133,26 @@ class Explanation:
         host_id: The endpoint's host id, or None if it is unknown.
         removed_by: The node on which an operator ran the removal. It is given by its address if that is known, and by
             its host id otherwise.
-        reply_age_seconds: The time since the endpoint last replied to a probe from the observer.
+        reply_age_seconds: The time since the endpoint last replied to a probe from the observer, or pushed a
+            heartbeat to it.
         heartbeat_received_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
-        heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat.
+        heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat. Gossiped heartbeats are
+            normally 5 to 40 intervals old in an idle cluster.
         heartbeat_source: The node that delivered that heartbeat.
-        level: The endpoint's phi value and its threshold, or None if they are not available.
+        level: The endpoint's phi value and its threshold, or None if the observer does not measure its silence. With
+            monitors, it measures only the member that it watches and those that it investigates.
         health: The local health of the observer, or None if it is not available.
         monitors: The live nodes that monitor the endpoint. It is empty if failure detection uses only heartbeats.
         required_votes: The number of monitors that must agree on a conviction.
-        suspected_by: The monitors that currently suspect the endpoint.
+        suspected_by: The monitors whose votes against the endpoint the observer currently holds.
         convicted_by: The monitors that agreed on the current conviction.
         probe_history: The results of recent probes, oldest first.
         changes: The recent changes of the verdict, oldest first.
         live_probe: The result of probing the endpoint for this explanation, or None if it was not probed.
         opinions: Each live peer's view of the endpoint, including placeholders for peers that did not reply.
         not_serving: The reason that the endpoint's application gave for not serving, or None if it is serving.
+        conviction_count: The number of recent convictions of the endpoint's generation on the observer.
+        probation_seconds: The longest time for which a convicted endpoint must keep replying before it is readmitted.
     """
 
     endpoint: str
@@ -174,3 +185,5 @@ class Explanation:
     live_probe: ProbeResult | None = None
     opinions: tuple[Opinion, ...] = ()
     not_serving: str | None = None
+    conviction_count: int = 0
+    probation_seconds: float = 0.0

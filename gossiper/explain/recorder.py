@@ -107,11 +107,17 @@ class _Track:
 def measure_silences(engine: GossipEngine, now: float) -> dict[int, float]:
     """Return the silence in seconds, by slot, of each live member that this node watches or investigates."""
     monitors, table = engine.monitors, engine.state.table
-    return {
-        slot: max(0.0, min(seconds, now - table.known_since.item(slot)))
-        for slot in (*monitors.watches.targets, *monitors.investigations)
-        if table.is_alive(slot) and (seconds := monitors.measure_silence(slot, now)) is not None
-    }
+    silences = {}
+    for slot, investigation in monitors.investigations.items():
+        if table.is_alive(slot, investigation.generation):
+            # An old reply does not date the start of a silence, because this node may not have called since then.
+            is_dated = investigation.silent_since > table.replied_at.item(slot)
+            since = investigation.silent_since if is_dated else investigation.probing_since
+            silences[slot] = max(0.0, monitors.health.measure_seconds(since, now))
+    for slot in monitors.watches.targets:
+        if monitors.watches.is_current(slot):
+            silences[slot] = max(0.0, monitors.measure_silence(slot, now) or 0.0)
+    return silences
 
 
 class Recorder:
@@ -207,7 +213,7 @@ class Recorder:
             case EndpointDead(endpoint, _, _, reason, observers):
                 self.changes.add(endpoint, HistoryRecord(now, "dead", reason, observers))
                 if reason == "convicted":
-                    self._save_silence_curve(endpoint, now)
+                    self._save_silence_curve(endpoint, observers, now)
             case EndpointRestarted(endpoint, _, new) if new.status not in GONE_STATUSES:
                 self.changes.add(endpoint, HistoryRecord(now, "restarted"))
             case EndpointLeft(endpoint):
@@ -219,7 +225,7 @@ class Recorder:
             case EndpointForgotten(endpoint, _, reason):
                 self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason))
 
-    def _save_silence_curve(self, endpoint: str, now: float) -> None:
+    def _save_silence_curve(self, endpoint: str, observers: tuple[str, ...], now: float) -> None:
         state = self._engine.state
         self.conviction_curves.pop(endpoint, None)
         if (slot := state.table.find_slot(endpoint)) is None:
@@ -227,7 +233,7 @@ class Recorder:
         silences, is_watched = self.get_silence_curve(slot)
         if not state.follows_verdicts:
             silent_since = float(state.table.silent_since()[slot])
-        elif len(silences):
+        elif len(silences) and (is_watched or state.endpoint in observers):
             silent_since = max(self.last_round_at - float(silences[-1]), state.table.replied_at.item(slot))
         else:
             return  # Other members have measured the silence.

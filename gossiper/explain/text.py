@@ -5,6 +5,7 @@ The report starts with the verdict and the recommended action, followed by the e
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,8 +30,10 @@ _PEER_TEXT_LENGTH_MAX: Final = 64
 _DISPLAYED_PHI_MAX: Final = 100.0
 #: The fraction of the suspicion timeout after which a silence is reported.
 _REPORTED_SILENCE_FRACTION: Final = 1 / 3
-#: The transit time above which a heartbeat is reported as late.
-_LATE_HEARTBEAT_SECONDS: Final = 2.0
+#: The age up to which a heartbeat or reply counts as fresh.
+_FRESH_SECONDS: Final = 2.0
+#: The age after which failed probes of a member that is UP are no longer reported.
+_REPORTED_FAILURE_SECONDS: Final = 30.0
 _SPARKLINE_BLOCKS: Final = "▁▂▃▄▅▆▇█"
 _DURATION_UNITS: Final = ((86_400.0, "d"), (3_600.0, "h"), (60.0, "min"))
 _LIVENESS_LABELS: Final = {
@@ -42,11 +45,12 @@ _LIVENESS_LABELS: Final = {
 _REJOIN_ADVICE: Final = "To bring it back, start it with --rejoin or with an empty data directory."
 _SETTINGS_ADVICE: Final = "If it is already running, check its address, seeds and cluster name."
 _ENABLE_GOSSIP_ADVICE: Final = "Run nodetool enablegossip on this node, or restart it."
+_UNREACHABLE_ADVICE: Final = "Check its `advertise` setting, published ports, firewalls and packet loss."
 #: The verdict and advice for each reason whose text is fixed. `_get_verdict` builds the text for the others.
 _VERDICT_BY_REASON: Final = {
-    Reason.UNCONFIRMED: ("is not confirmed: other nodes know it, but it has not replied to this node yet", ""),
+    Reason.UNCONFIRMED: ("is not confirmed: other nodes know it, but it has not replied to a probe yet", ""),
     Reason.NEVER_ANSWERED: (
-        "is DOWN: other nodes know it, but it has never replied to this node",
+        "is DOWN: other nodes know it, but it has never replied to a probe",
         "Check that it is running and reachable at the address that it advertises.",
     ),
     Reason.SHUT_DOWN: ("is DOWN: it was shut down", "Start it again."),
@@ -132,7 +136,7 @@ def _format_row(label: str, value: str, width: int) -> list[str]:
 
 def _get_verdict(explanation: Explanation) -> tuple[str, str]:
     """Return the verdict and the recommended action."""
-    if explanation.reason is Reason.THIS_NODE:
+    if explanation.reason in {Reason.THIS_NODE, Reason.UNREACHABLE} and explanation.endpoint == explanation.observer:
         return _get_local_verdict(explanation)
     if (
         explanation.gossip_disabled_seconds is not None
@@ -150,10 +154,20 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
         case Reason.SUSPECTED:
             cause, advice = _diagnose(explanation)
             return f"is SUSPECT: {cause}, but too few nodes confirm that", advice
-        case Reason.CONVICTED if explanation.live_probe is not None and explanation.live_probe.succeeded:
+        case Reason.PROBATION:
+            verdict = (
+                f"is DOWN: it replies again, but is on probation because it went down {explanation.conviction_count} "
+                f"times recently. It will be marked UP within {format_duration(explanation.probation_seconds)} if it "
+                "keeps replying"
+            )
+            return verdict, "Check its load and its network."
+        case Reason.CONVICTED | Reason.UNREACHABLE if explanation.live_probe and explanation.live_probe.succeeded:
             return "is DOWN, but is responding again and will be marked UP shortly", ""
-        case Reason.CONVICTED if _has_relayed_heartbeat(explanation, explanation.since_seconds):
-            return _get_broken_link_verdict("DOWN: it", explanation)
+        case Reason.UNREACHABLE:
+            age_text = _format_age(explanation.heartbeat_generated_age_seconds or 0.0)
+            evidence = f"It was sending heartbeats {age_text}, but does not reply to calls at this address"
+            label = _LIVENESS_LABELS[explanation.liveness or Liveness.DOWN]
+            return f"is {label}: it is unreachable. {evidence}", _UNREACHABLE_ADVICE
         case Reason.CONVICTED if _is_isolated(explanation):
             return "is DOWN according to this node, which may be isolated: no peer replies to it", "Ask another node."
         case Reason.CONVICTED:
@@ -174,10 +188,20 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
 def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.gossip_disabled_seconds is not None:
         return "is this node. Its gossip is disabled, so other nodes see it as DOWN", _ENABLE_GOSSIP_ADVICE
+    if explanation.reason is Reason.UNREACHABLE:
+        return (
+            (
+                "is this node, and is DOWN for the other nodes: it is unreachable, or was several times recently. It "
+                "neither owns keys nor leads"
+            ),
+            _UNREACHABLE_ADVICE,
+        )
     dissent_count = sum(opinion.liveness in {Liveness.DOWN, Liveness.SUSPECT} for opinion in explanation.opinions)
     if dissent_count:
         summary = f"{dissent_count} of {len(explanation.opinions)} other nodes see it as DOWN or SUSPECT"
         return f"is this node and is UP, but {summary}", "Check the network between them and this node."
+    if explanation.health is not None and explanation.health.is_overloaded:
+        return "is this node and is UP, but overloaded", "Check its CPU load and its CPU limit."
     return "is this node and is UP", ""
 
 
@@ -186,9 +210,12 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.live_probe is not None and explanation.live_probe.reason.startswith(CONNECTION_REFUSED):
         cause, advice = _diagnose(explanation)
         return f"was UP a moment ago, but {cause}", advice
-    if level is not None and level.silence_seconds > _REPORTED_SILENCE_FRACTION * level.timeout_seconds:
+    relays = _list_peers(_get_probes_since_reply(explanation), "relayed")
+    # Over a broken link, every silence lasts until the relays are asked.
+    fraction = 2 * _REPORTED_SILENCE_FRACTION if relays else _REPORTED_SILENCE_FRACTION
+    if level is not None and level.silence_seconds > fraction * level.timeout_seconds:
         return f"is UP, but silent for {format_duration(level.silence_seconds)}", ""
-    if explanation.reply_age_seconds is None or level is None or level.detector != "monitors":
+    if not explanation.monitors:
         source = (
             ""
             if explanation.heartbeat_source in {None, explanation.endpoint}
@@ -196,33 +223,27 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
         )
         age_text = _format_age(explanation.heartbeat_received_age_seconds or 0.0)
         return f"is UP: its last heartbeat arrived {age_text}{source}", ""
-    # A single lost probe is not worth reporting, because it is retried immediately.
-    if (
-        not _get_probes_since_reply(explanation.probe_history)
-        or explanation.reply_age_seconds <= 2 * level.round_seconds
-    ):
+    live_probe = explanation.live_probe
+    if relays:
+        if live_probe is not None and live_probe.succeeded:
+            return "is UP, but does not always reply in time", "Check its load and the network."
+        return (
+            f"is UP, but does not reply to this node, although it replies to {relays[-1]}",
+            "Check the network between it and this node.",
+        )
+    if live_probe is not None and not live_probe.succeeded:
+        return (
+            "is UP according to its monitors, but did not reply to this node just now",
+            "Ask again in a few seconds. If it is still UP, check the network between it and this node.",
+        )
+    if level is not None and explanation.reply_age_seconds is not None:
         return f"is UP: it replied to this node {_format_age(explanation.reply_age_seconds)}", ""
-    if explanation.live_probe is not None and explanation.live_probe.succeeded:
-        return "is UP, but does not always reply in time", "Check its load and the network."
-    return _get_broken_link_verdict("UP, but", explanation)
+    return "is UP: its monitors reach it", ""
 
 
-def _has_relayed_heartbeat(explanation: Explanation, max_age_seconds: float | None) -> bool:
-    """Return True if another node relayed a heartbeat that was generated less than ``max_age_seconds`` ago."""
-    heartbeat_age_seconds = explanation.heartbeat_generated_age_seconds
-    return (
-        explanation.heartbeat_source != explanation.endpoint
-        and heartbeat_age_seconds is not None
-        and max_age_seconds is not None
-        and heartbeat_age_seconds < max_age_seconds
-    )
-
-
-def _get_broken_link_verdict(verdict: str, explanation: Explanation) -> tuple[str, str]:
-    description = (
-        f"is {verdict} does not reply to this node, although {explanation.heartbeat_source} receives its heartbeats"
-    )
-    return description, "Check the network between it and this node."
+def _is_left_to_monitors(explanation: Explanation) -> bool:
+    """Return True for a live member that the observer does not watch, whose heartbeats are therefore normally old."""
+    return explanation.reason is Reason.RESPONSIVE and bool(explanation.monitors) and explanation.level is None
 
 
 def _is_isolated(explanation: Explanation) -> bool:
@@ -272,7 +293,7 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     ages = [
         age for age in (explanation.reply_age_seconds, explanation.heartbeat_generated_age_seconds) if age is not None
     ]
-    if ages and explanation.reason not in {Reason.REMOVED, Reason.LEFT, Reason.THIS_NODE}:
+    if ages and explanation.reason not in {Reason.REMOVED, Reason.LEFT} and not _is_left_to_monitors(explanation):
         yield "Last seen", _format_age(min(ages))
     if len(explanation.changes) > 1:
         changes = explanation.changes[-LIST_ITEMS_MAX:]
@@ -281,6 +302,14 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
             ", ".join(
                 f"{_CHANGE_LABELS.get(change.kind, change.kind)} {_format_age(change.age_seconds)}"
                 for change in changes
+            ),
+        )
+    if explanation.probation_seconds and explanation.reason is not Reason.PROBATION:
+        yield (
+            "Flapping",
+            (
+                f"it went down {explanation.conviction_count} times recently, so it must reply for "
+                f"{format_duration(explanation.probation_seconds)} before it is marked UP"
             ),
         )
     if explanation.gossip_disabled_seconds is None:
@@ -296,29 +325,19 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
             "Live probe",
             "replied" if explanation.live_probe.succeeded else f"no reply ({explanation.live_probe.reason})",
         )
-    if explanation.reply_age_seconds is not None:
-        is_probing = (
-            explanation.level is None
-            or explanation.level.detector == "monitors"
-            or _get_probes_since_reply(explanation.probe_history)
-        )
-        yield (
-            "Last reply",
-            f"{_format_age(explanation.reply_age_seconds)}{'' if is_probing else ' (this node is not its monitor)'}",
-        )
-    failure_counts = Counter(
-        probe.reason for probe in _get_probes_since_reply(explanation.probe_history) if probe.kind == "unanswered"
-    )
+    shows_ages = not _is_left_to_monitors(explanation)
+    if shows_ages and explanation.reply_age_seconds is not None:
+        yield "Last reply", _format_age(explanation.reply_age_seconds)
+    failed_probes = _get_probes_since_reply(explanation)
+    failure_counts = Counter(probe.reason for probe in failed_probes if probe.kind == "unanswered")
     if failure_counts:
-        failures = f"{_format_times(failure_counts.total())} since then ({', '.join(failure_counts)})"
-        yield "No reply", failures + _describe_indirect_probes(explanation)
-    if explanation.heartbeat_received_age_seconds is not None:
-        delay_seconds = (
-            explanation.heartbeat_generated_age_seconds or 0.0
-        ) - explanation.heartbeat_received_age_seconds
-        delay_text = f", {format_duration(delay_seconds)} late" if delay_seconds > _LATE_HEARTBEAT_SECONDS else ""
+        failures = f"{_format_times(failure_counts.total())} ({', '.join(failure_counts)})"
+        yield "No reply", failures + _describe_indirect_probes(failed_probes)
+    if shows_ages and (received_age_seconds := explanation.heartbeat_received_age_seconds) is not None:
+        delay_seconds = (explanation.heartbeat_generated_age_seconds or 0.0) - received_age_seconds
+        delay_text = f", when it was {format_duration(delay_seconds)} old" if delay_seconds > _FRESH_SECONDS else ""
         source = "itself" if explanation.heartbeat_source == explanation.endpoint else explanation.heartbeat_source
-        yield "Last heartbeat", f"{_format_age(explanation.heartbeat_received_age_seconds)} from {source}{delay_text}"
+        yield "Last heartbeat", f"{_format_age(received_age_seconds)} from {source}{delay_text}"
     if explanation.level is not None and explanation.gossip_disabled_seconds is None:
         yield from _build_phi_rows(explanation, explanation.level, width)
     if explanation.monitors and explanation.gossip_disabled_seconds is None:
@@ -332,33 +351,36 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         yield "Confirmed by", _format_endpoints(explanation.convicted_by, explanation.observer)
 
 
-def _get_probes_since_reply(probe_history: tuple[HistoryEntry, ...]) -> tuple[HistoryEntry, ...]:
-    """Return the probe results that follow the last successful probe."""
-    reply_indexes = [index for index, probe in enumerate(probe_history) if probe.kind == "answered"]
-    return probe_history[reply_indexes[-1] + 1 :] if reply_indexes else probe_history
+def _get_probes_since_reply(explanation: Explanation) -> list[HistoryEntry]:
+    """Return the probe results that follow the last reply or pushed heartbeat."""
+    age_seconds_max = math.inf if explanation.reply_age_seconds is None else explanation.reply_age_seconds
+    if explanation.reason is Reason.RESPONSIVE:
+        # A node stops probing when a relay has reached the member, so no later reply may ever be recorded.
+        age_seconds_max = min(age_seconds_max, _REPORTED_FAILURE_SECONDS)
+    return [probe for probe in explanation.probe_history if probe.age_seconds < age_seconds_max]
 
 
-def _describe_indirect_probes(explanation: Explanation) -> str:
+def _list_peers(probes: Iterable[HistoryEntry], kind: str) -> list[str]:
+    return list(dict.fromkeys(peer for probe in probes if probe.kind == kind for peer in probe.peers))
+
+
+def _describe_indirect_probes(probes: Sequence[HistoryEntry]) -> str:
     """Return a clause that says which relays could or could not reach the endpoint, or "" if none were asked."""
-    probe_history = _get_probes_since_reply(explanation.probe_history)
-    successful_relays = dict.fromkeys(
-        peer for probe in probe_history if probe.kind == "relayed" for peer in probe.peers
-    )
-    relays = dict.fromkeys(peer for probe in probe_history if probe.kind == "asked" for peer in probe.peers)
-    if successful_relays:
+    if successful_relays := _list_peers(probes, "relayed"):
         return f"; but it replies to {_format_endpoints(successful_relays)}"
+    relays = _list_peers(probes, "asked")
     return f"; nor does it reply to {_format_endpoints(relays)}" if relays else ""
 
 
 def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
-    is_convicted = explanation.reason is Reason.CONVICTED
+    is_convicted = explanation.liveness is Liveness.DOWN and explanation.since_seconds is not None
+    is_convicted &= explanation.reason is not Reason.NEVER_ANSWERED
     phi = f"over {_DISPLAYED_PHI_MAX:g}" if level.phi > _DISPLAYED_PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
     threshold_text = (
         f"the threshold is {level.threshold:g}, reached after {format_duration(level.base_timeout_seconds)}"
     )
-    if is_convicted and explanation.convicted_by and level.detector == "heartbeats":
-        threshold_text = f"without monitors, this node would wait for {format_duration(level.timeout_seconds)}"
-    elif is_convicted and explanation.probe_history and explanation.probe_history[-1].reason == CONNECTION_REFUSED:
+    was_refused = any(probe.reason == CONNECTION_REFUSED for probe in explanation.probe_history)
+    if is_convicted and level.phi < level.threshold and was_refused:
         threshold_text = "a refused connection is enough to convict it"
     elif level.timeout_seconds > level.base_timeout_seconds:
         threshold_text += f"; this node currently waits for {format_duration(level.timeout_seconds)}"
@@ -382,7 +404,10 @@ def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     health = explanation.health
     if health is None:
         return
-    if health.timeout_multiplier > 1:
+    if health.is_overloaded:
+        waiting_text = f" and waits {health.timeout_multiplier:g} times as long" * (health.timeout_multiplier > 1)
+        yield "This node", f"is overloaded, so it gossips less{waiting_text}: {health.reason}"
+    elif health.timeout_multiplier > 1:
         yield "This node", f"may be unhealthy, so it waits {health.timeout_multiplier:g} times as long: {health.reason}"
     if health.grace_seconds > 0:
         cause = "had gossip disabled" if health.paused_seconds is None else "was paused"
@@ -411,13 +436,12 @@ def _build_opinion_rows(opinions: tuple[Opinion, ...]) -> Iterator[tuple[str, st
 
 def _format_opinion(opinion: Opinion) -> str:
     reply_age, heartbeat_age = opinion.direct_silence_seconds, opinion.silence_seconds
-    # A peer that is not a monitor does not probe the endpoint, so its last reply may be arbitrarily old.
-    is_probing = (
-        opinion.monitoring or heartbeat_age is None or (reply_age or 0.0) < heartbeat_age + _LATE_HEARTBEAT_SECONDS
-    )
-    if reply_age is not None and is_probing:
+    # Few peers watch or probe the endpoint. For the others, old replies and heartbeats are no sign of a problem.
+    if heartbeat_age is None or (opinion.liveness is Liveness.ALIVE and heartbeat_age > _FRESH_SECONDS):
+        return opinion.peer
+    if reply_age is not None and reply_age < heartbeat_age + _FRESH_SECONDS:
         return f"{opinion.peer} (last reply {_format_age(reply_age)})"
-    return opinion.peer if heartbeat_age is None else f"{opinion.peer} (last heartbeat {_format_age(heartbeat_age)})"
+    return f"{opinion.peer} (last heartbeat {_format_age(heartbeat_age)})"
 
 
 # -- formatting helpers ------------------------------------------------------------------------------------------------

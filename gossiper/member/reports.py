@@ -62,7 +62,7 @@ class FailureDetectorReport:
 
     phi_threshold: float
     local_pause_remaining_seconds: float
-    """The seconds left in the grace period after a local pause, during which no endpoint is convicted."""
+    """The seconds left after a local pause in which no endpoint is convicted. Monitors need no such grace period."""
     endpoints: tuple[PhiReport, ...]
     """The reports for all endpoints except the local one, sorted by endpoint."""
 
@@ -128,7 +128,9 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
         for slot, view in views.items()
     ]
     return FailureDetectorReport(
-        detector.threshold, engine.grace_seconds, tuple(sorted(reports, key=lambda report: report.endpoint))
+        detector.threshold,
+        0.0 if state.follows_verdicts else engine.grace_seconds,
+        tuple(sorted(reports, key=lambda report: report.endpoint)),
     )
 
 

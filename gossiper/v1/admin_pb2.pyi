@@ -31,7 +31,7 @@ class _LivenessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Liveness.Val
     LIVENESS_UNKNOWN: _Liveness.ValueType  # 3
     """The endpoint is known, but has not replied to a probe in its current generation."""
     LIVENESS_SUSPECT: _Liveness.ValueType  # 4
-    """Some monitors suspect the endpoint. It counts as alive until enough of them agree."""
+    """The node gets no reply from the endpoint. It counts as alive until enough monitors agree."""
 
 class Liveness(_Liveness, metaclass=_LivenessEnumTypeWrapper): ...
 
@@ -41,7 +41,7 @@ LIVENESS_DOWN: Liveness.ValueType  # 2
 LIVENESS_UNKNOWN: Liveness.ValueType  # 3
 """The endpoint is known, but has not replied to a probe in its current generation."""
 LIVENESS_SUSPECT: Liveness.ValueType  # 4
-"""Some monitors suspect the endpoint. It counts as alive until enough of them agree."""
+"""The node gets no reply from the endpoint. It counts as alive until enough monitors agree."""
 Global___Liveness: _TypeAlias = Liveness  # noqa: Y015
 
 @_typing.final
@@ -107,7 +107,9 @@ class EndpointView(_message.Message):
     interval_ms: _builtins.int
     liveness: Global___Liveness.ValueType
     evidence_age_seconds: _builtins.float
-    """The time since the last heartbeat or probe reply. Negative if there has been none."""
+    """The time since the last heartbeat or probe reply. Negative if there has been none. Gossiped heartbeats spread
+    slowly in an idle cluster, so an age of many intervals does not indicate a problem.
+    """
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateView]:
         """The application states, sorted by key. Deleted keys are omitted."""
@@ -219,12 +221,14 @@ class PhiView(_message.Message):
     interval_mean_seconds: _builtins.float
     sample_count: _builtins.int
     silence_seconds: _builtins.float
-    """The time since the endpoint was last known to be alive. Negative if it never was."""
+    """The time since the endpoint was last known to be alive. Negative if it never was, or if it is not measured."""
     liveness: Global___Liveness.ValueType
     timeout_seconds: _builtins.float
     """The length of silence at which phi reaches the threshold. 0 until the first heartbeat arrives."""
     detector: _builtins.str
-    """"monitors" if this node probes the endpoint directly, or "heartbeats" if it relies on gossip digests."""
+    """"monitors" if this node watches or probes the endpoint, or "heartbeats" if it relies on gossip digests. With
+    "verdicts", this node leaves the endpoint to its monitors, and measures neither phi nor silence.
+    """
     def __init__(
         self,
         *,
@@ -960,6 +964,8 @@ class Explanation(_message.Message):
     LIVE_PROBE_FIELD_NUMBER: _builtins.int
     OPINIONS_FIELD_NUMBER: _builtins.int
     NOT_SERVING_FIELD_NUMBER: _builtins.int
+    CONVICTION_COUNT_FIELD_NUMBER: _builtins.int
+    PROBATION_SECONDS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     observer: _builtins.str
     time_seconds: _builtins.float
@@ -979,6 +985,8 @@ class Explanation(_message.Message):
     required_votes: _builtins.int
     not_serving: _builtins.str
     """The reason that the endpoint's application gave for not serving. Unset if it is serving."""
+    conviction_count: _builtins.int
+    probation_seconds: _builtins.float
     @_builtins.property
     def level(self) -> Global___SuspicionLevel: ...
     @_builtins.property
@@ -1027,10 +1035,12 @@ class Explanation(_message.Message):
         live_probe: Global___ProbeResult | None = ...,
         opinions: _abc.Iterable[Global___PeerOpinion] | None = ...,
         not_serving: _builtins.str | None = ...,
+        conviction_count: _builtins.int = ...,
+        probation_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "not_serving", b"not_serving", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "since_seconds", b"since_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "changes", b"changes", "convicted_by", b"convicted_by", "endpoint", b"endpoint", "generation", b"generation", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat", b"heartbeat", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "liveness", b"liveness", "monitors", b"monitors", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "probe_history", b"probe_history", "reason", b"reason", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "required_votes", b"required_votes", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "changes", b"changes", "convicted_by", b"convicted_by", "conviction_count", b"conviction_count", "endpoint", b"endpoint", "generation", b"generation", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat", b"heartbeat", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "liveness", b"liveness", "monitors", b"monitors", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "probation_seconds", b"probation_seconds", "probe_history", b"probe_history", "reason", b"reason", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "required_votes", b"required_votes", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["gossip_disabled_seconds"]  # noqa: Y015
     _WhichOneofArgType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds"]  # noqa: Y015
@@ -1133,11 +1143,13 @@ class ObserverHealth(_message.Message):
     PAUSED_SECONDS_FIELD_NUMBER: _builtins.int
     PAUSE_AGE_SECONDS_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_OVERLOADED_FIELD_NUMBER: _builtins.int
     timeout_multiplier: _builtins.float
     reason: _builtins.str
     paused_seconds: _builtins.float
     pause_age_seconds: _builtins.float
     grace_seconds: _builtins.float
+    is_overloaded: _builtins.bool
     def __init__(
         self,
         *,
@@ -1146,10 +1158,11 @@ class ObserverHealth(_message.Message):
         paused_seconds: _builtins.float | None = ...,
         pause_age_seconds: _builtins.float | None = ...,
         grace_seconds: _builtins.float = ...,
+        is_overloaded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "grace_seconds", b"grace_seconds", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds", "reason", b"reason", "timeout_multiplier", b"timeout_multiplier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds", "_paused_seconds", b"_paused_seconds", "grace_seconds", b"grace_seconds", "is_overloaded", b"is_overloaded", "pause_age_seconds", b"pause_age_seconds", "paused_seconds", b"paused_seconds", "reason", b"reason", "timeout_multiplier", b"timeout_multiplier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pause_age_seconds: _TypeAlias = _typing.Literal["pause_age_seconds"]  # noqa: Y015
     _WhichOneofArgType__pause_age_seconds: _TypeAlias = _typing.Literal["_pause_age_seconds", b"_pause_age_seconds"]  # noqa: Y015

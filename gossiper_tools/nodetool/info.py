@@ -24,8 +24,10 @@ from peerkit.logs import escape_unprintable, format_rfc3339
 
 if TYPE_CHECKING:
     from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
-    from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse
+    from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
 
+#: The ``PhiView.detector`` of an endpoint that the node leaves to its monitors.
+_UNMEASURED_DETECTOR: Final = "verdicts"
 _BOOTSTRAP_STATES: Final = {
     "NORMAL": "COMPLETED",
     "LEAVING": "COMPLETED",
@@ -188,13 +190,18 @@ def info(options: Options, *, show_tokens: bool, show_counters: bool) -> None:
 
 
 def format_failuredetector(response: GetFailureDetectorResponse, addresses: AddressFormatter) -> str:
-    """Format the phi of each endpoint as a table."""
+    """Format the phi of each endpoint as a table, followed by a note if this node does not measure all of them."""
     endpoints = sorted(response.endpoints, key=lambda view: address_sort_key(view.endpoint))
-    return "\n".join(
-        format_table(
-            [("Endpoint", "Phi"), *((addresses.format(view.endpoint), f"{view.phi:.8f}") for view in endpoints)]
-        )
+    lines = format_table(
+        [("Endpoint", "Phi"), *((addresses.format(view.endpoint), _format_phi(view)) for view in endpoints)]
     )
+    if any(view.detector == _UNMEASURED_DETECTOR for view in endpoints):
+        lines += ["", "Note: this node measures phi only for the endpoints that it watches or probes."]
+    return "\n".join(lines)
+
+
+def _format_phi(view: PhiView) -> str:
+    return f"- ({message_to_dict(view)['liveness']})" if view.detector == _UNMEASURED_DETECTOR else f"{view.phi:.8f}"
 
 
 @node_command(
@@ -203,9 +210,9 @@ def format_failuredetector(response: GetFailureDetectorResponse, addresses: Addr
 def failuredetector(options: Options) -> None:
     """Show the suspicion level (phi) of every other endpoint.
 
-    An endpoint is suspected when its phi exceeds the threshold (8 by default). Each endpoint is monitored by only a few
-    nodes, so phi may be low on this node even though the monitors consider the endpoint down. Use 'nodetool why' to
-    investigate a single endpoint.
+    An endpoint is suspected when its phi exceeds the threshold (8 by default). A node normally watches only one
+    endpoint. For the others, it shows the verdict of their monitors instead of a phi. Use 'nodetool why' to investigate
+    a single endpoint.
     """
     with connect(options) as node:
         response = node.query("GetFailureDetector")
@@ -222,6 +229,9 @@ def failuredetector(options: Options) -> None:
     addresses = options.create_address_formatter([node_info.endpoint, *(view.endpoint for view in response.endpoints)])
     content = message_to_dict(response)
     content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
+    for endpoint in content["endpoints"]:
+        if endpoint["detector"] == _UNMEASURED_DETECTOR:
+            endpoint.update(dict.fromkeys(("phi", "interval_mean_seconds", "silence_seconds", "timeout_seconds")))
     options.show(content, format_failuredetector(response, addresses))
 
 

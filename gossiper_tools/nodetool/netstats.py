@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')
-#: The message kinds, in the order in which an exchange uses them. Unknown kinds from a newer node are listed last.
-_MESSAGE_KINDS: Final = ("syn", "ack", "ack2", "ack2_reply", "echo_request", "echo_reply")
+#: The common message kinds, in the order in which the protocol uses them. All other kinds are listed last.
+_MESSAGE_KINDS: Final = ("syn", "ack", "ack2", "rumour", "receipt", "watch", "heartbeat", "echo_request", "echo_reply")
 _MESSAGE_FORMS: Final = ("compact", "plain", "unknown")
 #: The counters that are kept for each combination of message kind and form.
 _TRAFFIC_COUNTERS: Final = ("sent_count", "sent_bytes", "received_count", "received_bytes")

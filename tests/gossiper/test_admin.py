@@ -110,7 +110,8 @@ def test_cluster_view_reports_states_liveness_and_phi() -> None:
         assert view.endpoints[1].evidence_age_seconds < 3 < view.endpoints[2].evidence_age_seconds
         detector = await call(admin, "GetFailureDetector")
         assert [endpoint.endpoint for endpoint in detector.endpoints] == [node.endpoint for node in nodes[1:]]
-        assert detector.endpoints[0].phi < detector.phi_threshold < detector.endpoints[1].phi
+        assert detector.endpoints[0].phi < detector.phi_threshold
+        assert [view.detector for view in detector.endpoints] == ["monitors", "verdicts"]
 
     run_scenario(scenario)
 

@@ -36,7 +36,7 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"advertise": "[::]:7000"}, r"advertise: .*wildcard.*\[::\]:7000"),
         ({"listen": "0.0.0.0:1"}, r"advertise: required.*0\.0\.0\.0:1"),
         ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
-        ({"partners": 1}, "partners: .*8.*128.*got 1"),
+        ({"monitors": 0}, "monitors: .*1.*32.*got 0"),
         ({"digest_form": "short"}, "digest_form: .*compact.*'short'"),
         ({"quiet_keys": ("a b",)}, "quiet_keys: .*'a b'"),
     ],

@@ -19,7 +19,16 @@ from gossiper.core.effects import (
     TimerDue,
 )
 from gossiper.core.liveness.monitors import MonitorPolicy
-from gossiper.core.messages import EchoRequest, EndpointState, GossipDigestAck2, Liveness, Opinion, Sender
+from gossiper.core.messages import (
+    Conviction,
+    EchoRequest,
+    EndpointState,
+    GossipDigestAck2,
+    Liveness,
+    Opinion,
+    Rumour,
+    WatchRequest,
+)
 from gossiper.core.quarantine import SavedPeer
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import Explanation, ProbeResult, Reason
@@ -41,6 +50,16 @@ def make_settled_cluster(size: int = 5, *, monitors: int = 5, majority: bool = F
 
 def explain_endpoint(cluster: Cluster, endpoint: str = C, observer: str = A) -> Explanation:
     return explain(cluster.engines[observer], cluster.recorders[observer], endpoint, cluster.now)
+
+
+def find_watcher(cluster: Cluster, endpoint: str = C) -> str:
+    return next(watcher for watcher, watched in cluster.streams if watched == endpoint)
+
+
+def isolate_node(cluster: Cluster, rounds: int) -> None:
+    cluster.cut_links = {link for other in cluster.engines for link in ((C, other), (other, C))}
+    cluster.run(rounds)
+    cluster.cut_links = set()
 
 
 def get_verdict(explanation: Explanation) -> str:
@@ -102,7 +121,7 @@ def expire_node(cluster: Cluster) -> None:
 def replace_node(cluster: Cluster) -> None:
     crash_node(cluster)
     cluster.add("10.0.0.9:7000", host_id=f"host-{C}")
-    cluster.run(3)
+    cluster.run(6)
 
 
 def cut_link_to_observer(cluster: Cluster) -> None:
@@ -113,11 +132,11 @@ def cut_link_to_observer(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("inject", "reason", "pattern", "is_removable"),
     [
-        (lambda _: None, Reason.RESPONSIVE, r"is UP: .*replied.* 0\.\d s ago.*", False),
+        (lambda _: None, Reason.RESPONSIVE, r"is UP: .*replied.*", False),
         (
             cut_link_to_observer,
             Reason.RESPONSIVE,
-            r"is UP, .*not reply.*heartbeats.*network.*",
+            r"is UP, .*not reply.*replies to.*network.*",
             False,
         ),
         (
@@ -171,9 +190,78 @@ def test_crash_is_explained_from_first_silence_to_conviction() -> None:
     assert later.level is not None
     assert later.level.silence_curve == curve, "the curve must not change after the conviction"
     assert later.since_seconds == pytest.approx(130, abs=2)
+
+
+def test_failure_detector_reports_phi_only_for_watched_and_probed_members() -> None:
+    cluster = make_settled_cluster()
+    del cluster.engines[C]
+    cluster.run(4)
     report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
     levels = {endpoint.endpoint: endpoint for endpoint in report.endpoints}
-    assert levels[C].phi > report.phi_threshold > levels[B].phi
+    assert levels[C].detector == "monitors"
+    assert levels[C].silence_seconds == pytest.approx(4), "a failed call must not move the start of the silence"
+    assert 0 < levels[C].phi < report.phi_threshold
+    cluster.run(30)
+    report = build_failure_detector_report(cluster.engines[A], cluster.recorders[A], cluster.now)
+    assert sorted(level.detector for level in report.endpoints) == ["monitors", "verdicts", "verdicts", "verdicts"]
+    assert all(level.phi < 1 for level in report.endpoints)
+
+
+def test_forged_conviction_is_refuted_and_counts_as_one_flap() -> None:
+    cluster = make_settled_cluster()
+    observer = next(endpoint for endpoint in (A, B, D) if endpoint != find_watcher(cluster))
+    state = replace(cluster.engines[C].state.table.build_state(cluster.engines[C].state.local_slot, 0), verdict=2)
+    conviction = Conviction(C, state.generation, 2, explain_endpoint(cluster).monitors)
+    rumour = Rumour(cluster.engines[E].state.sender, (state,), convictions=(conviction,))
+    cluster.dispatch(observer, RequestReceived(rumour))
+    cluster.run(5)
+    assert {explain_endpoint(cluster, observer=other).reason for other in (A, B, D, E)} == {Reason.RESPONSIVE}
+    explanation = explain_endpoint(cluster, observer=observer)
+    assert [change.kind for change in explanation.changes] == ["alive", "dead", "alive"]
+    assert explanation.conviction_count == 1
+
+
+def test_old_gossiped_heartbeats_are_not_reported_as_silence() -> None:
+    cluster = make_settled_cluster(16)
+    cluster.run(40)
+    explanations = [explain_endpoint(cluster, endpoint) for endpoint in cluster.engines.keys() - {A, C}]
+    unwatched = [explanation for explanation in explanations if find_watcher(cluster, explanation.endpoint) != A]
+    assert max(explanation.heartbeat_generated_age_seconds or 0 for explanation in unwatched) > 5
+    for explanation in unwatched:
+        assert get_verdict(explanation).endswith("is UP: its monitors reach it.")
+        assert parse_rows(explanation).keys() == {"Since", "Monitors"}
+    table, recorder = cluster.engines[A].state.table, cluster.recorders[A]
+    assert sum(bool(len(recorder.get_silence_curve(slot).seconds)) for slot in table.used_slots().tolist()) == 1
+    with_failed_probe = replace(unwatched[0], live_probe=ProbeResult(False, "deadline"))
+    assert "did not reply to this node" in get_verdict(with_failed_probe)
+
+
+@pytest.mark.parametrize("was_admitted", [True, False])
+def test_member_that_takes_no_calls_is_unreachable(was_admitted: bool) -> None:
+    cluster = make_settled_cluster()
+    endpoint = C if was_admitted else cluster.add("10.0.0.9:7000").config.endpoint
+    cluster.refused_links |= {(other, endpoint) for other in cluster.engines}
+    cluster.run(40)
+    for observer in cluster.engines:
+        explanation = explain_endpoint(cluster, endpoint, observer)
+        assert explanation.reason is Reason.UNREACHABLE
+        assert re.search("is (DOWN|not confirmed).*unreachable.*advertise", get_verdict(explanation))
+        assert ("this node" in get_verdict(explanation)) is (observer == endpoint)
+        assert "removenode" not in format_explanation(explanation)
+    del cluster.engines[endpoint]
+    cluster.run(40)
+    assert explain_endpoint(cluster, endpoint).reason is (Reason.CONVICTED if was_admitted else Reason.NEVER_ANSWERED)
+
+
+def test_overloaded_observer_reports_that() -> None:
+    cluster = make_settled_cluster()
+    for _ in range(3):
+        cluster.advance_time(0.4)
+        cluster.run(1)
+    assert "overloaded" in parse_rows(explain_endpoint(cluster))["This node"]
+    assert "overloaded" in get_verdict(explain_endpoint(cluster, A))
+    cluster.run(10)
+    assert "overloaded" not in format_explanation(explain_endpoint(cluster))
 
 
 def test_broken_link_to_a_healthy_node_is_explained() -> None:
@@ -187,10 +275,14 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     assert not explanation.suspected_by
     with_probe_reply = replace(explanation, live_probe=ProbeResult(succeeded=True))
     assert "reply in time" in get_verdict(with_probe_reply)
-    assert "replied" in get_verdict(explain_endpoint(cluster, observer=B))
+    assert "is UP: " in get_verdict(explain_endpoint(cluster, observer=B))
+    cluster.cut_links.clear()
+    cluster.run(20)
+    assert "is UP: it replied" in get_verdict(explain_endpoint(cluster))
+    assert "No reply" not in parse_rows(explain_endpoint(cluster))
 
 
-def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_heartbeat() -> None:
+def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_relay() -> None:
     cluster = make_settled_cluster(majority=True)
     cluster.cut_links |= {(other, A) for other in cluster.engines}
     cluster.run(36)
@@ -198,30 +290,22 @@ def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_heartbeat() -> None
     assert explanation.liveness is Liveness.SUSPECT, "the minority side of a partition should not convict any node"
     assert re.search("is SUSPECT: .*too few", get_verdict(explanation))
     assert explanation.suspected_by == (A,)
-    assert explanation.health is not None
-    assert explanation.health.timeout_multiplier > 1
-    assert "4 of 4" in parse_rows(explanation)["This node"]
     cluster.cut_links = {(C, A)}
     cluster.run(3)
-    refutations = [change for change in explain_endpoint(cluster).changes if change.kind == "trusted"]
-    assert refutations[0].peers[0] in {B, D, E}
+    assert explain_endpoint(cluster).changes[-1].kind == "trusted"
 
 
-def test_non_monitor_explains_why_its_phi_is_low() -> None:
-    cluster = make_settled_cluster(4)  # With four nodes, every node monitors all the others.
-    for number in range(4, 12):
-        cluster.add(f"10.0.0.{number}:7000")
-    cluster.run(20)
+def test_non_monitor_names_the_monitors_that_convicted() -> None:
+    cluster = make_settled_cluster(12)
     monitors = explain_endpoint(cluster).monitors
     observers = cluster.engines.keys() - {*monitors, C}
-    assert observers & {A, B, D}, "at least one observer must be a former monitor"
     del cluster.engines[C]
     cluster.run(6)
     for observer in observers:
         explanation = explain_endpoint(cluster, observer=observer)
         assert explanation.reason is Reason.CONVICTED
-        assert set(explanation.convicted_by) <= set(monitors)
-        assert re.search(r"wait .*\b(1[89]|2\d) s$", parse_rows(explanation)["Phi"])
+        assert len(set(explanation.convicted_by) & set(monitors)) >= 3
+        assert explanation.level is None
 
 
 def test_paused_observer_reports_its_pause() -> None:
@@ -236,7 +320,7 @@ def test_paused_observer_reports_its_pause() -> None:
     assert explanation.liveness is Liveness.ALIVE
     assert re.search(r"paused .*\b(29|30) s.*just now", parse_rows(explanation)["This node"])
     assert explanation.level is not None
-    assert explanation.level.silence_seconds < 1, "silence must be measured from the end of the pause"
+    assert explanation.level.silence_seconds <= 1, "the pause must not count as silence"
 
 
 def test_delayed_heartbeat_does_not_revive_a_node() -> None:
@@ -246,36 +330,41 @@ def test_delayed_heartbeat_does_not_revive_a_node() -> None:
     state = EndpointState(
         C, crashed_engine.generation, 1000, crashed_engine.heartbeat + 1, crashed_engine.local.states_version, 0
     )
-    sender = Sender("test", 1, B, cluster.engines[B].generation)
+    sender = cluster.engines[B].state.sender
     cluster.dispatch(A, RequestReceived(GossipDigestAck2(sender, (state,))))
     explanation = explain_endpoint(cluster)
-    assert explanation.liveness is Liveness.DOWN
-    assert re.fullmatch(rf"just now from {B}, 1[3-6] s late", parse_rows(explanation)["Last heartbeat"])
+    assert explanation.reason is Reason.CONVICTED
+    assert re.fullmatch(rf"just now from {B}, when it was 1[3-6] s old", parse_rows(explanation)["Last heartbeat"])
 
 
-def test_flapping_endpoint_has_a_history() -> None:
+def test_flapping_member_is_explained_with_its_remaining_probation() -> None:
     cluster = make_settled_cluster()
-    links = {(C, other) for other in cluster.engines} | {(other, C) for other in cluster.engines}
-    for _ in range(3):
-        cluster.cut_links |= links
-        cluster.run(8)
-        cluster.cut_links.clear()
-        cluster.run(8)
+    for _ in range(2):
+        isolate_node(cluster, 8)
+        cluster.run(20)
+        assert explain_endpoint(cluster).liveness is Liveness.ALIVE
+    isolate_node(cluster, 8)
+    convicted = explain_endpoint(cluster)
+    assert convicted.reason is Reason.CONVICTED
+    assert "32 s" in parse_rows(convicted)["Flapping"]
+    assert add_remote_results(convicted, ProbeResult(succeeded=True), ()).reason is Reason.PROBATION
+    cluster.run(12)
+    explanation = explain_endpoint(cluster)
+    assert explanation.reason is Reason.PROBATION
+    assert re.search(r"probation.* 3 times.* within 2\d s", get_verdict(explanation))
+    assert "removenode" not in format_explanation(explanation)
+    cluster.run(int(explanation.probation_seconds) + 2)
     explanation = explain_endpoint(cluster)
     assert explanation.liveness is Liveness.ALIVE
     assert [change.kind for change in explanation.changes].count("dead") == 3
-    assert explanation.level is not None
-    assert max(explanation.level.silence_curve) > 5, "the curve must show the outages"
 
 
 def test_link_that_stays_broken_after_a_partition_is_explained() -> None:
     cluster = make_settled_cluster()
-    cluster.cut_links = {link for other in cluster.engines for link in ((C, other), (other, C))}
-    cluster.run(8)
+    isolate_node(cluster, 8)
     cluster.cut_links = {(A, C), (C, A)}
     cluster.run(8)
-    assert explain_endpoint(cluster, observer=B).liveness is Liveness.ALIVE
-    assert re.search(r"is DOWN: .*not reply.*heartbeats", get_verdict(explain_endpoint(cluster)))
+    assert re.search(r"is UP, but does not reply.*replies to", get_verdict(explain_endpoint(cluster)))
 
 
 def test_without_monitors_this_node_convicts_alone() -> None:
@@ -288,7 +377,7 @@ def test_without_monitors_this_node_convicts_alone() -> None:
 
 def test_endpoints_that_never_replied_are_explained() -> None:
     cluster = Cluster(2, monitor_policy=MonitorPolicy())
-    cluster.dropped_request_types.add(EchoRequest)
+    cluster.dropped_request_types |= {EchoRequest, WatchRequest}
     cluster.run(3)
     assert explain_endpoint(cluster, B).reason is Reason.UNCONFIRMED
     assert "is not confirmed" in get_verdict(explain_endpoint(cluster, B))
@@ -332,6 +421,7 @@ def test_peer_opinions_are_grouped_by_liveness() -> None:
     opinions = (
         Opinion(B, Liveness.ALIVE, 5, 7, 0.4, 0.4, monitoring=True),
         Opinion(D, Liveness.ALIVE, 5, 7, 1.2, 300.0),
+        Opinion(A, Liveness.ALIVE, 5, 7, 25.0, 300.0, monitoring=True),
         Opinion(E, Liveness.DOWN, 5, 7, 30.0, 31.0),
         Opinion("10.0.0.5:7000", Liveness.UNKNOWN),
         Opinion("10.0.0.9:7000", Liveness.UNKNOWN, 5),
@@ -345,7 +435,7 @@ def test_peer_opinions_are_grouped_by_liveness() -> None:
         )
     )
     assert text["Live probe"] == "no reply (unavailable: refused)"
-    assert text["UP"] == f"{B} (last reply 0.4 s ago), {D} (last heartbeat 1.2 s ago)"
+    assert text["UP"] == f"{B} (last reply 0.4 s ago), {D} (last heartbeat 1.2 s ago), {A}"
     assert text["DOWN"] == f"{E} (last reply 31 s ago)"
     assert text["never seen"] == "10.0.0.5:7000"
     assert text["forgotten"] == "10.0.0.9:7000"
@@ -440,7 +530,7 @@ def test_endpoint_is_resolved_by_address_host_id_or_host_name() -> None:
     cluster = make_settled_cluster(3)
     cluster.add("10.0.0.2:7001")
     cluster.add("[::1]:7000")
-    cluster.run(2)
+    cluster.run(6)
     engine = cluster.engines[A]
     for name, endpoint in {
         "10.0.0.1": B,

@@ -20,7 +20,7 @@ from kv_nodes import InProcessNodes
 
 from gossiper.cli.main import main as gossiper
 from gossiper.core.application_states import format_removed_status
-from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
+from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.wire.codec import encode
 from gossiper.wire.signatures import StateSignatures
 from gossiper_tools.kvstore import AsyncKeyValueClient
@@ -132,7 +132,7 @@ def test_members_cannot_forge_state_and_only_operators_can_remove_nodes(
             {"STATUS": format_removed_status(host_id, time.time()), "REMOVED_BY": attacker.identity.name},
         ),
     ]
-    sender = Sender("test", 1, c.peers, generation)
+    sender = Sender("test", PROTOCOL_VERSION, c.peers, generation)
     for target, (forged_generation, values) in itertools.product((a, b), forgeries):
         version = (victim["heartbeat"] + 1) << 4
         pairs = tuple((key, VersionedValue(version, value)) for key, value in values.items())

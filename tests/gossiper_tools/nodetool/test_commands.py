@@ -562,6 +562,15 @@ async def test_failuredetector(run: Run) -> None:
     assert result == CommandResult(0, "Endpoint  Phi\n10.0.0.2  0.12345679\n10.0.0.3  10.12345679\n", "")
 
 
+async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their_monitors(run: Run) -> None:
+    detector = make_detector_response("10.0.0.2:1")
+    detector.endpoints[0].detector, detector.endpoints[0].liveness = "verdicts", gossip_pb2.LIVENESS_DOWN
+    async with serve_admin(FakeGossip(detector=detector)) as port:
+        text, content = [await run("failuredetector", "--output", output, port=port) for output in ("text", "json")]
+    assert "- (down)" in text.out
+    assert content.json["endpoints"][0]["phi"] is None
+
+
 async def test_failuredetector_shows_ports_if_a_peer_shares_the_host_of_the_node(run: Run) -> None:
     info = gossip_pb2.GetNodeInfoResponse(endpoint="127.0.0.1:7000")
     async with serve_admin(FakeGossip(detector=make_detector_response("127.0.0.1:7001"), info=info)) as port:
