@@ -22,6 +22,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} stood still again and again"
           description: "Its machine has too little CPU or memory; then members look down that are not."
+      - alert: NodeIsOverloaded
+        expr: avg_over_time(gossiper_local_health_score[5m]) >= 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded"
+          description: "Its timers fire late, so it gossips less and detects failures more slowly. Check its CPU load and limit."
       - alert: GenerationNotWritten
         expr: increase(gossiper_generations_not_persisted_total[10m]) > 0
         labels: { severity: critical }
