@@ -531,7 +531,8 @@ class GossipEngine:
                 return [SendReply(Receipt(self._apply_push(request)))]
             case Rumour():
                 new_count = self._apply_push(request)
-                self.monitors.handle_convictions(request.convictions)
+                if self.state.is_live_member(request.sender.endpoint):
+                    self.monitors.handle_convictions(request.convictions)
                 return [SendReply(Receipt(new_count)), *self.user_events.handle_rumour(request)]
             case Farewell(sender, state) | Removal(sender, state):
                 return [SendReply(Receipt(self.state.apply([state], sender.endpoint, solicited=False)))]
@@ -847,6 +848,7 @@ class GossipEngine:
         self._last_round_at, self._round_due = now, math.inf
         self._no_conviction_until = now + self.config.local_pause_seconds
         self._participation.rejoin()
+        self.monitors.verify_convictions(self.state.live_slots().tolist())
         self._schedule.record_difference()
 
     def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:

@@ -169,7 +169,7 @@ class EndpointTable:
         self.membership_version = 0
         """A counter that increases whenever the set of endpoints, a generation or an expiry time changes."""
         self.view_version = 0
-        """A counter that increases with ``membership_version``, and when a liveness, status or detection mode changes."""
+        """A counter that increases with ``membership_version``, and when a liveness, status or capability changes."""
         self._index: dict[str, int] = {}
         self._endpoints: list[str | None] = []
         self._free_slots: list[int] = []

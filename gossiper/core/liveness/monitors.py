@@ -547,7 +547,8 @@ class Monitors:
         for peer in self._overlay.neighbors if self._overlay.silent_slots and not self.health.is_overloaded else ():
             if (slot := table.find_slot(peer)) is None:
                 continue
-            if now - max(table.replied_at.item(slot), self._relayed_at.get(slot, -math.inf)) > self.base_timeout_seconds:
+            reached_at = max(table.replied_at.item(slot), self._relayed_at.get(slot, -math.inf))
+            if now - reached_at > self.base_timeout_seconds:
                 self._coordinate(slot, now)
 
     # -- sending -----------------------------------------------------------------------------------------------------
