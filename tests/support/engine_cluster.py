@@ -33,7 +33,8 @@ from gossiper.core.effects import (
     WatchEnded,
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
-from gossiper.core.events import Event
+from gossiper.core.events import EndpointDead, Event
+from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import Heartbeat, Request
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import CONNECTION_REFUSED, PeerProtocolError
@@ -176,7 +177,8 @@ class Cluster:
                 self._end_stream(link, "")
 
     def _end_stream(self, link: tuple[str, str], reason: str) -> None:
-        if self.streams.pop(link, None) is not None and link[0] in self.engines:
+        # A watcher that is paused learns of the end after it resumes.
+        if link[0] in self.engines and self.streams.pop(link, None) is not None:
             self.dispatch(link[0], WatchEnded(link[1], reason))
 
     def kill(self, endpoint: str) -> None:
@@ -215,6 +217,20 @@ class Cluster:
         views = [state.get_view(int(slot)) for slot in state.table.used_slots()]
         return {view.endpoint: (view.generation, view.liveness.value, dict(view.metadata)) for view in views}
 
+    def get_liveness(self, endpoint: str) -> set[str]:
+        """Return the distinct values of liveness that the other nodes report for ``endpoint``."""
+        return {self.get_view(observer)[endpoint][1] for observer in self.engines if observer != endpoint}
+
+    def get_convictions(self) -> list[tuple[str, EndpointDead]]:
+        """Return every EndpointDead event, paired with the node that emitted it."""
+        observed_events = [(observer, event) for observer, events in self.events.items() for event in events]
+        return [(observer, event) for observer, event in observed_events if isinstance(event, EndpointDead)]
+
+    def isolate(self, *endpoints: str) -> None:
+        """Cut all links between ``endpoints`` and the other nodes."""
+        links = {(inside, outside) for inside in endpoints for outside in self.engines if outside not in endpoints}
+        self.cut_links |= links | {link[::-1] for link in links}
+
     def is_converged(self) -> bool:
         views = [self.get_view(endpoint) for endpoint in self.engines]
         return all(view == views[0] for view in views)
@@ -225,4 +241,11 @@ def make_converged_cluster(size: int, **settings: Any) -> Cluster:
     cluster = Cluster(size, **settings)
     cluster.run(12)
     assert cluster.is_converged()
+    return cluster
+
+
+def make_monitored_cluster(size: int, policy: MonitorPolicy | None = None, **settings: Any) -> Cluster:
+    """Return a cluster that uses monitors, in which all members consider each other alive."""
+    cluster = make_converged_cluster(size, monitor_policy=policy or MonitorPolicy(), **settings)
+    assert {view[1] for view in cluster.get_view("10.0.0.0:7000").values()} == {"alive"}
     return cluster

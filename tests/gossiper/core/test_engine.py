@@ -16,7 +16,6 @@ from gossiper.core.effects import (
     Published,
     RequestReceived,
     RoundDue,
-    Send,
     SendReply,
     ShutdownRequested,
     Warn,
@@ -27,8 +26,8 @@ from gossiper.core.messages import (
     EchoRequest,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestAck2Reply,
     GossipDigestSyn,
+    Receipt,
     Sender,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
@@ -102,17 +101,6 @@ def test_shutdown_flushes_pending_values() -> None:
     assert cluster.get_view(A)[B][2]["STATUS"] == "shutdown,true"
 
 
-def test_unreachable_peer_is_contacted_every_round() -> None:
-    cluster = Cluster(6)
-    cluster.run(30)
-    del cluster.engines[C]
-    cluster.run(40)
-    cluster.effects.clear()
-    cluster.dispatch(A, RoundDue())
-    targets = {effect.peer for effect in cluster.effects if isinstance(effect, Send)}
-    assert C in targets
-
-
 def test_late_heartbeat_of_dead_peer_triggers_one_probe_per_node() -> None:
     cluster = Cluster(3)
     cluster.run(10)
@@ -130,7 +118,7 @@ def test_late_heartbeat_of_dead_peer_triggers_one_probe_per_node() -> None:
 
 @pytest.mark.parametrize(
     ("sender", "reason"),
-    [(Sender("test", 2, B, 1), "protocol_version"), (Sender("test", 1, A, 1), "own_endpoint")],
+    [(Sender("test", 1, B, 1), "protocol_version"), (Sender("test", 2, A, 1), "own_endpoint")],
 )
 def test_invalid_sender_is_rejected(sender: Sender, reason: str) -> None:
     with pytest.raises(PeerProtocolError, match=reason):
@@ -140,7 +128,7 @@ def test_invalid_sender_is_rejected(sender: Sender, reason: str) -> None:
 def test_future_generations_from_all_peers_warn_about_local_clock() -> None:
     cluster = Cluster(1)
     digests = DigestColumns.from_tuples([(f"10.0.1.{n}:7000", int(WALL) + 10**8, 1, 16) for n in range(3)])
-    sender = Sender("test", 1, "10.0.1.0:7000", int(WALL) + 10**8)
+    sender = Sender("test", 2, "10.0.1.0:7000", int(WALL) + 10**8)
     effects = cluster.dispatch(A, RequestReceived(GossipDigestSyn(sender, 0, digests)))
     assert [effect.key for effect in effects if isinstance(effect, Warn)] == ["own_clock"]
     assert Count("gossiper_refused_entries_total", "invalid_generation", 3) in effects
@@ -180,12 +168,12 @@ def test_ack2_reply_reports_whether_states_were_new() -> None:
     engine = cluster.engines[B]
     cluster.dispatch(B, Publish({"a": "1"}, 1))
     states = (engine.state.table.build_state(engine.state.local_slot, 0),)
-    push = GossipDigestAck2(Sender("test", 1, B, engine.generation), states)
+    push = GossipDigestAck2(Sender("test", 2, B, engine.generation), states)
     for expected in (1, 0):
         replies = [
             effect.reply for effect in cluster.dispatch(A, RequestReceived(push)) if isinstance(effect, SendReply)
         ]
-        assert replies == [GossipDigestAck2Reply(expected)]
+        assert replies == [Receipt(expected)]
 
 
 def test_table_clears_and_reuses_slots() -> None:

@@ -58,8 +58,8 @@ def make_full_state(endpoint: str, generation: int, host_id: str) -> EndpointSta
 
 def report_higher_generation(node: GossipEngine, generation: int, now: Now = NOW) -> list[int]:
     """Send ``node`` its own state in a higher generation, and return the generations that it asks to persist."""
-    sender = Sender("c", 1, PEER, GENERATION)
-    syn = GossipDigestSyn(Sender("c", 1, LOCAL, node.generation), 0, node.state.table.build_digests())
+    sender = Sender("c", 2, PEER, GENERATION)
+    syn = GossipDigestSyn(Sender("c", 2, LOCAL, node.generation), 0, node.state.table.build_digests())
     empty = DigestColumns.empty()
     ack = GossipDigestAck(sender, 0, empty, empty, (make_full_state(LOCAL, generation, HOST_ID),))
     effects = node.handle(ReplyReceived(PEER, syn, ack), now)
@@ -137,7 +137,7 @@ def merge_states(*states: EndpointState) -> tuple[int, int, dict[str, VersionedV
     """Apply ``states`` in order to a new engine, and return the victim's generation, version, values and expiry."""
     node = make_engine()
     for state in states:
-        node.handle(RequestReceived(GossipDigestAck2(Sender("c", 1, PEER, GENERATION), (state,))), NOW)
+        node.handle(RequestReceived(GossipDigestAck2(Sender("c", 2, PEER, GENERATION), (state,))), NOW)
     slot = node.state.table.find_slot(VICTIM)
     assert slot is not None
     table = node.state.table
@@ -148,7 +148,7 @@ def make_operator_engine(generation: int = GENERATION) -> GossipEngine:
     """Return an engine that has marked the victim down in ``generation``."""
     operator = make_engine()
     operator.state.now = NOW
-    sender = Sender("c", 1, PEER, GENERATION)
+    sender = Sender("c", 2, PEER, GENERATION)
     operator.handle(
         RequestReceived(GossipDigestAck2(sender, (make_full_state(VICTIM, generation, VICTIM_HOST_ID),))), NOW
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
 
@@ -17,10 +17,9 @@ from gossiper.core.messages import (
     DigestColumns,
     EndpointState,
     GossipDigestAck,
-    GossipDigestAck2,
     GossipDigestSyn,
+    Rumour,
     Sender,
-    Suspicion,
     VersionedValue,
 )
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
@@ -44,10 +43,10 @@ def make_state(
     return EndpointState(endpoint, generation, 1000, heartbeat, from_version, version, pairs)
 
 
-def send_rumour(cluster: Cluster, target: str, *states: EndpointState, suspicions: Iterable[Suspicion] = ()) -> None:
+def send_rumour(cluster: Cluster, target: str, *states: EndpointState) -> None:
     """Send ``target`` one rumour from an unknown peer."""
-    sender = Sender("test", 1, ATTACKER, int(cluster.now.wall))
-    message = GossipDigestAck2(sender, states, hops=1, suspicions=tuple(suspicions))
+    sender = Sender("test", 2, ATTACKER, int(cluster.now.wall))
+    message = Rumour(sender, states)
     cluster.dispatch(target, RequestReceived(message))
 
 
@@ -127,13 +126,13 @@ def is_healthy(cluster: Cluster, size: int) -> bool:
     )
 
 
-@pytest.fixture(scope="module", params=["compact", "plain"])
+@pytest.fixture(scope="module", params=["compact", "plain", "monitors"])
 def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
     """Return a cluster of four members. With compact digests, it has run long enough to have a roster."""
-    cluster = Cluster(0)
+    cluster = Cluster(0, monitor_policy=MonitorPolicy(count=4 if request.param == "monitors" else 0))
     for member in (A, B, C, D):
         cluster.add(member, values={"CAPABILITIES": f"plain,{request.param}"})
-    cluster.run(65 if request.param == "compact" else 5)
+    cluster.run(65 if request.param == "compact" else 15)
     assert is_healthy(cluster, 4)
     return cluster
 
@@ -189,7 +188,7 @@ def test_member_cannot_forge_signed_state_of_another(
     before = {observer: cluster.get_view(observer) for observer in cluster.engines}
     sender = replace(cluster.engines[D].state.sender, host_id=f"host-{D}")
     for target in (A, B, C):
-        cluster.dispatch(target, RequestReceived(GossipDigestAck2(sender, (forged_state,), hops=1)))
+        cluster.dispatch(target, RequestReceived(Rumour(sender, (forged_state,))))
     assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
     warnings = [
         effect.text for effect in cluster.effects if isinstance(effect, Warn) and f"host id host-{D}" in effect.text
@@ -198,15 +197,6 @@ def test_member_cannot_forge_signed_state_of_another(
     assert len(warnings) == (0 if "gap" in forgery or forgery == "not serving" else 3), cluster.effects
     cluster.run(RECOVERY_ROUNDS)
     assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
-
-
-def test_forged_suspicions_are_refuted_within_seconds() -> None:
-    cluster = make_converged_cluster(4)
-    suspicion = Suspicion(C, cluster.engines[C].generation, 2**61, "")
-    for target in (A, B, D):
-        send_rumour(cluster, target, suspicions=[replace(suspicion, observer=observer) for observer in (A, B, D)])
-    cluster.run(RECOVERY_ROUNDS)
-    assert is_healthy(cluster, 4)
 
 
 def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
@@ -231,7 +221,7 @@ def test_forged_members_are_not_passed_to_starting_nodes() -> None:
     cluster = make_converged_cluster(3)
     del cluster.engines[C]
     send_rumour(cluster, A, make_state(ATTACKER, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
-    syn = GossipDigestSyn(Sender("test", 1, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
+    syn = GossipDigestSyn(Sender("test", 2, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
     for _ in range(2):  # Check before and after the forged member is marked down.
         reply_effect = next(
             effect for effect in cluster.dispatch(A, RequestReceived(syn)) if isinstance(effect, SendReply)

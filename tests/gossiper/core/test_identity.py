@@ -100,7 +100,7 @@ def test_partial_state_of_purged_member_is_purged_again() -> None:
     generation = cluster.engines[A].generation - 50
     shutdown = (("STATUS", VersionedValue(96, "shutdown,true")),)
     fragment = EndpointState("10.0.9.9:7000", generation, 1000, 6, 80, 96, shutdown)
-    sender = Sender("test", 1, B, cluster.engines[B].generation)
+    sender = Sender("test", 2, B, cluster.engines[B].generation)
     cluster.dispatch(A, RequestReceived(GossipDigestAck2(sender, (fragment,))))
     cluster.run(10)
     assert all("10.0.9.9:7000" in cluster.get_view(observer) for observer in cluster.engines)
@@ -121,7 +121,7 @@ def test_late_message_does_not_resurrect_expired_member() -> None:
     cluster.run(3)
     cluster.add(D)  # D has never learned of C.
     cluster.run(3)
-    sender = Sender("test", 1, B, cluster.engines[B].generation)
+    sender = Sender("test", 2, B, cluster.engines[B].generation)
     cluster.dispatch(D, RequestReceived(GossipDigestAck2(sender, (message,))))
     assert cluster.get_event_names(D, C) == []
 
@@ -269,7 +269,7 @@ def test_duplicate_generation_and_address_stops_one_node() -> None:
     engine = cluster.engines[B]
     other_host_id = VersionedValue(16, "aaa")
     claim = EndpointState(B, engine.generation, 1000, 5, 0, 16, (("HOST_ID", other_host_id),))
-    sender = Sender("test", 1, A, cluster.engines[A].generation)
+    sender = Sender("test", 2, A, cluster.engines[A].generation)
     cluster.effects.clear()
     cluster.dispatch(B, RequestReceived(GossipDigestAck2(sender, (claim,))))
     assert [type(effect) for effect in cluster.effects if isinstance(effect, Stop)] == [Stop]

@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.messages import LIVENESS_TRANSITIONS, EndpointState, Liveness, VersionedValue
+from gossiper.core.messages import LIVENESS_TRANSITIONS, EchoReply, EndpointState, Liveness, Sender, VersionedValue
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LIVENESS, EndpointTable, LivenessCode, LivenessTransitionError
 from gossiper.core.versions import Now, version_of
@@ -62,7 +62,7 @@ def restart_and_shut_down(state: ClusterState) -> None:
 
 
 def reply_to_probe(state: ClusterState) -> None:
-    state.handle_probe_reply(PEER_SLOT, GENERATION, 1)
+    state.handle_probe_reply(PEER_SLOT, EchoReply(Sender("test", 2, PEER, GENERATION), 1))
 
 
 def suspect(state: ClusterState) -> None:

@@ -1,327 +1,271 @@
-"""Tests that monitors are assigned correctly and that a faulty link or observer cannot convict a healthy node."""
+"""Tests that clusters with monitors detect failures, and that a faulty link or observer convicts no healthy member."""
 
 from __future__ import annotations
 
-import numpy as np
-import pytest
-from engine_cluster import Cluster
+from itertools import combinations
+from random import Random
 
-from gossiper.core.effects import ConnectionLost, RequestReceived, Send, TimerDue
-from gossiper.core.events import EndpointDead
-from gossiper.core.liveness.local_health import SCORE_MAX, LocalHealth
-from gossiper.core.liveness.monitors import OBSERVERS_MAX, MonitorPolicy
-from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Sender, Suspicion
+import pytest
+from engine_cluster import Cluster, make_monitored_cluster
+
+from gossiper.core.application_states import HEARTBEATS
+from gossiper.core.effects import Publish, Send, ShutdownRequested, TimerDue, Warn, WatchEnded
+from gossiper.core.liveness.monitors import MonitorPolicy
+from gossiper.core.liveness.watches import WATCH_HEARTBEATS
+from gossiper.core.messages import Rumour
 
 A, B, C = (f"10.0.0.{number}:7000" for number in range(3))
 
 
-def make_monitored_cluster(size: int, policy: MonitorPolicy | None = None) -> Cluster:
-    """Return a converged cluster that uses monitors."""
-    cluster = Cluster(size, monitor_policy=policy or MonitorPolicy())
-    cluster.run(12)
-    assert all(view[1] == "alive" for engine in cluster.engines for view in cluster.get_view(engine).values())
-    return cluster
+def list_convicting_nodes(cluster: Cluster) -> list[str]:
+    return sorted(observer for observer, _ in cluster.get_convictions())
 
 
-def get_convictions(cluster: Cluster) -> list[tuple[str, EndpointDead]]:
-    """Return every EndpointDead event, paired with the node that emitted it."""
-    observed_events = [(observer, event) for observer, events in cluster.events.items() for event in events]
-    return [(observer, event) for observer, event in observed_events if isinstance(event, EndpointDead)]
+def find_watcher(cluster: Cluster, endpoint: str) -> str:
+    (watcher,) = (source for source, target in cluster.streams if target == endpoint)
+    return watcher
 
 
-# -- monitor assignment -----------------------------------------------------------------------------------------------
+# -- a healthy cluster -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", [1, 3, 4, 32])
-@pytest.mark.parametrize("size", [2, 5, 20])
-def test_nodes_agree_on_configured_number_of_monitors(size: int, count: int) -> None:
+@pytest.mark.parametrize("count", [1, 4, 32])
+@pytest.mark.parametrize("size", [2, 5, 12])
+def test_nodes_agree_on_the_monitors_and_the_first_one_watches(size: int, count: int) -> None:
     cluster = make_monitored_cluster(size, MonitorPolicy(count=count))
-    for name, engine in cluster.engines.items():
-        state = engine.state
-        slot = state.table.find_slot(name)
-        assert slot is not None
-        monitor_endpoints = [
-            other
-            for other, observer in cluster.engines.items()
-            if observer.state.table.find_slot(name) in observer.monitors.targets
-        ]
-        assert len(monitor_endpoints) == min(count, size - 1)
-        for observer in cluster.engines.values():
-            target_slot = observer.state.table.find_slot(name)
-            assert target_slot is not None
-            assert sorted(observer.monitors.find_monitors(target_slot)) == sorted(monitor_endpoints)
+    for name in cluster.engines:
+        (monitors,) = {
+            tuple(engine.monitors.find_monitors(engine.state.table.find_slots((name,)).item()))
+            for engine in cluster.engines.values()
+        }
+        assert len(set(monitors) - {name}) == min(count, size - 1)
+        assert monitors[0] == find_watcher(cluster, name)
 
 
-def test_only_one_of_two_mutual_monitors_sends_probes() -> None:
-    cluster = make_monitored_cluster(20)
+def test_idle_cluster_only_renews_streams_and_exchanges_digests() -> None:
+    cluster = make_monitored_cluster(12)
     cluster.sent_counts.clear()
-    cluster.run(20)
-    assert 2 * 20 * 20 <= cluster.sent_counts["EchoRequest"] <= 2.2 * 20 * 20
+    cluster.run(2 * WATCH_HEARTBEATS)
+    assert cluster.sent_counts.keys() == {"WatchRequest", "GossipDigestSyn"}
+    assert cluster.sent_counts["WatchRequest"] == 2 * 12
+    assert cluster.sent_counts["GossipDigestSyn"] <= 12 * 30 / 4
+    assert not cluster.timers
 
 
-# -- convictions ------------------------------------------------------------------------------------------------------
-
-
-def test_new_monitor_uses_normal_timeout() -> None:
-    """A new monitor does not count the time since the assignment as an interval between the target's replies."""
-    cluster = make_monitored_cluster(6)
-    monitors = [engine.monitors for engine in cluster.engines.values()]
-    timeouts = [seconds for monitor in monitors for seconds in monitor.timeout_seconds(np.array([*monitor.targets]))]
-    assert len(timeouts) == 24
-    assert max(timeouts) < 4.8
+# -- failures ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("size", "quorum"), [(2, 1), (3, 2), (4, 3), (12, 3)])
-def test_crash_is_agreed_on_by_all_within_five_seconds(size: int, quorum: int) -> None:
+def test_dead_host_is_convicted_by_all_within_five_seconds(size: int, quorum: int) -> None:
     cluster = make_monitored_cluster(size)
-    del cluster.engines[C if size > 2 else B]
-    cluster.run(5)
-    convictions = get_convictions(cluster)
-    assert sorted(observer for observer, _ in convictions) == sorted(cluster.engines)
-    assert all(len(event.observers) >= quorum for _, event in convictions)
-
-
-@pytest.mark.parametrize("size", [2, 3, 12])
-def test_killed_process_is_detected_faster_than_dead_host(size: int) -> None:
-    cluster = make_monitored_cluster(size)
-    victim = C if size > 2 else B
-    cluster.kill(victim)
-    cluster.run(3)
-    assert sorted(observer for observer, _ in get_convictions(cluster)) == sorted(cluster.engines)
-
-
-def kill_and_reset(cluster: Cluster, victim: str) -> None:
-    """Kill a process and close all connections to it."""
-    cluster.kill(victim)
-    for observer in cluster.engines:
-        cluster.dispatch(observer, ConnectionLost(victim))
+    del cluster.engines[B]
+    cluster.run(4)
+    assert not cluster.get_convictions()
+    cluster.run(1)
+    assert list_convicting_nodes(cluster) == sorted(cluster.engines)
+    assert all(len(event.observers) >= quorum for _, event in cluster.get_convictions())
 
 
 @pytest.mark.parametrize("size", [2, 3, 20])
-def test_closed_connections_reveal_crash_within_one_second(size: int) -> None:
+def test_killed_process_is_convicted_by_all_within_one_second(size: int) -> None:
     cluster = make_monitored_cluster(size)
     cluster.sent_counts.clear()
-    kill_and_reset(cluster, B)
+    cluster.kill(B)
     cluster.advance_time(0.9)
-    assert sorted(observer for observer, _ in get_convictions(cluster)) == sorted(cluster.engines)
-    assert cluster.sent_counts["GossipDigestAck2"] <= 7 * size, "suspicions should be batched"
+    assert list_convicting_nodes(cluster) == sorted(cluster.engines)
+    assert cluster.sent_counts["Rumour"] <= 4 * size
+    assert cluster.sent_counts["EchoRequest"] <= 4 * (2 + 4), "only the monitors should probe it and their neighbors"
 
 
-def test_passive_monitor_learns_latest_heartbeat_without_digests() -> None:
-    """A passive monitor tracks its target's latest heartbeat, because peers ignore suspicions that cite an old one."""
+def test_member_that_takes_no_calls_is_convicted_and_learns_it() -> None:
+    cluster = make_monitored_cluster(6)
+    cluster.refused_links |= {(other, B) for other in cluster.engines}
+    cluster.run(WATCH_HEARTBEATS + 15)
+    assert cluster.get_liveness(B) == {"down"}
+    assert {event.endpoint for _, event in cluster.get_convictions()} == {B}
+    assert list_convicting_nodes(cluster) == sorted(cluster.engines.keys() - {B}), (
+        "its heartbeats should not readmit it"
+    )
+    assert "convicted" in {effect.key for effect in cluster.effects if isinstance(effect, Warn)}
+    cluster.refused_links.clear()
+    cluster.run(3)
+    assert cluster.get_liveness(B) == {"alive"}
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_members_that_fail_with_their_monitors_are_convicted(seed: int) -> None:
+    cluster = make_monitored_cluster(24)
+    for name in Random(seed).sample(list(cluster.engines), 12):
+        del cluster.engines[name]
+    cluster.run(15)
+    assert len(cluster.get_convictions()) == 12 * 12
+    assert cluster.is_converged()
+    assert not any(engine.monitors.investigations or engine.overlay.silent_slots for engine in cluster.engines.values())
+
+
+@pytest.mark.parametrize("survivor_count", [1, 2])
+def test_last_survivors_convict_all_others(survivor_count: int) -> None:
     cluster = make_monitored_cluster(12)
-    cluster.dropped_request_types.add(GossipDigestSyn)
-    cluster.run(5)
-    cluster.effects.clear()
-    last_heartbeat = cluster.engines[B].heartbeat
-    kill_and_reset(cluster, B)
-    cluster.advance_time(0.9)
-    requests = [effect.request for effect in cluster.effects if isinstance(effect, Send)]
-    suspicions = [
-        suspicion for message in requests if isinstance(message, GossipDigestAck2) for suspicion in message.suspicions
-    ]
-    assert min(suspicion.heartbeat for suspicion in suspicions) >= last_heartbeat - 1
+    for name in list(cluster.engines)[survivor_count:]:
+        del cluster.engines[name]
+    cluster.run(15)
+    assert len(cluster.get_convictions()) == survivor_count * (12 - survivor_count)
 
 
-def test_closed_connection_to_live_process_costs_one_probe() -> None:
+def test_partitions_convict_each_other_and_recover_without_convicting_their_own_side() -> None:
+    cluster = make_monitored_cluster(9)
+    cluster.isolate(*list(cluster.engines)[:4])
+    links = set(cluster.cut_links)
+    cluster.run(15)
+    assert all(cluster.get_view(source)[target][1] == "down" for source, target in links)
+    cluster.cut_links.clear()
+    cluster.run(10)
+    assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
+    assert sorted((observer, event.endpoint) for observer, event in cluster.get_convictions()) == sorted(links)
+
+
+def test_majority_policy_prevents_conviction_by_minority() -> None:
+    cluster = make_monitored_cluster(5, MonitorPolicy(majority=True))
+    cluster.isolate(A, B)
+    cluster.run(15)
+    assert [view[1] for _, view in sorted(cluster.get_view(A).items())] == ["alive"] * 2 + ["suspect"] * 3
+    assert [view[1] for _, view in sorted(cluster.get_view(C).items())] == ["down"] * 2 + ["alive"] * 3
+    cluster.cut_links.clear()
+    cluster.run(10)
+    assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
+
+
+# -- false alarms ------------------------------------------------------------------------------------------------------
+
+
+def test_broken_stream_from_live_process_costs_one_probe() -> None:
     cluster = make_monitored_cluster(3)
+    watcher = find_watcher(cluster, B)
     cluster.sent_counts.clear()
-    cluster.dispatch(A, ConnectionLost(B))
+    del cluster.streams[watcher, B]
+    cluster.dispatch(watcher, WatchEnded(B, "unavailable"))
     assert cluster.sent_counts == {"EchoRequest": 1}
-    cluster.run(5)
-    assert "EndpointSuspected" not in cluster.get_event_names(A, B)
+    cluster.run(6)
+    assert find_watcher(cluster, B) == watcher
+    assert cluster.sent_counts["EchoRequest"] == 1
+
+
+def test_announced_shutdown_is_not_investigated() -> None:
+    cluster = make_monitored_cluster(20)
+    cluster.sent_counts.clear()
+    cluster.dispatch(B, ShutdownRequested())
+    cluster.kill(B)
+    cluster.run(6)
+    assert {event.reason for _, event in cluster.get_convictions()} == {"shutdown"}
+    assert not cluster.sent_counts["EchoRequest"]
 
 
 @pytest.mark.parametrize("seconds", [0.1, 0.5, 0.74])
 def test_quickly_restarted_process_is_never_marked_down(seconds: float) -> None:
     cluster = make_monitored_cluster(12)
-    kill_and_reset(cluster, C)
+    cluster.kill(C)
     cluster.advance_time(seconds)
     cluster.refused_links.clear()
     cluster.add(C)
     cluster.run(5)
     assert cluster.is_converged()
+    assert not cluster.get_convictions()
     for observer in cluster.engines.keys() - {C}:
         assert cluster.get_event_names(observer, C)[-2:] == ["EndpointRestarted", "EndpointAlive"]
-        assert "EndpointDead" not in cluster.get_event_names(observer, C)
 
 
-@pytest.mark.parametrize("size", [2, 3])
-def test_one_way_firewall_causes_no_conviction(size: int) -> None:
-    cluster = make_monitored_cluster(size)
-    cluster.refused_links |= {(other, B) for other in cluster.engines}
-    cluster.run(40)
-    assert not get_convictions(cluster)
-
-
-def test_firewall_between_two_members_causes_no_suspicion() -> None:
-    cluster = make_monitored_cluster(4)
-    cluster.refused_links |= {(A, B), (B, A)}
-    cluster.run(20)
-    assert not [
-        name
-        for name in cluster.engines
-        for endpoint in (A, B)
-        if "EndpointSuspected" in cluster.get_event_names(name, endpoint)
-    ]
-
-
-@pytest.mark.parametrize("links", [[(A, C)], [(C, A)], [(A, C), (C, A)]], ids=["outgoing", "incoming", "both"])
+@pytest.mark.parametrize("fault", ["cut_links", "refused_links"])
+@pytest.mark.parametrize("directions", [[1], [-1], [1, -1]], ids=["outgoing", "incoming", "both"])
 @pytest.mark.parametrize("size", [3, 12])
-def test_broken_link_causes_no_conviction(size: int, links: list[tuple[str, str]]) -> None:
+def test_broken_link_of_a_watcher_causes_no_suspicion(size: int, directions: list[int], fault: str) -> None:
     cluster = make_monitored_cluster(size)
-    cluster.cut_links.update(links)
-    cluster.run(40)
-    assert not get_convictions(cluster)
+    link = (find_watcher(cluster, C), C)
+    getattr(cluster, fault).update(link[::direction] for direction in directions)
+    cluster.run(2 * WATCH_HEARTBEATS)
+    assert not any("EndpointSuspected" in cluster.get_event_names(*pair) for pair in (link, link[::-1]))
+    assert not cluster.get_convictions()
 
 
-def test_mass_failure_detection_is_not_delayed_by_dead_monitors() -> None:
-    """A node that takes over from a dead monitor already knows how long the target has been silent."""
-    cluster = make_monitored_cluster(30)
-    for name in list(cluster.engines)[::3]:
-        del cluster.engines[name]
-    cluster.run(9)
-    assert len(get_convictions(cluster)) == 20 * 10
+def test_firewall_between_two_groups_causes_bounded_traffic() -> None:
+    """A relay's acknowledgment ends an investigation, which another silent neighbor must not reopen immediately."""
+    cluster = make_monitored_cluster(5)
+    cluster.refused_links |= {link for pair in combinations((A, B, C), 2) for link in (pair, pair[::-1])}
+    cluster.sent_counts.clear()
+    cluster.run(2 * WATCH_HEARTBEATS)
+    assert not cluster.get_convictions()
+    assert cluster.sent_counts["EchoRequest"] < 20 * 30
 
 
 def test_observer_without_replies_causes_no_conviction_elsewhere() -> None:
     cluster = make_monitored_cluster(12)
     cluster.cut_links.update((other, A) for other in cluster.engines if other != A)
     cluster.run(20)
-    assert not [event for observer, event in get_convictions(cluster) if observer != A and event.endpoint != A]
+    assert not [event for observer, event in cluster.get_convictions() if A not in (observer, event.endpoint)]
 
 
-def test_paused_observer_convicts_no_peer() -> None:
+def test_paused_observer_convicts_no_peer_and_is_readmitted() -> None:
     cluster = make_monitored_cluster(6)
     for seconds in (1, 10, 60):
         paused_engine = cluster.engines.pop(A)
-        timers = [timer for timer in cluster.timers if timer[1] == A]
-        cluster.timers = [timer for timer in cluster.timers if timer[1] != A]
         cluster.run(seconds)
         cluster.engines[A] = paused_engine
-        cluster.events[A].clear()
-        cluster.timers += timers
         cluster.dispatch(A, TimerDue())
-        cluster.run(10)
-        assert not [event for observer, event in get_convictions(cluster) if observer == A]
+        cluster.run(12)
+        assert A not in list_convicting_nodes(cluster)
         assert paused_engine.monitors.health.paused_seconds >= seconds - 1
+        assert cluster.get_liveness(A) == {"alive"}
 
 
-def test_partitions_convict_each_other_and_recover() -> None:
-    cluster = make_monitored_cluster(9)
-    links = {
-        (source, target) for source in cluster.engines for target in cluster.engines if source < "10.0.0.4" <= target
-    }
-    links |= {(target, source) for source, target in links}
-    cluster.cut_links |= links
-    cluster.run(25)
-    assert all(cluster.get_view(source)[target][1] == "down" for source, target in links)
-    cluster.cut_links.clear()
-    cluster.run(10)
-    assert cluster.is_converged()
+# -- members that rely on gossiped heartbeats --------------------------------------------------------------------------
 
 
-def test_majority_policy_prevents_conviction_by_minority() -> None:
-    cluster = make_monitored_cluster(5, MonitorPolicy(majority=True))
-    outgoing_links = {(A, other) for other in cluster.engines if other != A}
-    cluster.cut_links |= outgoing_links | {(target, source) for source, target in outgoing_links}
+def make_mixed_cluster(size: int, step: int) -> tuple[Cluster, list[str]]:
+    """Return a cluster in which every ``step``-th member uses monitors, and the endpoints of the other members."""
+    cluster, others = Cluster(0), list[str]()
+    for number in range(size):
+        endpoint = f"10.0.0.{number}:7000"
+        if number % step == 1:
+            cluster.add(endpoint, monitor_policy=MonitorPolicy())
+        else:
+            cluster.add(endpoint, values={"CAPABILITIES": f"plain,{HEARTBEATS}"})
+            others.append(endpoint)
     cluster.run(15)
-    assert {view[1] for name, view in cluster.get_view(A).items() if name != A} == {"suspect"}, (
-        "a minority must not convict"
-    )
-    assert {cluster.get_view(other)[A][1] for other in cluster.engines if other != A} == {"down"}
+    assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
+    return cluster, others
 
 
-# -- suspicions --------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("victim", [A, B])
+@pytest.mark.parametrize("step", [2, 4])
+def test_mixed_cluster_watches_every_member_and_convicts_only_the_dead(step: int, victim: str) -> None:
+    cluster, others = make_mixed_cluster(8, step)
+    assert {target for _, target in cluster.streams} == cluster.engines.keys()
+    assert not {source for source, _ in cluster.streams}.intersection(others)
+    cluster.run(30)
+    del cluster.engines[victim]
+    cluster.run(7)
+    assert {cluster.get_view(name)[victim][1] for name in cluster.engines.keys() - others} == {"down"}
+    cluster.run(30)
+    assert list_convicting_nodes(cluster) == sorted(cluster.engines)
 
 
-def make_suspicion_rumour(
-    cluster: Cluster, endpoint: str, observer: str, generation: int | None = None
-) -> GossipDigestAck2:
-    """Return a rumour in which ``observer`` suspects ``endpoint``, based on a heartbeat that is four ticks old."""
-    engine = cluster.engines[endpoint]
-    suspicion = Suspicion(endpoint, generation or engine.generation, engine.heartbeat - 4, observer)
-    return GossipDigestAck2(
-        Sender("test", 1, observer, cluster.engines[observer].generation), (), suspicions=(suspicion,)
-    )
-
-
-def test_suspicion_is_refuted_by_witness_and_by_suspect() -> None:
-    cluster = make_monitored_cluster(6)
-    for receiver in (A, C):
-        previous_received_at = cluster.engines[B].state.table.received_at.copy()
-        cluster.run(0)
-        cluster.time += 0.5
-        cluster.dispatch(receiver, RequestReceived(make_suspicion_rumour(cluster, C, B)))
-        slot = cluster.engines[B].state.table.find_slot(C)
-        assert cluster.get_view(receiver)[C][1] == "alive"
-        assert slot is not None
-        assert cluster.engines[B].state.table.received_at[slot] >= previous_received_at[slot]
-    assert cluster.engines[B].state.table.heartbeat[slot] == cluster.engines[C].heartbeat, (
-        "C should have sent its heartbeat"
-    )
-
-
-def test_suspicions_of_other_generation_or_unknown_observers_do_not_convict() -> None:
-    cluster = make_monitored_cluster(4)
-    cluster.time += 3.5  # No node has a recent heartbeat.
-    observer = cluster.engines[A]
-    observer.handle(RequestReceived(make_suspicion_rumour(cluster, C, B, generation=5)), cluster.now)
-    assert cluster.get_view(A)[C][1] == "alive"
-    engine = cluster.engines[C]
-    suspicions = tuple(Suspicion(C, engine.generation, 1, f"10.9.9.{n}:7000") for n in range(5))
-    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, suspicions)
-    observer.handle(RequestReceived(message), cluster.now)
-    assert cluster.get_view(A)[C][1] == "suspect", "unknown observers should not count toward the quorum"
-
-
-@pytest.mark.parametrize(("ahead", "verdict"), [(1, "down"), (2, "alive")])
-def test_heartbeat_in_flight_at_crash_does_not_refute_suspicion(ahead: int, verdict: str) -> None:
-    cluster = make_monitored_cluster(6)
-    observer, victim = cluster.engines[A], cluster.engines[C]
-    table = observer.state.table
-    slot = table.find_slot(C)
-    assert slot is not None
+def test_members_without_monitors_create_no_verdicts() -> None:
+    cluster = Cluster(4)
+    cluster.run(8)
     del cluster.engines[C]
-    cluster.run(3)
-    table.replied_at[slot] = cluster.now.monotonic - 3.5
-    # The heartbeat arrived with an unknown delay.
-    table.heartbeat[slot] = victim.heartbeat + ahead
-    table.generated_at[slot] = cluster.now.monotonic - 1.0
-    suspicions = tuple(
-        Suspicion(C, victim.generation, victim.heartbeat, endpoint) for endpoint in cluster.engines if endpoint != A
-    )
-    message = GossipDigestAck2(Sender("test", 1, B, cluster.engines[B].generation), (), 1, suspicions)
-    observer.handle(RequestReceived(message), cluster.now)
-    assert cluster.get_view(A)[C][1] == verdict
+    cluster.run(40)
+    assert cluster.get_liveness(C) == {"down"}
+    assert not any(engine.state.table.verdict.any() for engine in cluster.engines.values())
+    assert not cluster.sent_counts.keys() & {"WatchRequest", "IndirectEchoRequest", "Suspicion"}
 
 
-def test_suspicions_are_bounded() -> None:
-    cluster = make_monitored_cluster(3)
-    cluster.time += 3.5  # No node has a recent heartbeat.
-    monitors, generation = cluster.engines[A].monitors, cluster.engines[C].generation
-    suspicions = tuple(Suspicion(C, generation, 1, f"{n}:7000") for n in range(OBSERVERS_MAX + 3))
-    message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, suspicions)
-    cluster.engines[A].handle(RequestReceived(message), cluster.now)
-    assert len(monitors.get_suspicions(C)) == OBSERVERS_MAX
+# -- rumours -----------------------------------------------------------------------------------------------------------
 
 
-# -- local health ------------------------------------------------------------------------------------------------------
-
-
-def test_unhealthy_observer_extends_timeouts_until_it_recovers() -> None:
-    health = LocalHealth(1.0)
-    assert not health.record_delay(0.9, 1.0)
-    assert health.multiplier == 1.0
-    assert [health.record_delay(1.7, now) for now in (2.0, 2.05, 2.1)] == [False] * 3
-    assert health.score == 1, "one late timer should count only once"
-    assert health.record_delay(4.0, 9.0)
-    assert (health.resumed_at, health.score) == (9.0, 2)
-    assert health.paused_seconds_since(np.array([3.0, 9.5])).tolist() == [5.0, 0.0]
-    for _ in range(20):
-        health.finish_interval(reply_count=1, target_count=5)
-    assert health.score == SCORE_MAX
-    assert "4 of 5" in health.reason
-    for _ in range(SCORE_MAX):
-        health.finish_interval(reply_count=5, target_count=5)
-    assert health.multiplier == 1.0
+def test_rumours_go_only_to_neighbors() -> None:
+    cluster = make_monitored_cluster(20)
+    cluster.effects.clear()
+    cluster.dispatch(C, Publish({"a": "1"}, 1))
+    cluster.advance_time(0.2)
+    sends = [effect for effect in cluster.effects if isinstance(effect, Send) and isinstance(effect.request, Rumour)]
+    assert {send.peer for send in sends} == cluster.engines.keys() - {C}
+    assert all(send.peer in cluster.engines[send.request.sender.endpoint].overlay.neighbors for send in sends)

@@ -1,653 +1,459 @@
-"""Tests for each clause of the rules in `Monitors`: assignment, probes, suspicions, convictions and opinions."""
+"""Tests for the numbered invariants of `monitors`, on one engine among scripted peers."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable
-from random import Random
-from typing import Any
+from collections import Counter
+from dataclasses import replace
 
-import numpy as np
 import pytest
-from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, C, D, StateDriver, build_delta
-from xxhash import xxh3_128_digest
+from state_driver import (
+    DEADLINE_SECONDS,
+    GENERATION,
+    HEARTBEAT,
+    LOCAL,
+    START,
+    EngineDriver,
+    build_delta,
+    build_sender,
+)
 
-from gossiper.core.effects import Effect, Send
-from gossiper.core.events import EndpointDead
-from gossiper.core.liveness import monitors as monitors_module
-from gossiper.core.liveness.monitors import MonitorPolicy, Monitors
+from gossiper.core.effects import EnableRequested, SendFailed, ShutdownRequested, WatchEnded
+from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX, MonitorPolicy
+from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
 from gossiper.core.messages import (
-    PROTOCOL_VERSION,
+    Conviction,
     EchoRequest,
-    GossipDigestAck2,
+    IndirectEchoAck,
     IndirectEchoRequest,
     Liveness,
     Opinion,
-    Sender,
+    Request,
+    Rumour,
+    SilentMember,
     Suspicion,
 )
+from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX
 
-UNKNOWN_ENDPOINT = "127.0.9.9:7000"
-PEERS = tuple(f"127.0.1.{host}:7000" for host in range(1, 13))
-#: The timeout with regular replies: the mean interval plus the acceptable pause plus 5.612 minimum deviations.
+STRANGER = "127.0.9.9:7000"
+#: The timeout with regular heartbeats: the mean interval plus the acceptable pause plus 5.612 minimum deviations.
 TIMEOUT_SECONDS = 1 + 3 + 5.612 * 0.05
-#: A short time in seconds that floating point represents exactly.
-EPSILON = 2**-7
+ALIVE, SUSPECT, DOWN = Liveness.ALIVE, Liveness.SUSPECT, Liveness.DOWN
 
 
-class FixedPhase(Random):
-    """A random number generator that starts the first probe interval at a given fraction of the interval."""
+class MonitorDriver(EngineDriver):
+    """A node that has just received a heartbeat from `target`, the member that it watches."""
 
-    phase = 0.0
+    def __init__(self, size: int = 12, policy: MonitorPolicy | None = None) -> None:
+        super().__init__(size, policy=policy)
+        self.run(10.01)
+        (self.target,) = self.watched
+        self.relays = [peer for peer in self.find_monitors(self.target) if peer != LOCAL]
+        self.other = next(peer for peer in self.peers if peer not in (*self.engine.overlay.neighbors, *self.relays))
+        """A member that this node does not call."""
+        self.effects.clear()
 
-    def random(self) -> float:
-        return self.phase
+    def find_monitors(self, endpoint: str) -> list[str]:
+        return self.monitors.find_monitors(self.slot(endpoint))
 
-    def getrandbits(self, k: int, /) -> int:  # without this override, `sample` would call `random`
-        return super().getrandbits(k)
+    def silence_target(self, seconds: float) -> None:
+        self.silent.add(self.target)
+        self.run(seconds)
 
+    def vote(self, *voters: str, generation: int = GENERATION) -> None:
+        for voter in voters:
+            self.receive(Suspicion(build_sender(voter), (SilentMember(self.target, generation),)))
 
-class MonitorDriver(StateDriver):
-    """A test driver that runs the local node as a monitor of live `peers`, starting at `START`."""
+    def ask(self, *targets: str, sender: str = "", silence_ms: int = 0, generation: int = GENERATION) -> None:
+        members = tuple(SilentMember(target, generation, silence_ms) for target in targets)
+        self.receive(IndirectEchoRequest(build_sender(sender or self.relays[0]), members))
 
-    def __init__(self, peers: Iterable[str] = (A, B, C, D), interval: float = 1.0, **policy: Any) -> None:
-        super().__init__()
-        self.state.publish({"STATUS": "NORMAL"}, 10, {})
-        for peer in peers:
-            self.add_member(peer)
-        self.monitors = Monitors(self.state, MonitorPolicy(**policy), interval, FixedPhase(1))
+    def send_verdict(self, endpoint: str, verdict: int, *observers: str, sender: str = "") -> None:
+        convictions = (Conviction(endpoint, GENERATION, verdict, observers),) if observers else ()
+        state = build_delta(endpoint, from_version=10, verdict=verdict)
+        self.receive(Rumour(build_sender(sender or self.relays[0]), (state,), convictions=convictions))
 
-    def step(self, seconds: float = 0.0, silent: Iterable[str] = (A,)) -> list[Effect]:
-        """Advance the clock and run one step. Probes to `silent` fail and all others succeed."""
-        self.advance(seconds)
-        effects = self.monitors.step()
-        for peer in select_requests(effects, EchoRequest):
-            if peer in silent:
-                self.state.handle_probe_failure(self.slot(peer), GENERATION)
-            else:
-                self.reply(peer)
-        return effects
+    def list_receivers(self, kind: type[Request]) -> list[str]:
+        return [peer for _, peer, _ in self.list_sends(kind)]
 
-    def step_after_incoming_probes(self, seconds: float, silent: tuple[str, ...] = (A,)) -> list[Effect]:
-        """Run one step immediately after every monitored peer that is not `silent` has probed this node."""
-        self.advance(seconds)
-        for peer in self.list_targets().difference(silent):
-            self.monitors.handle_incoming_probe(self.slot(peer))
-        return self.step(0, silent)
-
-    def reply(self, peer: str) -> list[Effect]:
-        heartbeat = HEARTBEAT + int(self.state.now.monotonic - START.monotonic)
-        self.state.handle_probe_reply(self.slot(peer), self.view(peer).generation, heartbeat)
-        return self.monitors.handle_probe_reply(self.slot(peer))
-
-    def receive(self, *suspicions: Suspicion, hops: int = 0) -> tuple[list[Suspicion], list[Effect]]:
-        return self.monitors.apply_suspicions(GossipDigestAck2(build_sender(B), (), hops, suspicions))
-
-    def relay(self, target: str = A, sender: str = B, generation: int = GENERATION) -> list[Effect]:
-        return self.monitors.handle_indirect_probe(IndirectEchoRequest(build_sender(sender), target, generation))
-
-    def list_targets(self) -> set[str]:
-        return {self.table.get_endpoint(slot) for slot in self.monitors.target_slots().tolist()}
-
-    def build_heartbeat_reply(self, peer: str, subject: str) -> Send:
-        view = self.view(subject)
-        delta = build_delta(subject, from_version=10, heartbeat=view.heartbeat)
-        return Send(peer, GossipDigestAck2(self.state.sender, (delta,)))
+    def get_liveness(self, endpoint: str = "") -> Liveness:
+        return self.view(endpoint or self.target).liveness
 
 
-def build_sender(endpoint: str) -> Sender:
-    return Sender("shop", PROTOCOL_VERSION, endpoint, GENERATION)
+# -- the course of an investigation ------------------------------------------------------------------------------------
 
 
-def build_suspicion(
-    observer: str, endpoint: str = A, heartbeat: int = HEARTBEAT, generation: int = GENERATION
-) -> Suspicion:
-    return Suspicion(endpoint, generation, heartbeat, observer)
-
-
-def select_requests(effects: list[Effect], kind: type) -> dict[str, Any]:
-    """Return the requests of the given type, keyed by recipient."""
-    return {send.peer: send.request for send in effects if isinstance(send, Send) and isinstance(send.request, kind)}
-
-
-def disqualify(node: MonitorDriver, endpoint: str, reason: str) -> None:
-    """Make a live member ineligible: mark it down or suspect, restart it, forget it, or change its status."""
-    if reason == "down":
-        node.state.mark_dead(node.slot(endpoint), "convicted")
-    elif reason == "suspect":
-        node.state.mark_suspect(node.slot(endpoint))
-    elif reason == "restarted":
-        node.apply(endpoint, {"STATUS": "NORMAL"}, generation=GENERATION + 2)
-    elif reason == "forgotten":
-        node.table.remove(endpoint)
-    elif endpoint == LOCAL:
-        node.state.publish({"STATUS": reason}, 20, {})
-    else:
-        node.apply(endpoint, {"STATUS": reason}, 20)
-
-
-# -- conviction --------------------------------------------------------------------------------------------------------
-
-
-def test_suspicions_from_three_observers_cause_a_conviction() -> None:
+def test_silence_leads_to_a_probe_then_to_indirect_probes_and_then_to_a_vote() -> None:
     node = MonitorDriver()
-    node.receive(build_suspicion(B), build_suspicion(C), build_suspicion(C))
-    assert (node.monitors.decide(), node.view().liveness) == ([], Liveness.SUSPECT)
-    old = node.view()
-    node.receive(build_suspicion(D))
-    assert node.monitors.decide() == [build_suspicion(B), build_suspicion(C), build_suspicion(D)]
-    assert node.state.drain_events()[-1] == EndpointDead(A, old, node.view(), "convicted", (B, C, D))
-    assert node.monitors.suspects() == []
+    node.silence_target(2.0)
+    assert not node.list_sends(EchoRequest)
+    node.run(0.25)
+    assert (node.list_receivers(EchoRequest), node.list_receivers(IndirectEchoRequest)) == ([node.target], [])
+    node.run(0.25)
+    assert node.list_receivers(IndirectEchoRequest) == node.relays
+    node.run(TIMEOUT_SECONDS - 2.5 - 0.02)
+    assert node.get_liveness() is ALIVE
+    node.run(0.04)
+    assert node.get_liveness() is SUSPECT
 
 
-@pytest.mark.parametrize("reason", ["down", "suspect", "restarted", "forgotten", "BOOT", "shutdown,true", "LEFT"])
-def test_an_observer_that_is_not_a_live_member_does_not_count(reason: str) -> None:
-    node = MonitorDriver((A, B, C, D, *PEERS))
-    node.receive(build_suspicion(B), build_suspicion(C), build_suspicion(D))
-    disqualify(node, D, reason)
-    assert (node.monitors.count_votes(A), node.monitors.decide(), node.view().liveness) == (2, [], Liveness.SUSPECT)
+def test_refusals_ask_the_monitors_immediately_and_lead_to_a_vote_after_the_grace_period() -> None:
+    node = MonitorDriver()
+    node.refusing.add(node.target)
+    node.handle(WatchEnded(node.target, "unavailable"))
+    node.run(0.01)
+    assert node.list_receivers(IndirectEchoRequest) == node.relays
+    node.run(0.73)
+    assert node.get_liveness() is ALIVE
+    node.run(0.03)
+    assert node.get_liveness() is SUSPECT
 
 
-@pytest.mark.parametrize("status", ["hibernate,true", "shutdown,true", "BOOT"])
-def test_the_local_node_is_not_a_member_in_every_status(status: str) -> None:
-    node = MonitorDriver([A])
-    disqualify(node, LOCAL, status)
-    assert node.monitors.eligible_slots().tolist() == [node.slot(A)]
+def test_three_votes_convict_and_the_rumour_names_the_voters() -> None:
+    node = MonitorDriver()
+    node.silence_target(5)
+    first, second, _ = node.relays
+    node.vote(first, first)
+    assert node.get_liveness() is SUSPECT
+    node.vote(second)
+    assert node.get_liveness() is DOWN
+    assert {rumour.convictions for _, _, rumour in node.list_sends(Rumour)} == {
+        (Conviction(node.target, GENERATION, 2, (LOCAL, first, second)),)
+    }
+    assert node.watched
+    assert node.target not in node.watched, "the next member should be watched immediately"
+
+
+@pytest.mark.parametrize("flaw", ["stranger", "not asked", "other generation", "expired"])
+def test_invalid_vote_does_not_count(flaw: str) -> None:
+    node = MonitorDriver(40)
+    node.silence_target(5)
+    unasked_peer = min(set(node.peers) - {node.target, *node.list_receivers(IndirectEchoRequest)})
+    voter = {"stranger": STRANGER, "not asked": unasked_peer}.get(flaw, node.relays[0])
+    node.vote(voter, generation=GENERATION + (flaw == "other generation"))
+    node.run(3.1 if flaw == "expired" else 0)
+    node.vote(node.relays[1])
+    assert node.get_liveness() is SUSPECT
+
+
+def test_other_coordinator_waits_for_the_vote_of_a_watcher_that_replies() -> None:
+    node = MonitorDriver()
+    node.target = node.engine.overlay.neighbors[1]
+    watcher, *others = node.find_monitors(node.target)
+    node.silent.add(node.target)
+    node.handle(SendFailed(node.target, Rumour(node.state.sender, ()), "deadline"))
+    node.run(5)
+    node.vote(*(peer for peer in others if peer != LOCAL))
+    assert node.get_liveness() is SUSPECT
+    node.vote(watcher)
+    assert node.get_liveness() is DOWN
+
+
+def test_failed_call_does_not_delay_the_vote_of_the_watcher() -> None:
+    node = MonitorDriver()
+    node.silence_target(1.5)
+    node.handle(SendFailed(node.target, Rumour(node.state.sender, ()), "deadline"))
+    node.run(TIMEOUT_SECONDS - 1.5 + 0.02)
+    assert node.get_liveness() is SUSPECT
+
+
+def test_neighbors_are_asked_if_the_monitors_do_not_reply() -> None:
+    node = MonitorDriver(40)
+    node.silent.update(node.relays)
+    node.silence_target(3.6)
+    assert set(node.list_receivers(IndirectEchoRequest)) >= set(node.engine.overlay.neighbors)
+
+
+def test_silent_neighbors_give_way_and_the_others_are_probed() -> None:
+    node = MonitorDriver(40)
+    neighbors = node.engine.overlay.neighbors
+    node.silent.update(neighbors[:2])
+    node.run(4)
+    assert set(node.list_receivers(EchoRequest)) >= set(neighbors)
+    assert node.silent.isdisjoint(node.engine.overlay.neighbors)
+    node.silent.clear()
+    node.run(3)
+    assert node.engine.overlay.neighbors == neighbors
 
 
 def test_the_quorum_is_capped_by_the_number_of_monitors() -> None:
     assert [MonitorDriver().monitors.required_votes(count) for count in range(6)] == [1, 1, 2, 3, 3, 3]
 
 
-@pytest.mark.parametrize(("peers", "expected"), [(3, 3), (4, 3), (5, 4)])
-def test_a_majority_counts_down_members_but_not_guests_or_departed_nodes(peers: int, expected: int) -> None:
-    node = MonitorDriver((*PEERS[:peers], A, B, C, D), majority=True)
-    for endpoint, reason in [
-        (A, "BOOT"),
-        (B, "BOOT"),
-        (C, "LEFT"),
-        (D, "LEFT"),
-        (PEERS[0], "down"),
-        (PEERS[1], "down"),
-    ]:
-        disqualify(node, endpoint, reason)
-    for unconfirmed in PEERS[-2:]:
-        node.apply(unconfirmed, {"STATUS": "NORMAL"})
+@pytest.mark.parametrize(("size", "expected"), [(7, 3), (8, 3), (9, 4)])
+def test_a_majority_counts_down_members_but_not_guests_or_departed_nodes(size: int, expected: int) -> None:
+    node = EngineDriver(size, policy=MonitorPolicy(majority=True))
+    for peer, status in zip(node.peers, ("BOOT", "BOOT", "LEFT", "LEFT"), strict=False):
+        node.apply(peer, {"STATUS": status}, 20)
+    node.state.convict(node.slot(node.peers[-1]), ())
+    node.apply(STRANGER, {"STATUS": "NORMAL"})
     assert node.monitors.required_votes(1) == expected
 
 
-@pytest.mark.parametrize(("pause", "delay"), [(1.0, 1.0), (10.0, 3.0), (0.0, 3.0)])
-def test_no_conviction_follows_a_local_pause_immediately(pause: float, delay: float) -> None:
+# -- invariant 1: only a reply ends an investigation -------------------------------------------------------------------
+
+
+def test_gossiped_heartbeats_only_double_the_timeout() -> None:
     node = MonitorDriver()
-    if pause:
-        node.monitors.health.record_delay(START.monotonic - pause, START.monotonic)
+    history = []
+    for _ in range(9):
+        node.silence_target(1)
+        node.apply(node.target, heartbeat=node.peer_heartbeat)
+        history.append(node.get_liveness())
+    assert history == [ALIVE] * 8 + [SUSPECT]
+
+
+def test_reply_clears_a_suspicion_and_its_votes() -> None:
+    node = MonitorDriver()
+    node.silence_target(5)
+    node.vote(node.relays[0])
+    node.silent.clear()
+    node.run(1)
+    assert (node.get_liveness(), node.monitors.list_voters(node.slot(node.target))) == (ALIVE, ())
+
+
+@pytest.mark.parametrize(("is_relay", "step", "expected"), [(True, 0, ALIVE), (True, 1, SUSPECT), (False, 0, SUSPECT)])
+def test_only_a_relay_that_reached_the_generation_clears_a_suspicion(
+    *, is_relay: bool, step: int, expected: Liveness
+) -> None:
+    node = MonitorDriver()
+    node.silence_target(5)
+    sender = build_sender(node.relays[0] if is_relay else STRANGER)
+    node.receive(IndirectEchoAck(sender, node.target, GENERATION + step, HEARTBEAT))
+    assert node.get_liveness() is expected
+
+
+@pytest.mark.parametrize("change", ["restart", "slot reuse", "readmission"])
+def test_investigation_does_not_outlive_its_subject(change: str) -> None:
+    node = MonitorDriver()
+    endpoint, slot = node.target, node.slot(node.target)
+    node.silence_target(5)
+    if change == "restart":
+        node.apply(endpoint, {"STATUS": "NORMAL"}, generation=GENERATION + 2, verdict=1)
+    elif change == "slot reuse":
+        node.table.remove(endpoint)
+        node.apply(endpoint := STRANGER, {"STATUS": "NORMAL"}, verdict=1)
     else:
-        node.monitors.health.record_gossip_disabled(START.monotonic - 1, START.monotonic)
-    node.receive(build_suspicion(B), build_suspicion(C), build_suspicion(D))
-    node.advance(delay - EPSILON)
-    assert node.monitors.decide() == []
-    node.advance(EPSILON)
-    assert len(node.monitors.decide()) == 3
+        node.send_verdict(endpoint, 2, *node.relays)
+        node.send_verdict(endpoint, 3)
+    assert node.slot(endpoint) == slot
+    node.run(1)
+    node.vote(*node.relays)
+    assert node.get_liveness(endpoint) is ALIVE
 
 
-@pytest.mark.parametrize("reason", ["down", "restarted", "forgotten"])
-def test_suspicions_are_discarded_when_the_endpoint_is_no_longer_a_suspect(reason: str) -> None:
+# -- invariant 2: a node votes only after its own probes have failed ---------------------------------------------------
+
+
+def test_relay_acknowledges_a_reply_once() -> None:
     node = MonitorDriver()
-    node.receive(build_suspicion(B), build_suspicion(C), build_suspicion(D))
-    disqualify(node, A, reason)
-    assert (node.monitors.decide(), node.monitors.suspects()) == ([], [])
+    node.ask(node.other, silence_ms=60_000)
+    node.run(5)
+    assert node.list_receivers(EchoRequest) == [node.other]
+    ((_, peer, ack),) = node.list_sends(IndirectEchoAck)
+    assert (peer, ack.endpoint, node.list_sends(Suspicion)) == (node.relays[0], node.other, [])
 
 
-@pytest.mark.parametrize(("heartbeats", "expected"), [(2, Liveness.DOWN), (3, Liveness.ALIVE)])
-def test_a_refutation_must_be_newer_than_every_suspicion(heartbeats: int, expected: Liveness) -> None:
+def test_relay_votes_after_a_third_of_the_timeout_however_long_the_claimed_silence() -> None:
     node = MonitorDriver()
-    node.receive(build_suspicion(B), build_suspicion(C, heartbeat=HEARTBEAT + 1), build_suspicion(D))
-    node.advance(heartbeats)
-    node.reply(A)
-    node.monitors.decide()
-    assert (node.view().liveness, node.monitors.suspects()) == (expected, [])
+    node.silent.add(node.other)
+    node.ask(node.other, silence_ms=2**31)
+    node.run(TIMEOUT_SECONDS / 3 - 0.01)
+    assert not node.list_sends(Suspicion)
+    node.run(0.02)
+    assert node.list_receivers(Suspicion) == [node.relays[0]]
 
 
-# -- received suspicions -----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "ignored",
-    [
-        build_suspicion(B, UNKNOWN_ENDPOINT),
-        build_suspicion(B, generation=GENERATION - 2),
-        build_suspicion(B, generation=GENERATION + 2),
-        build_suspicion(LOCAL),
-        build_suspicion(B, D),
-    ],
-    ids=["unknown", "older_generation", "newer_generation", "local_observer", "already_down"],
-)
-def test_an_irrelevant_suspicion_is_skipped(ignored: Suspicion) -> None:
+def test_relay_stops_probing_when_the_requests_stop() -> None:
     node = MonitorDriver()
-    disqualify(node, D, "down")
-    assert node.receive(ignored, build_suspicion(B, C)) == ([build_suspicion(B, C)], [])
-    assert (node.monitors.suspects(), node.view(A).liveness) == ([C], Liveness.ALIVE)
+    node.silent.add(node.other)
+    node.ask(node.other, silence_ms=5000)
+    node.run(5)
+    assert (node.monitors.investigations, node.get_liveness(node.other)) == ({}, ALIVE)
 
 
-def test_suspicions_are_deduplicated_by_observer_and_generation() -> None:
+def test_relay_probes_only_live_generations_of_peers() -> None:
     node = MonitorDriver()
-    assert node.receive(build_suspicion(B), build_suspicion(B), build_suspicion(C), hops=1) == (
-        [build_suspicion(B), build_suspicion(C)],
-        [],
-    )
-    node.add_member(A, generation=GENERATION + 2)
-    renewed = build_suspicion(B, generation=GENERATION + 2)
-    assert node.receive(renewed) == ([renewed], [])
+    node.ask(STRANGER, LOCAL)
+    node.ask(node.other, generation=GENERATION + 2)
+    assert not node.list_sends(EchoRequest)
 
 
-@pytest.mark.parametrize(
-    ("interval", "lead", "age", "is_refuted"),
-    [(1.0, 2, 3 - EPSILON, True), (1.0, 2, 3, False), (1.0, 1, 0, False), (1.5, 1, 0, False), (2.0, 1, 0, True)],
-)
-def test_only_a_fresh_and_newer_heartbeat_refutes(interval: float, lead: int, age: float, is_refuted: bool) -> None:
-    node = MonitorDriver(interval=interval)
-    node.advance(age)
-    suspicion = build_suspicion(B, heartbeat=HEARTBEAT - lead)
-    assert node.receive(suspicion) == (([], [node.build_heartbeat_reply(B, A)]) if is_refuted else ([suspicion], []))
-
-
-def test_the_local_node_refutes_direct_suspicions_but_not_rumours() -> None:
+def test_unknown_peer_cannot_direct_probes_and_acknowledgments() -> None:
     node = MonitorDriver()
-    assert node.receive(build_suspicion(B, LOCAL)) == ([], [node.build_heartbeat_reply(B, LOCAL)])
-    assert node.receive(build_suspicion(B, LOCAL), hops=1) == ([], [])
-    assert node.view(LOCAL).liveness is Liveness.ALIVE
+    node.ask(*node.peers, sender=STRANGER)
+    node.run(1)
+    assert (node.list_sends(EchoRequest), node.list_sends(IndirectEchoAck)) == ([], [])
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(0, 4), (2.5, 6), (5000, 5004), (10**6, 86_404)])
-def test_the_heartbeat_in_a_suspicion_is_capped(seconds: float, expected: int) -> None:
+def test_votes_of_others_do_not_convict_before_the_local_vote() -> None:
     node = MonitorDriver()
-    node.advance(seconds)
-    assert node.receive(build_suspicion(B, heartbeat=2**60))[0] == [build_suspicion(B, heartbeat=HEARTBEAT + expected)]
+    node.silence_target(3)
+    node.vote(*node.relays)
+    node.run(1)
+    assert node.get_liveness() is ALIVE
+    node.run(0.3)
+    assert node.get_liveness() is DOWN
 
 
-def test_suspects_and_observers_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitors_module, "SUSPECTS_MAX", 2)
-    monkeypatch.setattr(monitors_module, "OBSERVERS_MAX", 2)
+@pytest.mark.parametrize("silence_seconds", [0.0, 4.2])
+def test_local_pause_does_not_count_as_silence(silence_seconds: float) -> None:
     node = MonitorDriver()
-    new, _ = node.receive(
-        build_suspicion(B), build_suspicion(B, C), build_suspicion(B, D), build_suspicion(C), build_suspicion(D)
-    )
-    assert new == [build_suspicion(B), build_suspicion(B, C), build_suspicion(C)]
-    node.receive(build_suspicion(B, heartbeat=HEARTBEAT + 1))
-    assert node.monitors.get_suspicions(A) == (build_suspicion(B, heartbeat=HEARTBEAT + 1), build_suspicion(C))
+    node.silence_target(silence_seconds)
+    node.advance(60)
+    node.run(2)
+    assert node.get_liveness() is ALIVE
+    node.run(6)
+    assert node.get_liveness() is SUSPECT
 
 
-def test_an_endpoint_that_nobody_suspects_has_no_suspicions_or_votes() -> None:
-    monitors = MonitorDriver().monitors
-    assert (monitors.get_suspicions(A), monitors.count_votes(A)) == ((), 0)
+# -- invariant 3: convictions from elsewhere ---------------------------------------------------------------------------
 
 
-# -- assignment --------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("count", [1, 2, 3, 4, 5])
-@pytest.mark.parametrize("peer_count", [12, 100])
-def test_monitors_are_the_nearest_members_on_the_hash_ring(count: int, peer_count: int) -> None:
-    peers = [f"127.0.1.{host + 1}:7000" for host in range(peer_count)]
-    node = MonitorDriver(peers, count=count)
-    ring = sorted((LOCAL, *peers), key=lambda endpoint: xxh3_128_digest(endpoint.encode()))
-    offsets = [offset for offset in range(count // 2 - count, count // 2 + 1) if offset]
-    expected = {name: {ring[(i + offset) % len(ring)] for offset in offsets} for i, name in enumerate(ring)}
-    node.step()
-    assert {name: set(node.monitors.find_monitors(node.slot(name))) for name in ring} == expected
-    assert node.list_targets() == {name for name in ring if LOCAL in expected[name]}
-
-
-def test_an_empty_set_of_targets_can_index_the_table() -> None:
-    node = MonitorDriver([])
-    assert node.table.generation[node.monitors.target_slots()].tolist() == []
-
-
-def test_in_majority_mode_every_member_monitors_every_other() -> None:
-    node = MonitorDriver(PEERS, majority=True)
-    node.step()
-    assert node.list_targets() == set(node.monitors.find_monitors(node.state.local_slot)) == set(PEERS)
-
-
-@pytest.mark.parametrize(
-    ("reason", "is_target"),
-    [("suspect", True), ("BOOT", True), ("down", False), ("restarted", False), ("hibernate,true", False)],
-)
-def test_only_live_endpoints_stay_monitored(reason: str, is_target: bool) -> None:
+def test_conviction_by_three_monitors_applies_immediately_and_is_forwarded() -> None:
     node = MonitorDriver()
-    node.step()
-    disqualify(node, A, reason)
-    assert (A in node.list_targets()) == (reason != "restarted")
-    node.step()
-    assert (A in node.list_targets()) == is_target
-    assert node.monitors.detector.windows.sample_counts(np.array([node.slot()])).tolist() == [1]
+    monitors = node.find_monitors(node.other)[:3]
+    node.send_verdict(node.other, 2, *monitors)
+    assert node.get_liveness(node.other) is DOWN
+    assert {rumour.convictions[0].observers for _, _, rumour in node.list_sends(Rumour)} == {tuple(monitors)}
 
 
-def test_a_restarted_endpoint_gets_a_new_history_and_the_others_keep_theirs() -> None:
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("observers", ["none", "two monitors", "one monitor repeatedly", "other members"])
+def test_other_conviction_depends_on_a_local_probe(observers: str, *, is_silent: bool) -> None:
     node = MonitorDriver()
-    node.step(silent=())
-    node.step(1, silent=())
-    node.add_member(A, generation=GENERATION + 2)
-    assert select_requests(node.step(EPSILON), EchoRequest) == {}
-    assert node.list_targets() == {A, B, C, D}
-    assert node.monitors.detector.windows.sample_counts(np.array([node.slot(A), node.slot(B)])).tolist() == [1, 3]
+    monitors = node.find_monitors(node.other)
+    names = {
+        "none": [],
+        "two monitors": monitors[:2],
+        "one monitor repeatedly": monitors[:1] * 3,
+        "other members": [peer for peer in node.peers if peer not in monitors],
+    }[observers]
+    node.silent.update([node.other] * is_silent)
+    node.send_verdict(node.other, 2, *names)
+    node.run(1.4)
+    assert (node.get_liveness(node.other), node.list_receivers(EchoRequest)[0]) == (ALIVE, node.other)
+    node.run(4)
+    verdict = node.table.verdict[node.slot(node.other)]
+    assert (node.get_liveness(node.other), verdict) == ((DOWN, 2) if is_silent else (ALIVE, 3))
 
 
-def test_the_history_of_a_reassigned_endpoint_is_discarded() -> None:
+def test_watcher_refutes_a_conviction_of_a_member_that_sends_heartbeats() -> None:
     node = MonitorDriver()
-    node.step()
-    for peer in PEERS:
-        node.add_member(peer)
-    node.step()
-    reassigned = [node.slot(peer) for peer in {A, B, C, D} - node.list_targets()]
-    assert set(node.monitors.detector.windows.sample_counts(np.array(reassigned)).tolist()) == {0}
+    node.send_verdict(node.target, 2, *node.relays)
+    assert node.get_liveness() is ALIVE
+    node.run(0.1)
+    assert node.list_sends(Rumour)[-1][2].states[0].verdict == 3
 
 
-@pytest.mark.parametrize(("count", "expected"), [(0, math.inf), (1, START.monotonic + 0.5)])
-def test_the_first_interval_starts_at_a_random_phase(count: int, expected: float) -> None:
-    rng = FixedPhase()
-    rng.phase = 0.25
-    assert Monitors(StateDriver().state, MonitorPolicy(count=count), 2.0, rng).due == expected
-
-
-# -- probes and timeouts -----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("interval", [1.0, 2.0])
-def test_an_unanswered_probe_is_repeated_four_times_per_interval(interval: float) -> None:
-    node = MonitorDriver(interval=interval)
-    assert select_requests(node.step(), EchoRequest) == dict.fromkeys(
-        (A, B, C, D), EchoRequest(node.state.sender, GENERATION)
-    )
-    assert node.monitors.due == START.monotonic + interval / 4
-    assert set(select_requests(node.step(interval / 4, silent=()), EchoRequest)) == {A}
-    assert (node.step(interval / 4), node.monitors.due) == ([], START.monotonic + interval)
-
-
-def test_no_second_probe_is_sent_while_one_is_in_flight() -> None:
+def test_unknown_peer_cannot_confirm_a_pending_conviction() -> None:
     node = MonitorDriver()
-    assert [len(node.monitors.probe(node.slot())) for _ in range(2)] == [1, 0]
+    node.send_verdict(node.other, 2)
+    node.send_verdict(node.other, 2, *node.find_monitors(node.other), sender=STRANGER)
+    assert node.get_liveness(node.other) is ALIVE
 
 
-@pytest.mark.parametrize(("seconds", "due"), [(1 - 2**-11, 2), (1.5, 2), (2, 3), (7.5, 8.5)])
-def test_intervals_keep_their_phase_unless_one_was_missed(seconds: float, due: float) -> None:
-    node = MonitorDriver([])
-    node.step()
-    node.step(seconds)
-    assert node.monitors.due == START.monotonic + due
-
-
-@pytest.mark.parametrize(("seconds", "is_probed"), [(1.0, True), (1.0 + EPSILON, False)])
-def test_a_recent_incoming_probe_replaces_the_next_probe(seconds: float, is_probed: bool) -> None:
-    node = MonitorDriver(interval=2.0)
-    node.step()
-    node.advance(seconds)
-    node.monitors.handle_incoming_probe(node.slot())
-    assert node.monitors.build_opinion(A).direct_silence_seconds == 0
-    assert (A in select_requests(node.step(2 - seconds), EchoRequest)) == is_probed
-
-
-@pytest.mark.parametrize("is_target", [False, True])
-def test_a_probe_from_a_suspect_or_an_unmonitored_endpoint_is_ignored(is_target: bool) -> None:
+def test_pending_conviction_is_verified_after_gossip_resumes() -> None:
     node = MonitorDriver()
-    if is_target:
-        node.step()
-        disqualify(node, A, "suspect")
-    node.advance(1)
-    node.monitors.handle_incoming_probe(node.slot())
-    assert node.monitors.build_opinion(A).direct_silence_seconds == 1
+    node.silent.add(node.other)
+    node.send_verdict(node.other, 2)
+    node.handle(ShutdownRequested())
+    node.run(10)
+    assert not node.list_sends(EchoRequest)
+    node.handle(EnableRequested(GENERATION + 2))
+    node.run(10)
+    assert node.get_liveness(node.other) is DOWN
 
 
-@pytest.mark.parametrize(("seconds", "samples"), [(1 - EPSILON, []), (1, [1]), (4, [4]), (4 + EPSILON, [])])
-def test_only_gaps_from_half_an_interval_to_two_are_sampled(seconds: float, samples: list[float]) -> None:
-    node = MonitorDriver(interval=2.0)
-    node.step(silent=())
-    node.advance(seconds)
-    node.reply(A)
-    assert node.monitors.detector.windows.mean_interval_seconds(np.array([node.slot()]))[0] == np.mean([2, 2, *samples])
+# -- invariant 4: the work is bounded ----------------------------------------------------------------------------------
 
 
-def test_silence_leads_to_indirect_probes_and_then_to_a_suspicion() -> None:
+def count_in_flight_max(node: EngineDriver, kind: type[Request]) -> int:
+    """Return the highest number of requests of type `kind` that were in flight to silent peers at one time."""
+    times = [time for time, peer, _ in node.list_sends(kind) if peer in node.silent]
+    return max(sum(end - DEADLINE_SECONDS + 1e-6 < time <= end for time in times) for end in times)
+
+
+def test_probes_and_requests_in_flight_are_bounded_when_all_peers_fail() -> None:
+    node = MonitorDriver(120)
+    node.silent.update(node.peers)
+    node.run(60)
+    assert {node.get_liveness(peer) for peer in node.peers} == {DOWN}
+    assert count_in_flight_max(node, EchoRequest) <= PROBES_IN_FLIGHT_MAX
+    assert count_in_flight_max(node, IndirectEchoRequest) <= REQUESTS_IN_FLIGHT_MAX
+    assert (node.monitors.investigations, node.engine.overlay.silent_slots) == ({}, frozenset())
+
+
+def test_many_convictions_are_verified_with_bounded_probes() -> None:
+    node = MonitorDriver(120)
+    node.silent.update(set(node.peers) - {node.relays[0]})
+    states = tuple(build_delta(peer, from_version=10, verdict=2) for peer in node.silent)
+    node.receive(Rumour(build_sender(node.relays[0]), states))
+    node.run(12)
+    assert {node.get_liveness(peer) for peer in node.silent} == {DOWN}
+    assert count_in_flight_max(node, EchoRequest) == PROBES_IN_FLIGHT_MAX
+
+
+def test_invented_endpoints_leave_half_of_the_probes_to_investigations() -> None:
     node = MonitorDriver()
-    for seconds in (0, 1):
-        assert select_requests(node.step_after_incoming_probes(seconds), IndirectEchoRequest) == {}
-    request = IndirectEchoRequest(node.state.sender, A, GENERATION)
-    for _ in range(3):
-        assert select_requests(node.step_after_incoming_probes(0.5), IndirectEchoRequest) == {}
-        assert select_requests(node.step_after_incoming_probes(0.5), IndirectEchoRequest) == dict.fromkeys(
-            (B, C, D), request
-        )
-    assert select_requests(node.step(0.25), GossipDigestAck2) == {}
-    assert node.monitors.due == pytest.approx(START.monotonic + TIMEOUT_SECONDS, abs=1e-4)
-    message = GossipDigestAck2(node.state.sender, (), suspicions=(build_suspicion(LOCAL),))
-    assert select_requests(node.step(0.125), GossipDigestAck2) == dict.fromkeys((A, B, C, D), message)
-    assert node.view().liveness is Liveness.SUSPECT
-    assert select_requests(node.step(0.125), GossipDigestAck2) == {}
-    assert select_requests(node.step(0.5), GossipDigestAck2) == dict.fromkeys((A, B, C, D), message)
+    node.silent.update(f"127.2.0.{host}:7000" for host in range(1, 101))
+    node.receive(Rumour(build_sender(STRANGER), tuple(build_delta(peer, {"STATUS": "NORMAL"}) for peer in node.silent)))
+    for peer in node.silent:
+        node.receive(EchoRequest(build_sender(peer), GENERATION))
+    assert count_in_flight_max(node, EchoRequest) == PROBES_IN_FLIGHT_MAX // 2
+    node.silence_target(4.4)
+    assert node.get_liveness() is SUSPECT
 
 
-def test_indirect_probes_wait_for_a_third_of_the_timeout() -> None:
+def test_requesters_are_bounded() -> None:
+    node = MonitorDriver(OBSERVERS_MAX + 10)
+    for peer in node.peers:
+        node.ask(node.other, sender=peer)
+    node.run(0.1)
+    assert len(node.list_sends(IndirectEchoAck)) == OBSERVERS_MAX
+
+
+@pytest.mark.parametrize("fault", ["silent", "refusing"])
+def test_undecided_investigation_has_a_bounded_rate(fault: str) -> None:
     node = MonitorDriver()
-    node.monitors.detector.threshold = 1000.0  # the timeout is 7.4 s
-    steps = [node.step_after_incoming_probes(seconds) for seconds in (0, 1, 1, 1)]
-    assert [len(select_requests(effects, IndirectEchoRequest)) for effects in steps] == [0, 0, 0, 3]
+    getattr(node, fault).add(node.target)
+    node.run(10)
+    node.timer_count = 0
+    node.run(20)
+    assert node.get_liveness() is SUSPECT
+    assert node.timer_count <= 3 * 20
+    for kind in (EchoRequest, IndirectEchoRequest):
+        assert max(Counter(peer for _, peer, _ in node.list_sends(kind, node.seconds - 20)).values()) <= 21
 
 
-@pytest.mark.parametrize(("peers", "silent", "relays"), [(4, 2, 2), (4, 3, 0), (3, 2, 2), (2, 1, 1)])
-def test_no_indirect_probes_are_sent_when_most_endpoints_are_silent(peers: int, silent: int, relays: int) -> None:
-    node = MonitorDriver(PEERS[:peers], relays=2)
-    effects = [node.step_after_incoming_probes(seconds, PEERS[:silent]) for seconds in (0, 1, 1, 1)][-1]
-    requests = [send for send in effects if isinstance(send, Send) and isinstance(send.request, IndirectEchoRequest)]
-    assert len(requests) == silent * relays
-
-
-@pytest.mark.parametrize(("silent", "factor"), [((A, B), 1.0), ((A, B, C), 1.25)])
-def test_the_timeout_grows_when_most_probes_fail(silent: tuple[str, ...], factor: float) -> None:
+def test_neighbor_that_a_relay_has_reached_is_not_probed_again_immediately() -> None:
     node = MonitorDriver()
-    node.step(0, silent)
-    node.step(1, silent)
-    assert node.monitors.timeout_seconds(np.array([node.slot()]))[0] == pytest.approx(
-        TIMEOUT_SECONDS * factor, abs=1e-4
-    )
+    neighbor = node.engine.overlay.neighbors[1]
+    node.refusing.add(neighbor)
+    node.silence_target(3)
+    node.receive(IndirectEchoAck(build_sender(node.find_monitors(neighbor)[0]), neighbor, GENERATION, HEARTBEAT))
+    assert node.slot(neighbor) not in node.monitors.investigations
 
 
-def test_a_new_monitor_caps_silence_at_three_times_its_observation_period() -> None:
+def test_health_score_of_the_member_extends_its_timeout() -> None:
     node = MonitorDriver()
-    node.advance(10)
-    node.step()
-    slot, now = np.array([node.slot()]), node.state.now.monotonic
-    assert [node.monitors.silence_seconds(slot, now + seconds)[0] for seconds in (1, 6)] == [3, 16]
-    node.monitors.health.record_delay(now, now + 2)
-    assert [node.monitors.silence_seconds(slot, now + seconds)[0] for seconds in (3, 8)] == [3, 16]
+    node.health_scores[node.target] = HEALTH_SCORE_MAX
+    node.run(1)
+    node.silence_target(5 * TIMEOUT_SECONDS - 0.1)
+    assert node.get_liveness() is ALIVE
+    node.run(0.2)
+    assert node.get_liveness() is SUSPECT
 
 
-@pytest.mark.parametrize("is_direct", [True, False])
-def test_silence_starts_at_the_last_reply_or_heartbeat(is_direct: bool) -> None:
+def test_outdated_health_score_does_not_delay_a_vote() -> None:
+    """A member that was overloaded when this node last probed it, such as during its start, has long recovered."""
     node = MonitorDriver()
-    node.step()
-    node.advance(2)
-    if is_direct:
-        node.monitors.handle_incoming_probe(node.slot())
-    else:
-        node.apply(A, heartbeat=HEARTBEAT + 2)
-    node.advance(3)
-    now = node.state.now.monotonic
-    node.monitors.health.record_delay(now - 1, now)
-    assert node.monitors.silence_seconds(np.array([node.slot()]), now).tolist() == [2]
-    assert node.monitors.silent_since()[node.slot()] == now - 2
-    opinion = node.monitors.build_opinion(A)
-    assert (opinion.silence_seconds, opinion.direct_silence_seconds) == (3, 3 if is_direct else 5)
-
-
-def test_silence_is_measured_from_heartbeats_without_monitors() -> None:
-    node = MonitorDriver(count=0)
-    node.monitors.health.record_delay(START.monotonic, START.monotonic + 5)
-    assert node.monitors.silent_since()[node.slot()] == START.monotonic
-
-
-def test_the_default_policy_uses_four_monitors_and_three_relays() -> None:
-    node = MonitorDriver(PEERS)
-    node.step(silent=())
-    assert len(node.monitors.find_monitors(node.state.local_slot)) == len(node.list_targets()) == 4
-    silent = (min(node.list_targets()),)
-    node.step_after_incoming_probes(1, silent)
-    assert len(select_requests(node.step_after_incoming_probes(1, silent), IndirectEchoRequest)) == 3
-
-
-def test_a_short_interval_does_not_delay_the_suspicion() -> None:
-    node = MonitorDriver(interval=0.25)  # the timeout is 0.25 + 3 + 0.28 = 3.53 s
-    node.step()
-    for _ in range(14):
-        node.step_after_incoming_probes(0.25)
-    assert node.view().liveness is Liveness.ALIVE
-    node.step(0.125)
-    assert node.view().liveness is Liveness.SUSPECT
-
-
-# -- refused connections -----------------------------------------------------------------------------------------------
-
-
-def refuse_connection_twice(node: MonitorDriver, seconds: float = 0.75) -> list[Effect]:
-    node.monitors.handle_connection_refused(node.slot())
-    node.advance(seconds)
-    return node.monitors.handle_connection_refused(node.slot())
-
-
-def test_the_first_refusal_triggers_indirect_probes_by_the_other_monitors() -> None:
-    node = MonitorDriver(interval=2.0)
-    assert node.monitors.handle_connection_refused(node.slot()) == []
-    node.step(silent=())
-    node.step(EPSILON)
-    request = IndirectEchoRequest(node.state.sender, A, GENERATION)
-    assert select_requests(node.monitors.handle_connection_refused(node.slot()), object) == dict.fromkeys(
-        (B, C, D), request
-    )
-    deadline = START.monotonic + EPSILON + 1.5
-    assert node.monitors.due == deadline
-    assert set(select_requests(node.step(1.25), EchoRequest)) == {A}
-    assert node.monitors.due == deadline
-    node.step(0.25)
-    assert node.monitors.due == START.monotonic + 2
-
-
-@pytest.mark.parametrize(("seconds", "is_suspected"), [(0.75 - EPSILON, False), (0.75 - 2**-11, True)])
-def test_refusals_for_three_quarters_of_an_interval_raise_a_suspicion(seconds: float, is_suspected: bool) -> None:
-    node = MonitorDriver()
-    node.step()
-    assert bool(refuse_connection_twice(node, seconds)) == node.monitors.build_opinion(A).suspecting == is_suspected
-    assert node.monitors.handle_connection_refused(node.slot()) == []
-
-
-def test_the_refusal_timer_continues_in_the_next_interval() -> None:
-    node = MonitorDriver()
-    node.step()
-    node.advance(0.5)
-    node.monitors.handle_connection_refused(node.slot())
-    node.step(0.5)
-    assert set(select_requests(node.monitors.handle_connection_refused(node.slot()), IndirectEchoRequest)) == {B, C, D}
-    node.advance(0.25)
-    assert select_requests(node.monitors.handle_connection_refused(node.slot()), GossipDigestAck2)
-
-
-@pytest.mark.parametrize(
-    ("sender", "subject", "is_suspected"), [(B, A, False), (UNKNOWN_ENDPOINT, A, True), (B, C, True)]
-)
-def test_only_a_relay_that_reached_the_target_resets_the_timer(sender: str, subject: str, is_suspected: bool) -> None:
-    node = MonitorDriver()
-    node.step()
-    node.monitors.handle_connection_refused(node.slot())
-    deltas = (build_delta(UNKNOWN_ENDPOINT), build_delta(LOCAL), build_delta(subject))
-    node.monitors.handle_indirect_ack(GossipDigestAck2(build_sender(sender), deltas))
-    refuse_connection_twice(node)
-    assert node.monitors.build_opinion(A).suspecting == is_suspected
-
-
-def test_a_refuted_endpoint_can_be_suspected_again() -> None:
-    node = MonitorDriver()
-    node.step()
-    refuse_connection_twice(node)
-    node.advance(1.25)
-    node.reply(A)
-    node.monitors.decide()
-    node.step()
-    assert select_requests(node.monitors.handle_connection_refused(node.slot()), GossipDigestAck2) == {}
-    assert select_requests(refuse_connection_twice(node), GossipDigestAck2)[B].suspicions == (
-        build_suspicion(LOCAL, heartbeat=HEARTBEAT + 2),
-    )
-
-
-def test_a_suspicion_names_the_heartbeat_at_the_last_incoming_probe() -> None:
-    node = MonitorDriver(majority=True)
-    node.step()
-    node.advance(3)
-    node.monitors.handle_incoming_probe(node.slot())
-    messages = select_requests(refuse_connection_twice(node, 2), GossipDigestAck2)
-    assert set(messages) == {B, C, D}
-    assert messages[B].suspicions == (build_suspicion(LOCAL, heartbeat=HEARTBEAT + 3),)
-
-
-def test_a_suspicion_carries_a_heartbeat_received_after_the_last_reply() -> None:
-    node = MonitorDriver()
-    node.step()
-    node.advance(3)
-    node.apply(A, heartbeat=HEARTBEAT + 3)
-    assert select_requests(refuse_connection_twice(node), GossipDigestAck2)[B].suspicions == (
-        build_suspicion(LOCAL, heartbeat=HEARTBEAT + 3),
-    )
-
-
-def test_a_full_message_keeps_the_local_suspicions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitors_module, "SUSPICIONS_PER_MESSAGE_MAX", 2)
-    node = MonitorDriver()
-    node.step()
-    node.receive(build_suspicion(B), build_suspicion(C))
-    assert select_requests(refuse_connection_twice(node), GossipDigestAck2)[D].suspicions == (
-        build_suspicion(LOCAL),
-        build_suspicion(B),
-    )
-
-
-def test_an_indirect_ack_for_a_newly_assigned_target_is_ignored() -> None:
-    node = MonitorDriver((B, C))
-    node.step()
-    node.add_member(A)
-    node.step(EPSILON)
-    node.monitors.handle_indirect_ack(GossipDigestAck2(build_sender(B), (build_delta(A),)))
-    assert set(select_requests(node.monitors.handle_connection_refused(node.slot()), IndirectEchoRequest)) == {B, C}
-
-
-# -- relaying ----------------------------------------------------------------------------------------------------------
-
-
-def test_a_relay_probes_only_a_known_generation() -> None:
-    node = MonitorDriver()
-    assert node.relay(UNKNOWN_ENDPOINT) == node.relay(A, generation=GENERATION + 2) == []
-    assert node.relay(LOCAL) == [node.build_heartbeat_reply(B, LOCAL)]
-    assert node.relay(A) == [Send(A, EchoRequest(node.state.sender, GENERATION))]
-
-
-@pytest.mark.parametrize(("seconds", "recipients"), [(5, [B, C]), (5 + EPSILON, [C]), (10, [C]), (10 + EPSILON, [])])
-def test_a_reply_is_relayed_once_to_recent_requesters(seconds: float, recipients: list[str]) -> None:
-    node = MonitorDriver()
-    node.relay(A, B)
-    node.advance(5)
-    node.relay(A, C)
-    node.advance(seconds)
-    node.relay(D, B)
-    assert node.reply(A) == [node.build_heartbeat_reply(peer, A) for peer in recipients]
-    assert node.reply(A) == []
-
-
-def test_relayed_targets_are_limited_until_requests_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitors_module, "RELAY_TARGETS_MAX", 2)
-    node = MonitorDriver()
-    assert [len(node.relay(target, D)) for target in (A, B, C)] == [1, 1, 0]
-    node.advance(10)
-    node.relay(A, C)
-    assert node.relay(C, D) == []
-    node.advance(EPSILON)
-    assert len(node.relay(C, D)) == 1
-    assert node.reply(A) == [node.build_heartbeat_reply(C, A)]
+    node.health_scores[node.other] = HEALTH_SCORE_MAX
+    node.ask(node.other)
+    node.run(60)
+    node.silent.add(node.other)
+    node.ask(node.other, silence_ms=3000)
+    node.run(1.5)
+    assert node.list_sends(Suspicion)
 
 
 # -- opinions ----------------------------------------------------------------------------------------------------------
@@ -655,31 +461,24 @@ def test_relayed_targets_are_limited_until_requests_expire(monkeypatch: pytest.M
 
 def test_an_opinion_reports_the_local_view() -> None:
     node = MonitorDriver()
-    node.step()
-    node.apply(PEERS[0])
-    node.receive(build_suspicion(B))
-    node.state.quarantine.add(PEERS[1], 7, START.monotonic + 5)
-    node.advance(0.5)
-    opinion = node.monitors.build_opinion
-    assert opinion(A) == Opinion(LOCAL, Liveness.SUSPECT, GENERATION, HEARTBEAT, 0.5, 0.5, monitoring=True)
-    assert opinion(LOCAL) == Opinion(LOCAL, Liveness.ALIVE, GENERATION, 1, 0.0, 0.0)
-    assert opinion(PEERS[0]) == Opinion(LOCAL, Liveness.UNKNOWN, GENERATION, HEARTBEAT, 0.5, None)
-    assert opinion(PEERS[1]) == Opinion(LOCAL, Liveness.UNKNOWN, 7)
-    assert opinion(UNKNOWN_ENDPOINT) == Opinion(LOCAL, Liveness.UNKNOWN, 0)
+    node.silence_target(5)
+    node.state.quarantine.add(STRANGER, 7, START.monotonic + 100)
+    opinion = build_opinion(node.state, node.monitors, node.target)
+    assert replace(opinion, silence_seconds=None, direct_silence_seconds=None) == Opinion(
+        LOCAL, SUSPECT, GENERATION, HEARTBEAT + 10, monitoring=True, suspecting=True
+    )
+    assert opinion.direct_silence_seconds == pytest.approx(5, abs=0.01)
+    assert build_opinion(node.state, node.monitors, node.other).direct_silence_seconds is None
+    assert build_opinion(node.state, node.monitors, LOCAL).silence_seconds == 0
+    assert build_opinion(node.state, node.monitors, STRANGER) == Opinion(LOCAL, Liveness.UNKNOWN, 7)
 
 
-@pytest.mark.parametrize(("seconds", "pause", "is_listed"), [(5, 0, False), (5 + EPSILON, 0, True), (6, 1, False)])
-def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints(
-    seconds: float, pause: float, is_listed: bool
-) -> None:
-    node = MonitorDriver(interval=2.0)
-    assert node.monitors.find_non_live_members() == {}
-    node.advance(10)
-    node.step()
-    disqualify(node, B, "down")
-    disqualify(node, C, "restarted")
-    node.advance(seconds)
-    node.monitors.health.record_delay(node.state.now.monotonic - pause, node.state.now.monotonic)
-    node.reply(D)
-    expected = {B: Liveness.DOWN, C: Liveness.UNKNOWN} | ({A: Liveness.SUSPECT} if is_listed else {})
-    assert node.monitors.find_non_live_members() == expected
+def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints() -> None:
+    node = MonitorDriver()
+    assert find_non_live_members(node.state, node.monitors) == {}
+    node.silence_target(4.2)
+    node.state.convict(node.slot(node.other), ())
+    node.apply(STRANGER)
+    assert node.get_liveness() is ALIVE
+    expected = {node.other: DOWN, STRANGER: Liveness.UNKNOWN, node.target: SUSPECT}
+    assert find_non_live_members(node.state, node.monitors) == expected

@@ -33,12 +33,9 @@ def test_update_reaches_all_nodes_without_gossip_round() -> None:
         cluster.sent_counts.clear()
         cluster.dispatch(C, change)
         [(key, value)] = change.values.items() if isinstance(change, Publish) else [("STATUS", change.status)]
-        assert count_nodes_with_value(cluster, key, str(value)) >= 34, (
-            "random pushes should reach most nodes immediately"
-        )
         cluster.advance_time(0.2)
-        assert count_nodes_with_value(cluster, key, str(value)) == 40, "pushes to neighbors should reach the rest"
-        assert cluster.sent_counts["GossipDigestAck2"] <= 8 * 40
+        assert count_nodes_with_value(cluster, key, str(value)) == 40
+        assert cluster.sent_counts["Rumour"] <= 4 * 40
 
 
 def test_rapid_changes_are_batched() -> None:
@@ -48,7 +45,7 @@ def test_rapid_changes_are_batched() -> None:
         cluster.dispatch(C, Publish({"a": str(n)}, n))
     cluster.advance_time(0.3)
     assert count_nodes_with_value(cluster, "a", "14") == 12
-    assert cluster.sent_counts["GossipDigestAck2"] <= 2 * 12 * 8
+    assert cluster.sent_counts["Rumour"] <= 2 * 12 * 4
 
 
 def test_quiet_keys_and_old_states_are_not_pushed() -> None:
@@ -59,7 +56,7 @@ def test_quiet_keys_and_old_states_are_not_pushed() -> None:
     assert not cluster.sent_counts
     cluster.add("10.0.1.1:7000")
     cluster.run(1)
-    pushes = cluster.sent_counts["GossipDigestAck2"]
+    pushes = cluster.sent_counts["Rumour"]
     assert pushes < 4 * 40, "the new node should not push the 30 states that it has just learned"
 
 
@@ -75,7 +72,7 @@ def test_pushes_stay_within_budget() -> None:
     cluster.sent_counts.clear()
     for n in range(200):
         cluster.dispatch(C, HealthChangeRequested(n % 2 == 0, str(n)))
-    assert cluster.sent_counts["GossipDigestAck2"] <= 12 * 100 + 100
+    assert cluster.sent_counts["Rumour"] <= 12 * 100 + 100
 
 
 # -- publishing -------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from engine_cluster import WALL, Cluster
+from engine_cluster import WALL, Cluster, make_monitored_cluster
 
 from gossiper.core.effects import LeaveRequested, RequestReceived, SendReply
 from gossiper.core.identity.shadow import ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
@@ -121,7 +121,7 @@ def test_syn_is_retried_and_then_includes_saved_peers() -> None:
     assert sent == [[A], [], [], [], [], [A, B, C], []]
 
 
-@pytest.mark.parametrize("caller", [None, Sender("test", 1, A, 0), Sender("other", 1, A, 5), Sender("test", 1, C, 5)])
+@pytest.mark.parametrize("caller", [None, Sender("test", 2, A, 0), Sender("other", 2, A, 5), Sender("test", 2, C, 5)])
 def test_address_of_dead_node_is_free_once_heartbeat_stops(caller: Sender | None) -> None:
     cluster = make_running_cluster()
     generation = cluster.engines.pop(C).generation
@@ -134,7 +134,7 @@ def test_address_of_dead_node_is_free_once_member_contacts_new_node() -> None:
     cluster = make_running_cluster()
     generation = cluster.engines.pop(C).generation
     started_at = cluster.time
-    result = run_shadow_round(cluster, make_config(C, host_id="new"), caller=Sender("test", 1, A, 5))
+    result = run_shadow_round(cluster, make_config(C, host_id="new"), caller=Sender("test", 2, A, 5))
     assert (result.endpoint_generation, cluster.time) == (generation, started_at)
 
 
@@ -227,8 +227,8 @@ def test_reply_without_host_id_for_local_endpoint_is_insufficient() -> None:
 
 def test_shadow_node_replies_only_to_shadow_nodes_of_same_cluster() -> None:
     now = Now(0.0, WALL)
-    member_syn = GossipDigestSyn(Sender("test", 1, B, 5), 0, DigestColumns.empty())
-    foreign_syn = GossipDigestSyn(Sender("other", 1, B, 0), 0, DigestColumns.empty())
+    member_syn = GossipDigestSyn(Sender("test", 2, B, 5), 0, DigestColumns.empty())
+    foreign_syn = GossipDigestSyn(Sender("other", 2, B, 0), 0, DigestColumns.empty())
     assert build_shadow_ack(make_config(), member_syn, now) is None
     assert build_shadow_ack(make_config(), foreign_syn, now) is None
 
@@ -246,7 +246,7 @@ def make_skewed_round(*offsets_seconds: float, silent_peers: tuple[str, ...] = (
     empty = DigestColumns.empty()
     for name, ahead in zip(replying_peers, offsets_seconds, strict=True):
         as_of_ms = round((WALL - ahead) * 1000)
-        ack = GossipDigestAck(Sender("test", 1, name, 5), as_of_ms, empty, empty, ())
+        ack = GossipDigestAck(Sender("test", 2, name, 5), as_of_ms, empty, empty, ())
         shadow_round.handle_ack(name, ack, Now(0.0, WALL))
     return shadow_round
 
@@ -275,7 +275,7 @@ def test_first_reply_with_wrong_clock_is_not_a_majority() -> None:
     empty = DigestColumns.empty()
     for name in (B, C):
         as_of_ms = round(WALL * 1000)
-        ack = GossipDigestAck(Sender("test", 1, name, 5), as_of_ms, empty, empty, ())
+        ack = GossipDigestAck(Sender("test", 2, name, 5), as_of_ms, empty, empty, ())
         shadow_round.handle_ack(name, ack, Now(1.0, WALL))
     assert shadow_round.decide(Now(2.0, WALL + 2)) is not None
 
@@ -310,3 +310,32 @@ def test_clock_skew_produces_warning(offsets: tuple[float, ...], keywords: tuple
     for keyword in keywords:
         assert keyword in result.clock_warning
     assert bool(keywords) == bool(result.clock_warning)
+
+
+# -- admissions --------------------------------------------------------------------------------------------------------
+
+
+def test_admitted_member_cannot_be_replaced_although_its_heartbeat_does_not_spread() -> None:
+    cluster = make_monitored_cluster(6)
+    target = next(target for source, target in cluster.streams if A not in (source, target))
+    cluster.dropped_request_types.add(GossipDigestSyn)
+    with pytest.raises(JoinError, match="is alive"):
+        run_shadow_round(cluster, make_config("10.0.1.1:7000", replace=target))
+
+
+@pytest.mark.parametrize("rounds", [0, 20])
+def test_dead_member_can_be_replaced_once_its_admission_ends(rounds: int) -> None:
+    cluster = make_monitored_cluster(6)
+    generation = cluster.engines.pop(C).generation
+    cluster.run(rounds)
+    assert run_shadow_round(cluster, make_config("10.0.1.1:7000", replace=C)).replaces == f"host-{C},{generation}"
+
+
+def test_seed_does_not_report_the_admission_of_a_member_that_it_suspects() -> None:
+    cluster = make_monitored_cluster(3)
+    state = cluster.engines[A].state
+    state.mark_suspect(state.table.find_slots((C,)).item())
+    [(_, syn)] = ShadowRound(make_config(), cluster.now).poll(cluster.now)
+    ack = next(effect.reply for effect in cluster.dispatch(A, RequestReceived(syn)) if isinstance(effect, SendReply))
+    assert isinstance(ack, GossipDigestAck)
+    assert {state.endpoint: state.verdict for state in ack.states} == {A: 1, B: 1, C: 0}

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from state_driver import build_reply
 
 from gossiper.core.application_states import format_left_status, format_removed_status
 from gossiper.core.events import (
@@ -228,7 +229,7 @@ def make_observer_of_live_owner(owner: Owner) -> tuple[ClusterState, int]:
     slot = state.table.find_slot(OWNER)
     assert slot is not None
     state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, owner.generation, 2)
+    state.handle_probe_reply(slot, build_reply(owner.generation, 2))
     state.drain_events()
     assert state.get_view(slot).alive
     return state, slot
@@ -250,7 +251,7 @@ def test_endpoint_is_alive_only_after_probe_reply() -> None:
     state.table.probed_this_round[:] = False
     assert state.probe_candidates().tolist() == [slot], "a failed probe should be retried"
     state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, owner.generation, 2)
+    state.handle_probe_reply(slot, build_reply(owner.generation, 2))
     assert [type(event) for event in state.drain_events()] == [EndpointAlive]
 
 
@@ -264,10 +265,10 @@ def test_probe_reply_from_older_generation_is_ignored() -> None:
     state.mark_probe_sent(slot)
     owner.restart()
     state.apply([owner.build_delta(0)], OWNER)
-    state.handle_probe_reply(slot, probed_generation, 99)
+    state.handle_probe_reply(slot, build_reply(probed_generation, 99))
     assert state.get_view(slot).liveness is Liveness.UNKNOWN
     state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, probed_generation, 99)
+    state.handle_probe_reply(slot, build_reply(probed_generation, 99))
     assert state.get_view(slot).liveness is Liveness.UNKNOWN
     assert int(state.table.heartbeat[slot]) < 99
 
@@ -307,7 +308,7 @@ def test_shutdown_marks_down_immediately_and_is_fenced_by_generation() -> None:
     owner.restart()
     state.apply([owner.build_delta(0)], OWNER)
     state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, owner.generation, 1)
+    state.handle_probe_reply(slot, build_reply(owner.generation, 1))
     state.drain_events()
     assert state.apply([announcement], OBSERVER) == 0, "an older generation's shutdown should be ignored"
     assert state.get_view(slot).alive

@@ -8,7 +8,19 @@ from typing import Any
 
 import numpy as np
 import pytest
-from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, C, StateDriver, build_delta, build_tombstone
+from state_driver import (
+    GENERATION,
+    HEARTBEAT,
+    LOCAL,
+    START,
+    A,
+    B,
+    C,
+    StateDriver,
+    build_delta,
+    build_reply,
+    build_tombstone,
+)
 
 from gossiper.core import state as state_module
 from gossiper.core.endpoints import Networks
@@ -520,7 +532,7 @@ def test_an_unknown_endpoint_in_generation_zero_is_verified() -> None:
 def test_a_restart_discards_the_previous_generation(node: StateDriver, old_id: str, new_id: str, event: type) -> None:
     node.apply(A, {"key": "x", **({"HOST_ID": old_id} if old_id else {})})
     slot = node.slot()
-    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
     node.state.mark_probe_sent(slot)
     node.state.drain_events()
     old = node.view()
@@ -540,7 +552,7 @@ def test_a_terminal_status_marks_a_member_down(node: StateDriver, status: str, g
     slot, name = node.add_member(), status.partition(",")[0]
     old = node.view()
     node.apply(A, {"STATUS": status, **({"REMOVED_BY": "b"} if name == "removed" else {})}, 20, generation=generation)
-    node.state.handle_probe_reply(slot, generation, HEARTBEAT)
+    node.state.handle_probe_reply(slot, build_reply(generation, HEARTBEAT))
     new = node.view()
     events = [event for event in node.state.drain_events() if not isinstance(event, StateChanged)]
     if generation > GENERATION and name != "removed":  # a removal is not a restart
@@ -581,7 +593,7 @@ def test_a_host_id_conflict_is_resolved_once_the_winner_replies(
     node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + step)
     assert node.state.find_endpoint("id") == A
     if winner == B:
-        node.state.handle_probe_reply(node.slot(B), GENERATION + step, HEARTBEAT)
+        node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION + step, HEARTBEAT))
     event = node.state.drain_events()[-1]
     assert isinstance(event, EndpointReplaced)
     assert (event.endpoint, event.old.endpoint, event.new) == (winner, loser, node.view(winner))
@@ -600,7 +612,7 @@ def test_the_first_unverified_claim_keeps_the_host_id(node: StateDriver) -> None
     node.apply(B, {"key": "x"}, generation=GENERATION - 2)
     node.apply(B, {"HOST_ID": "id"}, 20, generation=GENERATION - 2)
     assert (node.state.find_endpoint("id"), len(node.table)) == (A, 3)
-    node.state.handle_probe_reply(node.slot(B), GENERATION - 2, HEARTBEAT)
+    node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION - 2, HEARTBEAT))
     assert (node.state.find_endpoint("id"), len(node.table)) == (B, 3)
 
 
@@ -619,7 +631,7 @@ def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateD
     node.apply(A, {"HOST_ID": "id"}, generation=GENERATION + step)
     assert (node.state.host_id_winner, A in node.table) == (None, step > 0)
     if step > 0:
-        node.state.handle_probe_reply(node.slot(), GENERATION + step, HEARTBEAT)
+        node.state.handle_probe_reply(node.slot(), build_reply(GENERATION + step, HEARTBEAT))
         assert (node.state.host_id_winner, LOCAL in node.table) == (A, True)
 
 
@@ -713,7 +725,7 @@ def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: 
     node.add_member(A, HOST_ID="abc", REPLACES="other,1")
     assert node.state.expand_host_id("a") == "abc"
     node.advance(60)
-    node.state.handle_probe_reply(node.slot(B), GENERATION, HEARTBEAT + 60)
+    node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION, HEARTBEAT + 60))
     node.state.convict_silent()
     assert (A in node.table, node.state.expand_host_id("a")) == (False, "a")
 
@@ -762,7 +774,7 @@ def test_a_silent_non_member_is_forgotten_and_quarantined(
     node.advance(5)
     receive_heartbeat(node, HEARTBEAT + 1)
     if is_confirmed:
-        node.state.handle_probe_reply(node.slot(), GENERATION, HEARTBEAT + 1)
+        node.state.handle_probe_reply(node.slot(), build_reply(GENERATION, HEARTBEAT + 1))
     node.state.mark_dead(node.slot(), "convicted")
     old = node.view()
     assert_forgotten_after(node, seconds)
@@ -820,7 +832,7 @@ def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: St
 
 def test_a_down_member_with_the_lowest_version_is_kept(node: StateDriver) -> None:
     node.apply(A, {"STATUS": "NORMAL"}, 1)
-    node.state.handle_probe_reply(node.slot(), GENERATION, HEARTBEAT)
+    node.state.handle_probe_reply(node.slot(), build_reply(GENERATION, HEARTBEAT))
     node.state.mark_dead(node.slot(), "convicted")
     node.advance(DAY)
     node.state.remove_expired()
@@ -855,10 +867,10 @@ def test_only_a_reply_in_the_current_generation_makes_an_endpoint_alive(node: St
     node.apply()
     slot, old = node.slot(), node.view()
     node.state.drain_events()
-    node.state.handle_probe_reply(slot, GENERATION - 2, HEARTBEAT + 1)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION - 2, HEARTBEAT + 1))
     assert (node.view(), node.state.live_slots().tolist()) == (old, [])
-    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
-    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
     assert node.drain_event_types() == [EndpointAlive]
     assert (node.view().confirmed, node.state.live_slots().tolist(), list_probe_candidates(node)) == (True, [slot], [])
     receive_heartbeat(node, HEARTBEAT + 1)
@@ -869,7 +881,7 @@ def test_only_a_reply_in_the_current_generation_makes_an_endpoint_alive(node: St
 def test_a_reply_advances_only_a_newer_possible_heartbeat(node: StateDriver, heartbeat: int, is_applied: bool) -> None:
     slot = node.add_member()
     node.advance(1)
-    node.state.handle_probe_reply(slot, GENERATION, heartbeat)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, heartbeat))
     assert node.view().heartbeat == (heartbeat if is_applied else HEARTBEAT)
     assert node.table.received_at[slot] == START.monotonic + is_applied
     assert node.table.replied_at[slot] == START.monotonic + 1
@@ -877,7 +889,7 @@ def test_a_reply_advances_only_a_newer_possible_heartbeat(node: StateDriver, hea
 
 def test_the_age_in_a_reply_determines_the_heartbeat_time(node: StateDriver) -> None:
     slot = node.add_member()
-    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT + 1, 0.25)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT + 1, 250))
     assert node.table.generated_at[slot] == START.monotonic - 0.25
 
 
@@ -916,7 +928,7 @@ def test_raising_and_clearing_a_suspicion_follow_the_allowed_transitions(node: S
     node.state.clear_suspicion(slot)
     node.state.mark_suspect(slot)
     node.state.mark_suspect(slot)
-    node.state.handle_probe_reply(slot, GENERATION, HEARTBEAT)
+    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
     assert node.state.drain_events() == [EndpointSuspected(A, alive, suspect)]
     node.state.clear_suspicion(slot)
     node.state.mark_dead(slot, "convicted", (B,))
@@ -943,11 +955,9 @@ def test_a_cleared_suspect_needs_no_further_probe(node: StateDriver) -> None:
         (18.25, {}, set()),  # phi reaches 8 after 8 ln(10) = 18.42 mean intervals
         (18.5, {}, {A, B}),
         (18.5, {"only_unknown": True}, {B}),
-        (20, {"seconds_min": 20}, {A, B}),
-        (20, {"seconds_min": 20.5}, set()),
     ],
 )
-def test_silence_convicts_after_both_timeouts(
+def test_silence_convicts_after_the_timeout(
     node: StateDriver, seconds: float, options: dict[str, Any], down: set[str]
 ) -> None:
     node.add_member(A)
@@ -960,7 +970,7 @@ def test_silence_convicts_after_both_timeouts(
     assert reasons == ["convicted"] * (A in down)
 
 
-def test_there_is_no_minimum_silence_by_default(node: StateDriver) -> None:
+def test_there_is_no_minimum_silence(node: StateDriver) -> None:
     node.state.detector.threshold = 0.01
     node.add_member()
     node.advance(0.125)

@@ -24,7 +24,7 @@ from gossiper.limits import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN, STATES_BYTES
 from gossiper.wire.codec import decode_ack2, decode_syn, encode
 
 PEER = "127.0.0.1:7000"
-SENDER = Sender("test", 1, PEER, 1)
+SENDER = Sender("test", 2, PEER, 1)
 TEXTS = st.builds(lambda unit, count: unit * count, st.text("aé€😀", max_size=4), st.integers(0, 1000))
 
 

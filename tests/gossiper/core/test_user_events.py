@@ -29,7 +29,7 @@ from gossiper.core.effects import (
     Send,
     ShutdownRequested,
 )
-from gossiper.core.messages import GossipDigestAck2, Sender
+from gossiper.core.messages import QueryResponse, Rumour, Sender
 from gossiper.limits import LAMPORT_LEAD_MAX
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
@@ -81,7 +81,7 @@ class ReorderingCluster(Cluster):
         super().__init__(size, **options)
 
     def _deliver(self, source: str, send: Send) -> None:
-        if isinstance(send.request, GossipDigestAck2) and send.request.user_events:
+        if isinstance(send.request, Rumour) and send.request.user_events:
             self.pending += [(source, send)] * self.rng.choice((1, 1, 2, 3))
         else:
             super()._deliver(source, send)
@@ -124,7 +124,7 @@ def test_event_reaches_all_nodes_without_gossip_round(fanout: int) -> None:
     event = broadcast(cluster, C, "deploy")
     cluster.advance_time(0.2)
     assert [get_received_events(cluster, endpoint) for endpoint in cluster.engines] == [[event]] * 40
-    assert cluster.sent_counts["GossipDigestAck2"] <= 8 * 40
+    assert cluster.sent_counts["Rumour"] <= 4 * 40
 
 
 class LossyCluster(Cluster):
@@ -166,7 +166,7 @@ def test_event_from_far_future_does_not_advance_clock_or_block_sender() -> None:
     cluster = make_converged_cluster(2)
     future_time_event = UserEvent(B, "x", b"", 1, LAMPORT_LEAD_MAX + 1)
     future_generation_event = UserEvent(B, "x", b"", 2**61, 1)
-    message = GossipDigestAck2(Sender("test", 1, B, 1), (), 1, user_events=(future_time_event, future_generation_event))
+    message = Rumour(Sender("test", 2, B, 1), (), 1, user_events=(future_time_event, future_generation_event))
     effects = cluster.dispatch(A, RequestReceived(message))
     counts = {effect.label: effect.amount for effect in effects if isinstance(effect, Count)}
     assert {"invalid_lamport_time": 1, "invalid_generation": 1}.items() <= counts.items()
@@ -255,7 +255,7 @@ def test_lost_response_is_retried_until_timeout() -> None:
     cluster.sent_counts.clear()
     cluster.advance_time(1.0)
     assert cluster.get_unresponsive_peers(2) == [(D,)]
-    assert not cluster.sent_counts["GossipDigestAck2"], "a response should not be retried after the timeout"
+    assert not cluster.sent_counts["QueryResponse"], "a response should not be retried after the timeout"
 
 
 def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None:
@@ -263,15 +263,15 @@ def test_unknown_peers_get_no_response_and_their_responses_are_ignored() -> None
     unknown_peer = "10.0.9.9:7000"
     query = Query(unknown_peer, "who", timeout_ms=5000, generation=1, lamport_time=5)
     cluster.sent_counts.clear()
-    cluster.dispatch(A, RequestReceived(GossipDigestAck2(Sender("test", 1, B, 1), (), 64, user_events=(query,))))
+    cluster.dispatch(A, RequestReceived(Rumour(Sender("test", 2, B, 1), (), 64, user_events=(query,))))
     cluster.advance_time(6.0)
     assert get_received_events(cluster, A) == [query]
-    assert not cluster.sent_counts["GossipDigestAck2"]
+    assert not cluster.sent_counts["QueryResponse"]
     cluster.dispatch(C, QueryRequested(Query(C, "who", timeout_ms=5000, where=(("a", "b"),), endpoints=(D,)), 1))
     generation = cluster.engines[C].generation
     time = cluster.engines[C].user_events.lamport_time
     forged = QueryAnswer(unknown_peer, unknown_peer.encode(), generation, time)
-    cluster.dispatch(C, RequestReceived(GossipDigestAck2(Sender("test", 1, unknown_peer, 1), (), answers=(forged,))))
+    cluster.dispatch(C, RequestReceived(QueryResponse(Sender("test", 2, unknown_peer, 1), (forged,))))
     assert cluster.get_responders(1) == []
 
 
