@@ -66,10 +66,12 @@ class Diagnostics:
         if self._health.is_overloaded:
             text = (
                 f"this process is overloaded ({self._health.reason}), so it gossips less and detects failures up to "
-                f"{self._health.multiplier:g} times more slowly. Check the CPU load and the CPU limit of this process"
+                f"{self._health.multiplier:g} times more slowly. Check its CPU load, CPU limit and latency"
             )
             effects.append(Warn("overloaded", text))
-        if is_convicted:
+            # Overload explains the failures so far, and advice about the network would mislead.
+            self._failing_since = {key: since for key, since in self._failing_since.items() if since == math.inf}
+        elif is_convicted:
             text = (
                 f"peers consider this node down although it reaches them, so it neither owns keys nor leads. They "
                 f"cannot reach {state.endpoint}, or could not several times recently. Check firewalls and packet loss"

@@ -9,7 +9,7 @@ The events that subscribers receive are defined separately in ``events``, and ar
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossiper.core.events import Event
 from gossiper.core.messages import Heartbeat, Query, QueryAnswer, Reply, Request, UserEvent, WatchRequest
@@ -20,6 +20,9 @@ from gossiper.core.messages import Heartbeat, Query, QueryAnswer, Reply, Request
 @dataclass(frozen=True, slots=True)
 class RoundDue:
     """A gossip interval has elapsed, so the next round should start."""
+
+    late_seconds: float = field(default=0.0, compare=False)
+    """The time by which the timer for this round has fired late."""
 
 
 @dataclass(frozen=True, slots=True)

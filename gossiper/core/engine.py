@@ -362,14 +362,14 @@ class GossipEngine:
 
     def _dispatch(self, event: EngineEvent) -> list[Effect]:  # noqa: PLR0912 - One case per event.
         match event:
-            case RoundDue():
-                return [] if self.stopped else self._run_round()
+            case RoundDue(late_seconds):
+                return [] if self.stopped else self._run_round(late_seconds)
             case TimerDue():
                 return []  # Timers run after every event.
             case RequestReceived(request):
                 return self._handle_request(request)
             case ReplyReceived():
-                return [*self._record_link_speed(event), *self._handle_reply(event)]
+                return [*self._record_call_duration(event), *self._handle_reply(event)]
             case SendFailed():
                 return self._handle_send_failure(event)
             case HeartbeatReceived(peer, heartbeat):
@@ -398,13 +398,13 @@ class GossipEngine:
 
     # -- rounds and timers -------------------------------------------------------------------------------------------
 
-    def _run_round(self) -> list[Effect]:
+    def _run_round(self, late_seconds: float) -> list[Effect]:
         """Run one gossip round: push the next heartbeat, check all endpoints and exchange digests if that is due."""
         state, now, health = self.state, self.state.now.monotonic, self.monitors.health
         paused_seconds = now - self._last_round_at
         self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
-        health.start_round()
+        health.start_round(late_seconds)
         effects: list[Effect] = [*self.local.tick()]
         if self._is_watched:
             effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
@@ -651,7 +651,11 @@ class GossipEngine:
                 f"host id {sender.host_id} claims endpoint {sender.endpoint}, which belongs to another node",
             )
 
-    def _record_link_speed(self, event: ReplyReceived) -> list[Warn]:
+    def _record_call_duration(self, event: ReplyReceived) -> list[Warn]:
+        if isinstance(event.request, EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion) or (
+            isinstance(event.reply, GossipDigestAck) and event.reply.compact and not event.reply.states
+        ):
+            self.monitors.health.record_call(event.deadline_fraction)
         warnings = self._digests.record_reply(event)
         slot = self.state.table.find_slot(event.peer)
         # A slow process makes every link appear slow.

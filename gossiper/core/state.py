@@ -819,7 +819,8 @@ class ClusterState:
         table.is_confirmed[slot] = True
         if is_conviction(verdict):
             if table.liveness[slot] == LivenessCode.UNKNOWN:
-                table.convicted_at[slot] = self.now.monotonic
+                # A newcomer has missed the earlier convictions, and must not cut the probation short.
+                table.convicted_at[slot], table.conviction_count[slot] = self.now.monotonic, verdict // 2
                 self.mark_dead(slot, "convicted")
                 self._apply_identity(endpoint)
         elif not (table.is_stopped[slot] or table.has_dead_status[slot]):

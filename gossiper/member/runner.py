@@ -362,8 +362,9 @@ class ProtocolRunner:
             await asyncio.sleep(max(0.0, due_at - self.clock().monotonic))
             # After a pause, run a single round instead of catching up on all missed rounds.
             now = self.clock().monotonic
+            late_seconds = now - due_at
             due_at = due_at + interval_seconds if due_at + interval_seconds > now else now + interval_seconds
-            self.dispatch(RoundDue())
+            self.dispatch(RoundDue(late_seconds))
             self._close_idle_connections(now)
 
     def _close_idle_connections(self, now: float) -> None:

@@ -14,6 +14,7 @@ import asyncio
 import dataclasses
 import errno
 import ipaddress
+import logging
 import os
 import resource
 import socket
@@ -116,6 +117,13 @@ def _prepare_grpc() -> None:
     loops in other threads are still using it.
     """
     initialize_grpc(grpc.aio.init_grpc_aio)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for gRPC's traceback about a reply of this project's services whose caller has already given up."""
+    prefix, _, method = record.getMessage().partition(" raised in core by servicer method [/")
+    return prefix != "ExecuteBatchError" or not method.startswith(("gossiper.", "kvstore.", "antientropy."))
 
 
 def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = None, **options: int) -> grpc.aio.Channel:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import resource
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -83,3 +84,15 @@ async def test_connection_limit_reserves_file_descriptors_for_other_listeners(
     for _, writer in connections:
         writer.close()
     await server.stop(None)
+
+
+async def test_grpc_traceback_about_an_abandoned_call_is_dropped_only_for_our_services(
+    bind: Listen, caplog: pytest.LogCaptureFixture
+) -> None:
+    await bind("127.0.0.1:0")
+    for method in ("/gossiper.v1.GossipService/Echo", "/shop.Orders/List"):
+        logging.getLogger("grpc._cython.cygrpc").error(
+            "ExecuteBatchError raised in core by servicer method [%s]", method
+        )
+    assert [record.args for record in caplog.records] == [("/shop.Orders/List",)]
+    caplog.clear()

@@ -1,8 +1,8 @@
 """Local health, which measures how far this node can trust its own observations.
 
-To a node that is overloaded or paused, all peers appear to fall silent. Late timers therefore raise a score, and each
-punctual round lowers it. The higher the score, the more time peers get to reply, and the less this node sends. Time
-during which this process was paused does not count as silence.
+To a node that is overloaded or paused, all peers appear to fall silent. A round in which timers were late or all calls
+were slow therefore raises a score, and any other round lowers it. The higher the score, the more time peers get to
+reply, and the less this node sends. Time during which this process was paused does not count as silence.
 
 Source: Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure detection" (2018).
 """
@@ -19,8 +19,12 @@ from gossiper.limits import HEALTH_SCORE_MAX
 TIMEOUT_FRACTION_PER_POINT: Final = 0.5
 #: The score from which a node counts as overloaded. One pause does not reach it.
 OVERLOAD_SCORE: Final = 3
-#: The points that a late timer adds. A round removes one, so the score rises if half of all rounds are late.
+#: The points that a late timer or a round of slow calls adds. A healthy round removes one.
 POINTS_PER_DELAY: Final = 2
+#: A round that starts this late adds one point. A call wakes about twenty threads, and each may wait equally long.
+SCHEDULING_SECONDS_MAX: Final = 0.05
+#: A small call is slow if it takes more than this fraction of its deadline.
+SLOW_CALL_FRACTION: Final = 0.25
 #: A timer that is late by this many intervals, and by at least this many seconds, raises the score.
 LATE_INTERVALS: Final = 0.25
 LATE_SECONDS_MIN: Final = 0.1
@@ -53,6 +57,7 @@ class LocalHealth:
         """The recent pauses, as (end time, length in seconds) pairs."""
         self._is_late = False
         """Whether a timer has been late since the last round."""
+        self._fastest_call_fraction = math.inf
 
     @property
     def multiplier(self) -> float:
@@ -61,7 +66,7 @@ class LocalHealth:
 
     @property
     def is_overloaded(self) -> bool:
-        """True if timers have been late repeatedly."""
+        """True if timers have been late, or calls slow, repeatedly."""
         return self.score >= OVERLOAD_SCORE
 
     def record_delay(self, due: float, now: float) -> bool:
@@ -71,18 +76,31 @@ class LocalHealth:
             return False
         if not self._is_late:
             self._is_late = True
-            self.score = min(HEALTH_SCORE_MAX, self.score + POINTS_PER_DELAY)
-            self.reason = f"a timer fired {late_seconds:.2f} s late"
+            self._raise_score(POINTS_PER_DELAY, f"a timer fired {late_seconds:.2f} s late")
         if late_seconds < self._pause_threshold_seconds:
             return False
         self._pauses.append((now, late_seconds))
         self.resumed_at, self.paused_seconds = now, late_seconds
         return True
 
-    def start_round(self) -> None:
-        """Lower the score if no timer has been late since the last round."""
-        self.score -= bool(self.score) and not self._is_late
-        self._is_late = False
+    def record_call(self, deadline_fraction: float) -> None:
+        """Record the duration of a call with a small request and reply, as a fraction of the configured deadline."""
+        self._fastest_call_fraction = min(self._fastest_call_fraction, deadline_fraction)
+
+    def start_round(self, late_seconds: float = 0.0) -> None:
+        """Update the score for the interval that ends with a round, which starts ``late_seconds`` after its time."""
+        if self._is_late:
+            pass  # The score has already risen.
+        elif SLOW_CALL_FRACTION < self._fastest_call_fraction < math.inf:
+            self._raise_score(POINTS_PER_DELAY, f"all calls took {self._fastest_call_fraction:.0%} of their deadline")
+        elif late_seconds >= SCHEDULING_SECONDS_MAX:
+            self._raise_score(1, f"a timer fired {late_seconds:.2f} s late")
+        else:
+            self.score = max(0, self.score - 1)
+        self._is_late, self._fastest_call_fraction = False, math.inf
+
+    def _raise_score(self, points: int, reason: str) -> None:
+        self.score, self.reason = min(HEALTH_SCORE_MAX, self.score + points), reason
 
     def record_gossip_disabled(self, since: float, now: float) -> None:
         """Record a period in which gossip was disabled, so that it does not count toward any peer's silence."""

@@ -162,6 +162,34 @@ async def test_flapping_member_is_readmitted_more_and_more_slowly(cluster: Membe
     assert list_convicted(cluster, others) == set()
 
 
+@cluster_of(3)
+async def test_newcomer_does_not_cut_a_probation_short(cluster: Members) -> None:
+    *others, member = cluster.nodes
+    for _ in range(3):
+        await cluster.converged()
+        cluster.block_calls_to(member.endpoint)
+        await cluster.wait_for_view(member, "down")
+        cluster.network.faults = None
+    await cluster.start_node()
+    await asyncio.sleep(1)
+    await cluster.assert_view_stays(member, "down", by=others, seconds=25)
+
+
+@cluster_of(6)
+async def test_slow_calls_count_as_overload_although_timers_are_punctual(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    """On a starved machine, the delays of the many threads behind one call add up to more than its deadline."""
+    rng, started_at = Random(1), now()
+    cluster.network.faults = lambda _: delay_by(rng.uniform(0.5, 1.5) * min(2.0, 0.3 + (now() - started_at) / 10))
+    await cluster.nodes[0].publish({"color": "red"})
+    await asyncio.sleep(90)
+    await cluster.heal()
+    assert list_convicted(cluster, list(cluster.nodes)) == set()
+    assert "overloaded" in caplog.text
+    assert "MTU" not in caplog.text
+
+
 @cluster_of(0, data_dir=None)
 async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartbeats_spread_slowly(
     cluster: Members,
