@@ -316,8 +316,8 @@ def test_clock_skew_produces_warning(offsets: tuple[float, ...], keywords: tuple
 
 
 def test_admitted_member_cannot_be_replaced_although_its_heartbeat_does_not_spread() -> None:
-    cluster = make_monitored_cluster(6)
-    target = next(target for source, target in cluster.streams if A not in (source, target))
+    cluster = make_monitored_cluster(10)
+    target = min(cluster.engines.keys() - {A, *cluster.engines[A].overlay.neighbors})
     cluster.dropped_request_types.add(GossipDigestSyn)
     with pytest.raises(JoinError, match="is alive"):
         run_shadow_round(cluster, make_config("10.0.1.1:7000", replace=target))

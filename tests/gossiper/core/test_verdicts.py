@@ -12,12 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from state_driver import GENERATION, A, StateDriver
 
-from gossiper.core.effects import Count, RequestReceived
+from gossiper.core.effects import Count, RequestReceived, SendReply
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     Conviction,
     EndpointState,
+    GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
     Liveness,
@@ -95,6 +96,13 @@ def test_digests_repair_a_missed_conviction_and_a_missed_readmission(form: str) 
     cluster.cut_links -= {(SEED, VICTIM), (VICTIM, SEED)}
     cluster.run(15)
     assert (cluster.get_liveness(VICTIM), get_verdicts(cluster, VICTIM)) == ({"alive"}, {3})
+
+
+def test_ack_returns_a_higher_verdict_although_the_heartbeats_are_equal(cluster: Cluster) -> None:
+    syn = forge_syn(cluster, cluster.engines[MEMBER].state.sender, 0)
+    ack = next(effect.reply for effect in cluster.dispatch(SEED, RequestReceived(syn)) if isinstance(effect, SendReply))
+    assert isinstance(ack, GossipDigestAck)
+    assert (ack.heartbeats.endpoints, ack.heartbeats.verdicts.tolist()) == ((VICTIM,), [1])
 
 
 def test_newcomer_learns_verdicts_without_probing_the_members() -> None:
