@@ -292,8 +292,12 @@ class GossipEngine:
             NotRunningError: If this node has stopped.
         """
         self.state.now = now
+        health_score = self.monitors.health.score
         self._detect_pause()
         effects = self._dispatch(event)
+        if self.monitors.health.score > health_score and self._is_watched and not isinstance(event, RoundDue):
+            # The overdue round may be queued behind many messages, and the watcher must learn that this node is slow.
+            effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
         if self.state.claims or self.state.needs_new_generation or self.state.host_id_winner:
             effects += self.local.handle_claims()
         if self.state.changed_verdicts and not self.stopped:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from engine_cluster import make_monitored_cluster
 
-from gossiper.core.effects import SendFailed
+from gossiper.core.effects import SendFailed, TimerDue
 from gossiper.core.messages import Rumour
 from gossiper.limits import HEALTH_SCORE_MAX
 from gossiper.testing import MemoryCluster, run
@@ -28,6 +28,14 @@ def test_conviction_waits_for_a_running_watcher_that_knows_the_member_is_slow(is
     assert ("down" in cluster.get_liveness(member)) != is_watcher_running
     cluster.run(15)
     assert cluster.get_liveness(member) == {"down"}
+
+
+def test_watcher_learns_of_a_late_round_before_that_round_runs() -> None:
+    cluster, member = make_monitored_cluster(2), "10.0.0.1:7000"
+    cluster.time += 1.5
+    cluster.dispatch(member, TimerDue())
+    table = cluster.engines["10.0.0.0:7000"].state.table
+    assert table.health_score[table.find_slot(member)] == cluster.engines[member].monitors.health.score > 0
 
 
 def test_calls_to_a_slow_member_have_longer_deadlines() -> None:
