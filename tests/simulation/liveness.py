@@ -3,6 +3,7 @@
 The checks rely on the messages that each engine has sent and received, and on what the network really did to them:
 
 * A member is alive only if some member got a probe reply or a heartbeat from that generation.
+* A relay reports that it has reached a member only if it got such a reply, or such a report.
 * A verdict never decreases, and the first node that holds it has just reached or convicted the member.
 * A vote needs the voter's own unanswered probe, real silence and a real fault, and never follows a local pause.
 * A conviction cites enough votes, all of which were cast. A node's own vote is enough to confirm an earlier conviction.
@@ -97,10 +98,8 @@ class LivenessChecker:
             case ReplyReceived(peer, _, EchoReply() as reply) | HeartbeatReceived(peer, reply):
                 self._reached = peer, reply.sender.generation
                 self._contacts[self._reached] = Contact(now)
-                self._get_truth(*self._reached).reached_by.add(self._name)
             case RequestReceived(IndirectEchoAck() as ack) if self._uses_monitors:
-                if self._get_truth(ack.endpoint, ack.generation).reached_by:
-                    self._reached = ack.endpoint, ack.generation
+                self._reached = ack.endpoint, ack.generation
             case SendFailed(peer, EchoRequest() as probe, reason) if reason == CONNECTION_REFUSED:
                 self._get_contact(peer, probe.generation).is_refused = True
         for effect in effects:
@@ -109,6 +108,8 @@ class LivenessChecker:
                     self._check_vote(suspected.endpoint, suspected.new.generation)
                 case Send(peer, EchoRequest() as probe):
                     self._get_contact(peer, probe.generation).is_probed = True
+                case Send(_, IndirectEchoAck() as ack) if self._reached != (ack.endpoint, ack.generation):
+                    raise Violation("ack_without_reply", f"{self._name} vouched for {ack.endpoint} without a reply")
                 case Send(_, Suspicion() as suspicion):
                     for suspect in suspicion.suspects:
                         if not self._get_contact(suspect.endpoint, suspect.generation).has_vote:

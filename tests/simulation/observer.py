@@ -157,8 +157,9 @@ class Observer:
         for effect in effects:
             if isinstance(effect, Published):
                 values_by_version.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
-            elif isinstance(effect, Count) and effect.name == "gossiper_refused_entries_total":
-                if effect.label not in EXPECTED_ENTRY_REJECTIONS:
+            elif isinstance(effect, Count):
+                is_rejection = effect.name == "gossiper_refused_entries_total"
+                if is_rejection and effect.label not in EXPECTED_ENTRY_REJECTIONS:
                     raise Violation(
                         "valid_entry_rejected", f"{self._name} rejected a valid entry (reason: {effect.label})"
                     )

@@ -23,6 +23,9 @@ RECOVERY_SECONDS_MAX: Final = 30.0
 IDLE_RATE_FACTOR: Final = 1.25
 #: The range of the share of its CPU time that a starved member would need for its idle traffic alone.
 _LOAD_RANGE: Final = (0.3, 1.5)
+#: The limit of that share if other members keep their speed. A member whose backlog grows even while it is idle falls
+#: silent for longer than the suspicion timeout, so that they cannot distinguish it from a dead host.
+_MEMBER_LOAD_MAX: Final = 1.0
 #: The time after the start at which the cluster is idle, and the time over which a message rate is measured.
 _SETTLE_SECONDS: Final = 15.0
 _RATE_SECONDS: Final = 10.0
@@ -46,6 +49,7 @@ async def run_overload_phases(world: World) -> None:
         world.log(f"starving the machine, which then has a load of {load:.2f}")
         cpu.cores = idle_cores / load
     else:
+        load = min(load, _MEMBER_LOAD_MAX)
         victims = rng.sample(list(processes), rng.choice([1, len(machines) // 4, len(machines) // 2, len(machines)]))
         world.log(f"starving {len(victims)} members, which then have loads of up to {load:.2f}")
         for endpoint in victims:

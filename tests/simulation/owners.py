@@ -36,8 +36,6 @@ class Generation:
     has_ended: bool = False
     """Whether the process has disabled gossip or moved on to another generation."""
 
-    reached_by: set[str] = field(default_factory=set)
-    """The members that got a probe reply or a pushed heartbeat from this generation."""
     voters: set[str] = field(default_factory=set)
     """The members that have voted against this generation."""
     verdicts: set[int] = field(default_factory=lambda: {0})

@@ -137,13 +137,13 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "generation fence: a probe reply from another generation is ignored",
-        9,
+        1957,
         "alive_without_probe_reply",
         SourcePatch(ClusterState, "handle_probe_reply", ("generation != table.generation.item(slot) or ", "")),
     ),
     PlantedBug(
         "a value for an absent key is only accepted above states_version",
-        6,
+        164,
         "version_gap",
         SourcePatch(state, "merge_delta", ("if value.version > known_version", "if True")),
     ),
@@ -180,14 +180,14 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "local pause: no peer is convicted right after a local pause",
-        0,
+        482,
         "conviction_after_pause",
         SourcePatch(GossipEngine, "_run_round", ("if paused_seconds > max(", "if False and paused_seconds > max(")),
     ),
     PlantedBug(
         "probe retry: a failed or overdue probe does not block the next one",
         0,
-        "core_not_alive",
+        "silent_but_alive",
         SourcePatch(
             GossipEngine,
             "_handle_send_failure",
@@ -212,7 +212,7 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "quarantine: a replaced generation does not come back",
-        3,
+        920,
         "removed_generation_reappeared",
         SourcePatch(Quarantine, "is_rejected", ("rejected_generation is not None and", "False and")),
     ),
@@ -260,19 +260,19 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "a conviction requires enough votes",
-        0,
+        989,
         "conviction_without_agreement",
-        SourcePatch(Monitors, "_convict", (" and len(voters) >= required_votes", "")),
+        SourcePatch(Monitors, "_convict", ("len(voters) >= required_votes", "True")),
     ),
     PlantedBug(
         "a monitor that was asked to probe has not voted yet",
-        0,
+        989,
         "vote_never_cast",
         SourcePatch(Monitors, "list_voters", ("self._list_valid(investigation.votes)", "investigation.relays")),
     ),
     PlantedBug(
         "a conviction without votes takes effect only after the receiver's own probe has failed",
-        0,
+        1491,
         "conviction_without_probe",
         SourcePatch(
             ClusterState,
@@ -282,29 +282,35 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "local pause: a monitor does not vote right after a local pause",
-        0,
+        539,
         "vote_after_pause",
         SourcePatch(GossipEngine, "_detect_pause", ("if is_late and", "if False and")),
     ),
     PlantedBug(
         "gossiped heartbeats do not end an investigation",
-        0,
-        "unreachable_but_alive",
+        544,
+        "ack_without_reply",
         SourcePatch(
             Monitors,
-            "_should_vote",
-            ("timeout_seconds *= RUNNING_TIMEOUT_FACTOR", "self.handle_reply(slot); return False"),
+            "start_round",
+            (
+                "self._check_watches()",
+                """self._check_watches()
+    for slot, investigation in list(self.investigations.items()):
+        if self._state.table.generated_at[slot] > investigation.probing_since:
+            effects += self.handle_reply(slot)""",
+            ),
         ),
     ),
     PlantedBug(
         "compact digests: the hash covers the verdicts",
-        0,
+        650,
         "verdicts_differ",
         SourcePatch(compact, "_hash_states", ("np.concatenate((versions, verdicts))", "versions")),
     ),
     PlantedBug(
         "the shadow round does not replace an admitted member whose heartbeats spread slowly",
-        0,
+        267,
         "live_member_replaced",
         SourcePatch(_ReportedNode, "record_verdict", ("bool(verdict % 2)", "False")),
     ),
@@ -387,7 +393,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a stale replica is rejected",
-        1,
+        4,
         "stored_row_regressed",
         EARLY_PURGE_PATCH,
         SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),
@@ -398,7 +404,7 @@ STORE_BUGS = (
 OVERLOAD_BUGS = (
     PlantedBug(
         "late timers extend the timeouts, and make a member send less",
-        0,
+        460,
         "healthy_member_convicted",
         SourcePatch(LocalHealth, "record_delay", ("if late_seconds < self._late_threshold_seconds:", "if True:")),
     ),
@@ -416,19 +422,19 @@ LEADERSHIP_BUGS = (
     ),
     PlantedBug(
         "a random step keeps the terms of two sides of a partition apart",
-        49,
+        925,
         "token_shared",
         SourcePatch(Leadership, "_claim", ("self._rng.randint(1, TERM_STEP_MAX)", "1")),
     ),
     PlantedBug(
         "a leader that the store rejects claims again",
-        21,
+        690,
         "no_recovery",
         SourcePatch(Leadership, "_decide", ("elif candidacy.highest_term > candidacy.term:", "elif False:")),
     ),
     PlantedBug(
         "a leader steps down below min_members",
-        55,
+        129,
         "too_few_members",
         SourcePatch(Leadership, "_is_eligible", ("self._min_members == 1 or", "True or")),
     ),

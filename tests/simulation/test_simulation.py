@@ -20,13 +20,13 @@ from tests.simulation.process import Cpu, KilledError, Process, ProcessRunner
 from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
 
-#: A small sample of seeds. ``make soak`` runs many more.
-GOSSIP_SEEDS = range(100, 108)
+#: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
+GOSSIP_SEEDS = (14, *range(100, 106))
 STORE_SEEDS = range(1, 4)
 #: The first of these seeds recycles members, and the others inject faults.
-LEADER_SEEDS = (0, 18, 49, 55)
+LEADER_SEEDS = (0, 18, 129, 925)
 #: With this seed, the cluster collapses if the rules for overload are removed.
-OVERLOAD_SEED = 0
+OVERLOAD_SEED = 460
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -72,7 +72,7 @@ def test_run_is_deterministic(kind: list[str]) -> None:
         command, env=environment, capture_output=True, text=True, timeout=100, check=True
     ).stdout
     assert f"trace {local_result.digest}" in subprocess_output
-    assert run_seed(Options(seed=6, seconds=10, store=bool(kind))).digest != local_result.digest
+    assert run_seed(Options(seed=9, seconds=10, store=bool(kind))).digest != local_result.digest
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
