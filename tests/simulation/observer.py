@@ -107,7 +107,7 @@ class Observer:
         self._name = engine.config.endpoint
         self._table = engine.state.table
         self._views: dict[str, EndpointView] = {}
-        self._columns = np.zeros(0, dtype=np.int64)
+        self._columns: np.ndarray = np.zeros(0)
         self._highest_generations: dict[str, int] = {}
         """The highest generation ever seen for each endpoint."""
         self._retired_generations: dict[str, int] = {}
