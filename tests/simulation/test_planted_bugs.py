@@ -368,7 +368,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "the minority side of a partition cannot replace a node",
-        5964,
+        8481,
         "resurrected_row",
         SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
         # The five-minute timeout does not fit into a run. This patch alone causes no violation with this seed.
