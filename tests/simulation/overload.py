@@ -22,7 +22,7 @@ STARVATION_SECONDS: Final = 30.0
 RECOVERY_SECONDS_MAX: Final = 30.0
 IDLE_RATE_FACTOR: Final = 1.25
 #: The range of the share of its CPU time that a starved member would need for its idle traffic alone.
-_LOAD_RANGE: Final = (0.3, 1.5)
+_LOAD_RANGE: Final = (0.3, 3.0)
 #: The limit of that share if other members keep their speed. A member whose backlog grows even while it is idle falls
 #: silent for longer than the suspicion timeout, so that they cannot distinguish it from a dead host.
 _MEMBER_LOAD_MAX: Final = 1.0

@@ -123,7 +123,7 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "no gaps: an initial partial state does not count as a full state",
-        10,
+        518,
         "version_gap",
         SourcePatch(
             ClusterState,
@@ -282,7 +282,7 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "local pause: a monitor does not vote right after a local pause",
-        539,
+        383,
         "vote_after_pause",
         SourcePatch(GossipEngine, "_detect_pause", ("if is_late and", "if False and")),
     ),
@@ -404,7 +404,7 @@ STORE_BUGS = (
 OVERLOAD_BUGS = (
     PlantedBug(
         "late timers extend the timeouts, and make a member send less",
-        460,
+        235,
         "healthy_member_convicted",
         SourcePatch(LocalHealth, "record_delay", ("if late_seconds < self._late_threshold_seconds:", "if True:")),
     ),

@@ -26,7 +26,7 @@ STORE_SEEDS = range(1, 4)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
 #: With this seed, the cluster collapses if the rules for overload are removed.
-OVERLOAD_SEED = 460
+OVERLOAD_SEED = 235
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
