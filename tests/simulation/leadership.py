@@ -23,6 +23,9 @@ from tests.simulation.world import World
 #: The longest time without a leader after a clean stop, and after a crash has been detected.
 HANDOVER_SECONDS_MAX: Final = 0.3
 FAILOVER_SECONDS_MAX: Final = 1.0
+#: The time by which each rank delays a claim, and the time in which a claim reaches all members.
+_RANK_DELAY_SECONDS: Final = 2.0
+_RUMOUR_SECONDS: Final = 0.05
 #: The time between two replacements of a member during churn, and the share of it in which work must have an owner.
 CHURN_PERIOD_SECONDS: Final = 2.0
 AVAILABILITY_MIN: Final = 0.95
@@ -127,10 +130,16 @@ async def _check_handover(world: World) -> None:
         detections = [at for (_, endpoint), at in tenures.marked_down_at.items() if endpoint == leader.endpoint]
         # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
         since = (min if world.swarm.detection == "monitors" else max)(detections)
+        if world.swarm.detection == "mixed":
+            # The successor waits for the turn of each member before it that has not detected the crash yet.
+            seconds_max += _RANK_DELAY_SECONDS * (len(world.machines) - 1 - len(detections))
     seconds = successor.began_at - since
     world.measure(f"{name} seconds", seconds)
     if seconds > seconds_max:
         raise Violation(f"slow_{name}", f"{successor.endpoint} took over after {seconds:.3f} s")
+    # Members that detect a crash independently may claim at the same instant. Their tokens then decide.
+    if kind != "stop" and world.swarm.detection != "monitors":
+        others = [other for other in others if other.began_at - successor.began_at > _RUMOUR_SECONDS]
     if others:
         raise Violation("contested_succession", f"{others[0].endpoint} claimed too, after {successor.endpoint}")
     await _check_leader_stays(world, leader)

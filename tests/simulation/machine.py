@@ -171,6 +171,7 @@ class Machine:
             disk_snapshot = self.directory.with_suffix(".kept")
             shutil.copytree(self.directory, disk_snapshot)
             await self.discard_node(node)
+            self.network.kill(self.endpoint, host=lose_writes)  # Stopping the transport has marked the host as up.
             await process.cancel_tasks()
             self.close_disk()
             shutil.rmtree(self.directory)
