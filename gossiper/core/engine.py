@@ -88,6 +88,7 @@ from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, Phi
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
+from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION
 from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, MonitorPolicy, Monitors
 from gossiper.core.messages import (
     SHADOW_GENERATION,
@@ -122,6 +123,7 @@ from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
+from gossiper.limits import HEALTH_SCORE_MAX
 
 #: The number of heartbeat intervals that the failure detector keeps per endpoint.
 PHI_WINDOW_SIZE: Final = 1000
@@ -130,7 +132,7 @@ CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
 #: The number of neighbors of a member that relies on gossiped heartbeats. With fewer, they spread more slowly.
 HEARTBEAT_PARTNERS: Final = 32
-#: The size up to which a joining node watches a peer from the start. Its rings change only a few times.
+#: The size up to which a joining node watches a peer as soon as it is admitted. Its rings change only a few times.
 SMALL_CLUSTER_MEMBERS: Final = 16
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 16
@@ -246,8 +248,8 @@ class GossipEngine:
 
         Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
         """
-        self._schedule = ExchangeSchedule(self.state, self.overlay, health, rng, first_peer=first_peer)
-        self._schedule.set_seeds(config.seeds)
+        self.schedule = ExchangeSchedule(self.state, self.overlay, health, rng, first_peer=first_peer)
+        self.schedule.set_seeds(config.seeds)
         self._is_watched = False
         self._rng = rng
         self._last_round_at = now.monotonic
@@ -327,24 +329,30 @@ class GossipEngine:
         """Queue rumours for what has changed, and adapt the digest exchanges and the heartbeat stream to it."""
         verdicts, self.state.changed_verdicts = self.state.changed_verdicts, {}
         source, hops = _get_origin(event)
-        is_poll = source == self._schedule.polled_peer and isinstance(getattr(event, "request", None), GossipDigestSyn)
+        is_poll = source == self.schedule.polled_peer and isinstance(getattr(event, "request", None), GossipDigestSyn)
         if is_poll and isinstance(event, ReplyReceived):
             has_news = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
-            self._schedule.record_poll_reply(has_news=has_news or not self.is_introduced)
+            has_news |= isinstance(event.reply, GossipDigestAck) and event.reply.health_score >= OVERLOAD_SCORE
+            self.schedule.record_poll_reply(
+                has_news=has_news or not self.is_introduced, deadline_fraction=event.deadline_fraction
+            )
         # A change that arrives as a rumour has probably reached the other members too.
         if self._digests.has_found_difference or ((changes or verdicts) and not hops):
             self._digests.has_found_difference = False
-            self._schedule.record_difference()
+            self.schedule.record_difference()
         if self.stopped or not (changes or verdicts or is_poll):
             return []
         if not isinstance(event, LeaveRequested):
-            self._rumours.queue_changes(changes, verdicts, source=source, hops=hops, skips_joins=is_poll)
+            skips_joins = is_poll or not self._may_watch
+            self._rumours.queue_changes(changes, verdicts, source=source, hops=hops, skips_joins=skips_joins)
         return self.monitors.replace_lost_watch() if self._may_watch else []
 
     @property
     def _may_watch(self) -> bool:
-        """False while this node catches up with a cluster of many members, whose rings keep changing."""
-        return self._schedule.polled_peer is None or len(self.state.table) <= SMALL_CLUSTER_MEMBERS
+        """False while this node joins together with many others, because the rings keep changing."""
+        table = self.state.table
+        is_admitted = bool(table.verdict.item(self.state.local_slot))
+        return self.schedule.polled_peer is None or (is_admitted and len(table) <= SMALL_CLUSTER_MEMBERS)
 
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -382,7 +390,7 @@ class GossipEngine:
                 return self.monitors.handle_watch_end(peer, reason)
             case GenerationPersisted(generation):
                 self.local.handle_generation_persisted(generation)
-                self._schedule.record_difference()
+                self.schedule.record_difference()
                 return []
             case GenerationNotPersisted():
                 return self.local.handle_persist_failure(event)
@@ -408,7 +416,7 @@ class GossipEngine:
         paused_seconds = now - self._last_round_at
         self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
-        health.start_round(late_seconds)
+        health.start_round(now, late_seconds)
         effects: list[Effect] = [*self.local.tick()]
         if self._is_watched:
             effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
@@ -430,11 +438,11 @@ class GossipEngine:
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
         is_in_doubt = paused_seconds > self.monitors.base_timeout_seconds / 2 or self._participation.is_convicted
         if is_in_doubt or self.overlay.silent_slots or self._digests.transfers.cursors:
-            self._schedule.record_difference()
+            self.schedule.record_difference()
         return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
 
     def _start_exchanges(self) -> list[Effect]:
-        peers = self._schedule.start_round()
+        peers = self.schedule.start_round()
         if self.config.min_members > 1 and (last_peer := self._participation.peer_to_confirm) is not None:
             peers = list(dict.fromkeys((*peers, last_peer)))
         effects: list[Effect] = []
@@ -467,8 +475,8 @@ class GossipEngine:
         due = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self.monitors.due <= due and not self.stopped:
             effects += self.monitors.step()
-        if self._schedule.due <= due and not self.stopped:
-            effects += [Send(peer, self._digests.build_syn(peer)) for peer in self._schedule.poll()]
+        if self.schedule.due <= due and not self.stopped:
+            effects += [Send(peer, self._digests.build_syn(peer, is_plain=True)) for peer in self.schedule.poll()]
         if self.user_events.due <= due:
             effects += self.user_events.step()
         return effects
@@ -490,7 +498,7 @@ class GossipEngine:
             effects += self._handover.step()
         due = min(self._handover.due, self.user_events.due)
         if not self.stopped:
-            due = min(due, self.monitors.due, self._rumours.due, self._schedule.due)
+            due = min(due, self.monitors.due, self._rumours.due, self.schedule.due)
             due = min(due, self.leadership.due, self._participation.due)
         if due < self._wake_at:
             self._wake_at = due
@@ -530,7 +538,7 @@ class GossipEngine:
             case GossipDigestSyn():
                 if request.sender.generation == SHADOW_GENERATION:
                     self._recipients.record_newcomer(request.sender.endpoint)
-                return self._digests.handle_syn(request)
+                return self._digests.handle_syn(request, self.monitors.health.score)
             case GossipDigestAck2():
                 return [SendReply(Receipt(self._apply_push(request)))]
             case Rumour():
@@ -573,7 +581,7 @@ class GossipEngine:
     def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
         if push.partial_states:
             self._participation.record_transfer()
-            self._schedule.record_difference()
+            self.schedule.record_difference()
         return self.state.apply(self._digests.assemble(push), push.sender.endpoint, solicited=False)
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
@@ -614,8 +622,8 @@ class GossipEngine:
         cluster under a new host id. Contacting the last seed regardless of its host id lets the two clusters merge.
         """
         table = self.state.table
-        other_seeds = (table.find_slot(seed) for seed in self._schedule.seeds if seed != peer)
-        return peer in self._schedule.seeds and all(
+        other_seeds = (table.find_slot(seed) for seed in self.schedule.seeds if seed != peer)
+        return peer in self.schedule.seeds and all(
             slot is None or table.liveness[slot] == LivenessCode.DOWN for slot in other_seeds
         )
 
@@ -661,10 +669,8 @@ class GossipEngine:
         ):
             self.monitors.health.record_call(event.deadline_fraction)
         warnings = self._digests.record_reply(event)
-        slot = self.state.table.find_slot(event.peer)
-        # A slow process makes every link appear slow.
-        is_slow = self.monitors.health.score or (slot is not None and self.state.table.health_score[slot])
-        return [] if is_slow else warnings
+        # A slow process makes every link appear slow, and so does a member that many newcomers call.
+        return [] if warnings and (self.monitors.health.score or self.monitors.is_cluster_forming()) else warnings
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
@@ -683,7 +689,11 @@ class GossipEngine:
         self._participation.record_reply(peer)
         match request, reply:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
-                return self._handle_ack(syn, ack)
+                fraction = event.deadline_fraction * self.schedule.get_deadline_factor(peer)
+                effects = self._handle_ack(syn, ack)
+                if ack.sender.endpoint == peer:
+                    self.state.record_ack(ack, min(HEALTH_SCORE_MAX, int(fraction / SLOW_CALL_FRACTION)))
+                return effects
             case EchoRequest() as probe, EchoReply() as echo:
                 return self._handle_probe_reply(peer, probe, echo)
             case IndirectEchoRequest() as indirect_probe, _:
@@ -750,8 +760,8 @@ class GossipEngine:
                 self.owners.handle_probe_failure(slot)
                 self.monitors.handle_probe_failure(slot, reason)
                 return effects
-            case GossipDigestSyn() if peer == self._schedule.polled_peer:
-                self._schedule.stop_polling()
+            case GossipDigestSyn() if peer == self.schedule.polled_peer:
+                self.schedule.record_poll_failure(is_late=reason in {"deadline", "busy"})
             case IndirectEchoRequest():
                 self.monitors.handle_request_result(peer, request, is_acknowledged=False)
             case QueryResponse():
@@ -759,8 +769,8 @@ class GossipEngine:
             case Rumour():
                 self.user_events.handle_rumour_failure(peer, request, reason)
         if isinstance(request, GossipDigestSyn | Push) and self.state.is_live_member(peer) and not self.stopped:
-            self._schedule.record_difference()
-            if reason != "busy":
+            self.schedule.record_difference()
+            if reason != "busy" and self._may_watch:
                 self.monitors.handle_call_failure(peer)
         return effects
 
@@ -820,7 +830,7 @@ class GossipEngine:
 
     def _shut_down(self) -> list[Effect]:
         effects = [*self.monitors.close(), *self._rumours.flush()]
-        self._schedule.stop_polling()
+        self.schedule.stop_polling()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
             effects += self.local.change_status(f"{Status.SHUTDOWN},true", {})
@@ -857,13 +867,13 @@ class GossipEngine:
         self._no_conviction_until = now + self.config.local_pause_seconds
         self._participation.rejoin()
         self.monitors.verify_convictions(self.state.live_slots().tolist())
-        self._schedule.record_difference()
+        self.schedule.record_difference()
 
     def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:
         """Contact new seeds that are not known members at once, because they may belong to a separate cluster."""
-        old_seeds = set(self._schedule.seeds)
-        self._schedule.set_seeds(seeds)
-        strangers = [seed for seed in self._schedule.seeds if seed not in old_seeds and seed not in self.state.table]
+        old_seeds = set(self.schedule.seeds)
+        self.schedule.set_seeds(seeds)
+        strangers = [seed for seed in self.schedule.seeds if seed not in old_seeds and seed not in self.state.table]
         count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
         return [Send(seed, self._digests.build_syn(seed)) for seed in self._rng.sample(strangers, count)]
 

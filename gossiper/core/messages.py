@@ -336,6 +336,8 @@ class GossipDigestAck:
     compact: CompactAnswer | None = None
     partial_states: tuple[PartialState, ...] = ()
     cursors: tuple[Cursor, ...] = ()
+    health_score: int = 0
+    """The responder's local health score, as in :class:`EchoReply`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,9 @@ class Overlay:
         key = (table.view_version, self.silent_slots)
         if key != self._cached[0]:
             live_slots = state.live_slots()
-            is_silent = np.isin(live_slots, list(self.silent_slots))
+            is_silent = np.zeros(table.capacity, dtype=np.bool_)
+            is_silent[list(self.silent_slots)] = True
+            is_silent = is_silent[live_slots]
             slots = find_adjacent(table, state.local_slot, live_slots[~is_silent], self._size, backward=False)
             slots += live_slots[is_silent][: self._size - len(slots)].tolist()
             self._cached = key, tuple(map(table.get_endpoint, slots))

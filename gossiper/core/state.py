@@ -76,6 +76,7 @@ from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoReply,
     EndpointState,
+    GossipDigestAck,
     Heartbeat,
     Int64Column,
     Liveness,
@@ -763,6 +764,12 @@ class ClusterState:
                 return True
         self.admit(slot)
         return True
+
+    def record_ack(self, ack: GossipDigestAck, delay_score: int) -> None:
+        """Record that a live member has replied to a SYN. ``delay_score`` is the score that the delay implies."""
+        table, slot = self.table, self.table.find_slot(ack.sender.endpoint)
+        if self.follows_verdicts and slot is not None and table.is_alive(slot, ack.sender.generation):
+            table.replied_at[slot], table.health_score[slot] = self.now.monotonic, max(ack.health_score, delay_score)
 
     def measure_probation(self, slot: int) -> float:
         """Return the seconds for which a convicted member must keep replying before this node readmits it."""

@@ -666,10 +666,11 @@ class ProtocolRunner:
     async def _deliver(self, peer: str, request: Request) -> None:
         event: EngineEvent
         try:
-            timeout_seconds = self.config.exchange_timeout_seconds * self.engine.monitors.get_deadline_multiplier(peer)
+            base_seconds = self.config.exchange_timeout_seconds * self.engine.schedule.get_deadline_factor(peer)
+            timeout_seconds = base_seconds * self.engine.monitors.get_deadline_multiplier(peer)
             sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)
-            deadline_fraction = (self.clock().monotonic - sent_at) / self.config.exchange_timeout_seconds
+            deadline_fraction = (self.clock().monotonic - sent_at) / base_seconds
             event = ReplyReceived(peer, request, reply, deadline_fraction)
         except TransportError as error:
             if not error.retriable:

@@ -46,6 +46,8 @@ SELF_CONTACT_ATTEMPTS_MAX: Final = 8
 #: How far the generation may be ahead of the wall clock before a warning is logged. A larger gap means that the clock
 #: was set back.
 CLOCK_BEHIND_WARNING_SECONDS: Final = 5
+#: The duration of the shadow round after which a slow link is reported.
+LINK_WARNING_SECONDS: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +192,7 @@ class Startup:
         _update_seeds(shadow, await self._seeds.reload())
         shadow.restart_timers(self._clock())
         scan = PortScan(shadow)
-        has_warned = False
+        has_warned, started_at = False, self._clock().monotonic
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_seeds(shadow))]
@@ -201,7 +203,9 @@ class Startup:
                         query = partial(self._query_peer, shadow, peer, unique_syn)
                         pending_tasks.append(tasks.create_task(scan.call(peer, query)))
                     self._progress_event.clear()
-                    if shadow.link_warning and not has_warned:
+                    # A seed that many nodes call at once appears to have a slow link for a few seconds.
+                    is_long = self._clock().monotonic - started_at > LINK_WARNING_SECONDS
+                    if shadow.link_warning and is_long and not has_warned:
                         has_warned = True
                         logger.warning("%s", shadow.link_warning)
                     with contextlib.suppress(TimeoutError):
@@ -265,7 +269,7 @@ class Startup:
             shadow.handle_failure(peer, TransportError(repr(error), reason="internal_error"))
         else:
             if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
-                fraction = (self._clock().monotonic - sent_at) / self._config.exchange_timeout_seconds
+                fraction = (self._clock().monotonic - sent_at) / timeout_seconds
                 shadow.handle_ack(peer, reply, self._clock(), fraction)
             else:
                 message = f"another starting node also advertises {local_endpoint}"

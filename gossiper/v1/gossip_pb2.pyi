@@ -274,9 +274,12 @@ class GossipDigestAck(_message.Message):
     COMPACT_FIELD_NUMBER: _builtins.int
     PARTIAL_STATES_FIELD_NUMBER: _builtins.int
     CURSORS_FIELD_NUMBER: _builtins.int
+    HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     deferred: _builtins.int
     """The number of endpoint states that did not fit into this message. A later exchange delivers them."""
+    health_score: _builtins.int
+    """The responder's local health score, as in EchoReply. It tells a slow process from a slow link or a failure."""
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
@@ -315,10 +318,11 @@ class GossipDigestAck(_message.Message):
         compact: Global___CompactAnswer | None = ...,
         partial_states: _abc.Iterable[Global___PartialState] | None = ...,
         cursors: _abc.Iterable[Global___Cursor] | None = ...,
+        health_score: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "cursors", b"cursors", "deferred", b"deferred", "heartbeats", b"heartbeats", "partial_states", b"partial_states", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "cursors", b"cursors", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "partial_states", b"partial_states", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

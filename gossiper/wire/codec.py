@@ -149,6 +149,7 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
                 as_of_ms=message.as_of_ms,
                 states=map(_encode_state, message.states),
                 deferred=message.deferred,
+                health_score=message.health_score,
                 partial_states=map(_encode_partial_state, message.partial_states),
                 cursors=map(_encode_cursor, message.cursors),
             )
@@ -342,6 +343,7 @@ def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> Gossip
         else None,
         _decode_partial_states(wire.partial_states),
         _decode_cursors(wire.cursors),
+        _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
     )
 
 

@@ -7,8 +7,8 @@ Verdicts and changes of ``URGENT_KEYS``, such as STATUS, are always forwarded. F
 key whether to start a rumour, and other nodes only forward what arrived as a rumour. An exchange with many updates
 means that this node is catching up, so those updates are not forwarded.
 
-A rumour costs every member several calls. The member through which nodes join therefore collects their joins, for a
-time that grows with the cluster, and an overloaded node collects all updates for longer.
+A rumour costs every member several calls. After it has sent joins, a node therefore collects further ones for a time
+that grows with the cluster. An overloaded node leaves joins to the digests, and collects other updates for longer.
 
 Source: rumour mongering of Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
 """
@@ -163,7 +163,8 @@ class Rumours:
                     rumour.conviction = Conviction(endpoint, table.generation.item(slot), verdict, observers[endpoint])
                 _add_rumour(rumours, endpoint, rumour)
         for endpoint, rumour in rumours.items():
-            if not (rumour.is_join and skips_joins):
+            # The member that a newcomer calls announces it. One that learns of it from an exchange leaves it at that.
+            if not rumour.is_join or ((hops or endpoint == source) and not (skips_joins or self._health.is_overloaded)):
                 self._enqueue(endpoint, rumour, hops)
 
     def _describe_change(self, event: Event, hops: int) -> tuple[str, _Rumour] | None:
@@ -201,9 +202,9 @@ class Rumours:
         if hops >= HOPS_MAX or not (is_user_event or self._pushes_states):
             return
         queue = self._user_event_queue if is_user_event else self._queue
-        if rumour.is_join and not hops and update not in queue:
+        if rumour.is_join and update not in queue:
             queue = self._join_queue
-            if not queue:
+            if not (queue or hops):
                 self._next_joins_at = max(self._next_joins_at, self._state.now.monotonic + JOIN_DELAY_SECONDS)
         elif (join := self._join_queue.pop(update, None)) is not None:
             rumour.merge(join)

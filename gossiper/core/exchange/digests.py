@@ -186,10 +186,10 @@ class DigestExchange:
 
     # -- SYN ---------------------------------------------------------------------------------------------------------
 
-    def build_syn(self, peer: str) -> GossipDigestSyn:
-        """Build a SYN for ``peer``, in compact form if possible."""
+    def build_syn(self, peer: str, *, is_plain: bool = False) -> GossipDigestSyn:
+        """Build a SYN for ``peer``, in compact form if possible. ``is_plain`` is for views that probably differ."""
         slot = self._table.find_slot(peer)
-        if self._compact and slot is not None and self._table.supports_compact[slot]:
+        if self._compact and not is_plain and slot is not None and self._table.supports_compact[slot]:
             as_of_ms = self._state.now.wall_ms
             roster = self._rosters.get(compute_cut(as_of_ms, int(self._table.interval_ms[self._state.local_slot])))
             if len(roster):
@@ -289,7 +289,8 @@ class DigestExchange:
         """Adapt the budget of a peer if it limited the states in the request or the reply."""
         request, reply = event.request, event.reply
         if isinstance(reply, GossipDigestAck):
-            is_full = bool(reply.deferred)
+            # Smaller messages would only add to the load of a slow responder.
+            is_full = bool(reply.deferred) and not reply.health_score
         elif isinstance(request, GossipDigestAck2 | Rumour):
             states = (*request.states, *(partial.state for partial in request.partial_states))
             is_full = 2 * sum(map(measure_state, states)) > self.transfers.get_budget(event.peer)
@@ -300,7 +301,7 @@ class DigestExchange:
 
     # -- ACK ---------------------------------------------------------------------------------------------------------
 
-    def handle_syn(self, syn: GossipDigestSyn) -> list[Effect]:
+    def handle_syn(self, syn: GossipDigestSyn, health_score: int = 0) -> list[Effect]:
         """Apply the newer heartbeats in a SYN, and return the effects that reply with an ACK."""
         state, peer = self._state, syn.sender.endpoint
         compact_reply: CompactAnswer | None = None
@@ -322,13 +323,18 @@ class DigestExchange:
                             empty_digests,
                             (),
                             compact=compact_reply,
+                            health_score=health_score,
                         )
                     )
                 ]
             uncovered_slots = roster.uncovered_slots
         plain_differences = compare_digests(state, syn.digests, uncovered_slots)
         effects = self._build_ack(
-            syn, compact_differences.states_to_send + plain_differences.states_to_send, plain_differences, compact_reply
+            syn,
+            compact_differences.states_to_send + plain_differences.states_to_send,
+            plain_differences,
+            compact_reply,
+            health_score,
         )
         if syn.sender.generation == SHADOW_GENERATION:
             return effects
@@ -354,6 +360,7 @@ class DigestExchange:
         states_to_send: list[tuple[int, int]],
         plain_differences: PlainDifferences,
         compact_reply: CompactAnswer | None,
+        health_score: int,
     ) -> list[Effect]:
         requests, deferred_saved_count = plain_differences.requests, 0
         if syn.sender.generation == SHADOW_GENERATION:
@@ -388,6 +395,7 @@ class DigestExchange:
             compact_reply,
             partial_states,
             self._collect_cursors() if syn.sender.generation != SHADOW_GENERATION else (),
+            health_score,
         )
         return [SendReply(ack), *_count_deferred_states(deferred_count)]
 

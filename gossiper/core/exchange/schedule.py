@@ -4,7 +4,8 @@
 * While nothing differs, or while this process is overloaded, it does so in every fifth round. Members that detect
   failures from the heartbeats in digests need every round, so nobody backs off while one of them is alive.
 * A node that has just joined also polls the member through which it joined, one request at a time and with growing
-  delays, until no more members appear. That replaces a flood for each of many members that start together.
+  delays, until no more members appear. That replaces a flood for each of many members that start together. In the
+  meantime it is otherwise idle. If that member is slow, it polls a neighbor instead, so that the load spreads.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
 
 Source: Cassandra's ``Gossiper.GossipTask``.
@@ -34,10 +35,15 @@ CONTACTS_PER_UNREACHABLE: Final = 2
 SEED_ALIAS_PROBABILITY: Final = 0.5
 #: The delay of a newcomer's next poll, in intervals. It grows with the cluster, so that the load of a seed is bounded.
 POLL_INTERVALS_MIN: Final = 0.2
-POLL_INTERVALS_PER_MEMBER: Final = 0.005
+POLL_INTERVALS_PER_MEMBER: Final = 0.015
 #: A newcomer stops polling after this many polls in a row without a new member, or after this many polls in total.
 QUIET_POLLS: Final = 2
 POLLS_MAX: Final = 16
+#: The factor that extends the deadlines of a newcomer's calls. A seed that hundreds of nodes call answers late, and
+#: would only get slower if they gave up and asked again.
+POLL_DEADLINE_FACTOR: Final = 5.0
+#: The fraction of that deadline after which a newcomer turns to another member.
+SLOW_POLL_FRACTION: Final = 0.2
 
 
 class ExchangeSchedule:
@@ -55,6 +61,7 @@ class ExchangeSchedule:
         self.seeds: tuple[str, ...] = ()
         self.polled_peer = first_peer
         self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
+        self._next_peer: str | None = None
         self._poll_count = 0
         self._quiet_poll_count = 0
         self._active_rounds = ACTIVE_ROUNDS
@@ -74,13 +81,14 @@ class ExchangeSchedule:
             return self.poll()
         state, neighbors = self._state, self._overlay.neighbors
         self._round += 1
-        is_active = self._active_rounds > 0 and not self._health.is_overloaded and self.polled_peer is None
-        self._active_rounds -= is_active
-        is_due = is_active or not self._round % IDLE_ROUNDS or not neighbors or state.needs_gossiped_heartbeats()
+        may_hurry = not self._health.is_overloaded and self.polled_peer is None
+        is_active = may_hurry and (self._active_rounds > 0 or not neighbors)
+        self._active_rounds -= is_active and self._active_rounds > 0
+        is_due = is_active or not self._round % IDLE_ROUNDS or state.needs_gossiped_heartbeats()
         peers = [self._rng.choice(neighbors)] if is_due and neighbors else []
         live_count, unreachable_slots = len(state.live_slots()), state.unreachable_slots()
         contact_probability = CONTACTS_PER_UNREACHABLE * len(unreachable_slots) / (live_count + 1)
-        if contact_probability and (is_due or not self._health.score) and self._rng.random() < contact_probability:
+        if contact_probability and (is_due or may_hurry) and self._rng.random() < contact_probability:
             peers.append(state.table.get_endpoint(int(self._rng.choice(unreachable_slots.tolist()))))
         if is_due:
             peers += self._choose_seed(peers[:1], live_count, len(unreachable_slots))
@@ -108,9 +116,14 @@ class ExchangeSchedule:
         """Return the peer to poll now, if there is one."""
         self.due = math.inf
         self._poll_count += 1
+        self.polled_peer, self._next_peer = self._next_peer or self.polled_peer, None
         return [] if self.polled_peer is None else [self.polled_peer]
 
-    def record_poll_reply(self, *, has_news: bool) -> None:
+    def get_deadline_factor(self, peer: str) -> float:
+        """Return the factor that extends the configured deadline of a call to ``peer``."""
+        return POLL_DEADLINE_FACTOR if peer == self.polled_peer else 1.0
+
+    def record_poll_reply(self, *, has_news: bool, deadline_fraction: float = 0.0) -> None:
         """Schedule the next poll after an ACK from ``polled_peer``, or stop polling."""
         if self.due < math.inf:  # The ACK belongs to a follow-up of the last poll.
             self._quiet_poll_count *= not has_news
@@ -120,10 +133,20 @@ class ExchangeSchedule:
             self.stop_polling()
             return
         table = self._state.table
+        if deadline_fraction > SLOW_POLL_FRACTION:
+            self._next_peer = next((peer for peer in self._overlay.neighbors if peer != self.polled_peer), None)
         intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(table)) * (1 + self._quiet_poll_count)
+        intervals += deadline_fraction * POLL_DEADLINE_FACTOR * 2  # about as long as the reply took
         seconds = min(intervals, IDLE_ROUNDS) * int(table.interval_ms[self._state.local_slot]) / 1000
-        self.due = self._state.now.monotonic + seconds * self._health.multiplier * self._rng.uniform(0.5, 1.5)
+        self.due = self._state.now.monotonic + seconds * self._rng.uniform(0.5, 1.5)
+
+    def record_poll_failure(self, *, is_late: bool) -> None:
+        """Stop polling, unless the peer may only be slow. A late poll counts as one without news."""
+        if is_late:
+            self.record_poll_reply(has_news=False, deadline_fraction=1.0)
+        else:
+            self.stop_polling()
 
     def stop_polling(self) -> None:
         """Leave further updates to the rounds."""
-        self.polled_peer, self.due = None, math.inf
+        self.polled_peer, self._next_peer, self.due = None, None, math.inf

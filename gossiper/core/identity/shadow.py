@@ -270,7 +270,10 @@ class ShadowRound:
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
                 self._merge_state(state, now)
         if self._is_incomplete:
-            for warning in self.transfers.record_full_message(peer, deadline_fraction, now.monotonic):
+            is_slow = ack.health_score  # Smaller messages would only add to the load of a slow member.
+            for warning in (
+                () if is_slow else self.transfers.record_full_message(peer, deadline_fraction, now.monotonic)
+            ):
                 self.link_warning = warning.text
             if self._count_progress() > progress:
                 self._progressed_at = now.monotonic

@@ -47,6 +47,8 @@ class LocalHealth:
         self.score = 0
         self.reason = ""
         """The reason for the most recent increase of the score."""
+        self.raised_at = -math.inf
+        """The monotonic time of that increase."""
         self.resumed_at = -math.inf
         """The monotonic time at which the last pause ended."""
         self.paused_seconds = 0.0
@@ -76,7 +78,7 @@ class LocalHealth:
             return False
         if not self._is_late:
             self._is_late = True
-            self._raise_score(POINTS_PER_DELAY, f"a timer fired {late_seconds:.2f} s late")
+            self._raise_score(POINTS_PER_DELAY, f"a timer fired {late_seconds:.2f} s late", now)
         if late_seconds < self._pause_threshold_seconds:
             return False
         self._pauses.append((now, late_seconds))
@@ -87,20 +89,22 @@ class LocalHealth:
         """Record the duration of a call with a small request and reply, as a fraction of the configured deadline."""
         self._fastest_call_fraction = min(self._fastest_call_fraction, deadline_fraction)
 
-    def start_round(self, late_seconds: float = 0.0) -> None:
+    def start_round(self, now: float, late_seconds: float = 0.0) -> None:
         """Update the score for the interval that ends with a round, which starts ``late_seconds`` after its time."""
         if self._is_late:
             pass  # The score has already risen.
         elif SLOW_CALL_FRACTION < self._fastest_call_fraction < math.inf:
-            self._raise_score(POINTS_PER_DELAY, f"all calls took {self._fastest_call_fraction:.0%} of their deadline")
+            self._raise_score(
+                POINTS_PER_DELAY, f"all calls took {self._fastest_call_fraction:.0%} of their deadline", now
+            )
         elif late_seconds >= SCHEDULING_SECONDS_MAX:
-            self._raise_score(1, f"a timer fired {late_seconds:.2f} s late")
+            self._raise_score(1, f"a timer fired {late_seconds:.2f} s late", now)
         else:
             self.score = max(0, self.score - 1)
         self._is_late, self._fastest_call_fraction = False, math.inf
 
-    def _raise_score(self, points: int, reason: str) -> None:
-        self.score, self.reason = min(HEALTH_SCORE_MAX, self.score + points), reason
+    def _raise_score(self, points: int, reason: str, now: float) -> None:
+        self.score, self.reason, self.raised_at = min(HEALTH_SCORE_MAX, self.score + points), reason, now
 
     def record_gossip_disabled(self, since: float, now: float) -> None:
         """Record a period in which gossip was disabled, so that it does not count toward any peer's silence."""

@@ -66,10 +66,15 @@ SILENT_FRACTION: Final = 1 / 6
 #: The number of intervals for which an endpoint must refuse connections before it is suspected. A firewall may refuse
 #: connections in one direction only, and a process may restart immediately.
 REFUSAL_GRACE_INTERVALS: Final = 0.75
-#: The factor that extends the timeout of a member whose heartbeats show that it is running. It may only be slow.
-RUNNING_TIMEOUT_FACTOR: Final = 2.0
+#: The least factor that extends the timeout of a member whose heartbeats show that it is running. It may only be busy.
+RUNNING_TIMEOUT_FACTOR: Final = 4.0
+#: While more than this many members have run for less than this many intervals, any slowness extends timeouts fully.
+YOUNG_MEMBERS_MAX: Final = 8
+YOUNG_INTERVALS: Final = 60
 #: The number of intervals for which a request for an indirect probe or a vote is valid. Both are repeated.
 VALID_INTERVALS: Final = 3
+#: The number of suspicion timeouts for which the health score in a member's last reply extends its timeouts.
+SCORE_VALID_TIMEOUTS: Final = 7
 #: The maximum numbers of probes and of requests for indirect probes in flight. Further ones wait.
 PROBES_IN_FLIGHT_MAX: Final = 32
 REQUESTS_IN_FLIGHT_MAX: Final = 32
@@ -197,10 +202,32 @@ class Monitors:
     def get_multiplier(self, slot: int) -> float:
         """Return the factor that extends the timeouts for ``slot``, because this node or that member is slow."""
         table = self._state.table
-        # Only the watcher receives the score regularly. An older one may have fallen by a point in every interval.
+        # Only the watcher receives the score regularly. An older one is trusted for as long as a slow reply may take.
         age_seconds = self._state.now.monotonic - table.replied_at.item(slot)
-        is_current = slot in self.watches.targets or age_seconds < HEALTH_SCORE_MAX * self._interval_seconds
+        is_current = slot in self.watches.targets or age_seconds < SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
         return compute_multiplier(max(self.health.score, table.health_score.item(slot) if is_current else 0))
+
+    def is_cluster_forming(self) -> bool:
+        """Return True if many members have started recently."""
+        since = self._state.now.wall - YOUNG_INTERVALS * self._interval_seconds
+        return int(np.count_nonzero(self._state.table.generation > since)) > YOUNG_MEMBERS_MAX
+
+    def _get_vote_multiplier(self, slot: int) -> float:
+        """Return the factor that extends the timeout for a vote, given everything that may make ``slot`` only slow.
+
+        A member that very many others call keeps punctual timers while the calls queue up inside gRPC, so its own score
+        does not show that. It happens when many members start together.
+        """
+        table, now = self._state.table, self._state.now
+        since = now.monotonic - SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
+        scores = sorted([0, 0, *table.health_score[table.replied_at > since].tolist()])
+        is_crowded = self.is_cluster_forming() and (scores[-1] or self.health.raised_at > since)
+        # Two slow peers may share a machine with this one.
+        multiplier = max(self.get_multiplier(slot), compute_multiplier(HEALTH_SCORE_MAX if is_crowded else scores[-2]))
+        target = self.watches.targets.get(slot)
+        has_new_heartbeat = table.generated_at[slot] > self.investigations[slot].probing_since
+        is_running = has_new_heartbeat or (target is not None and target.is_renewing)
+        return max(multiplier * (1 + is_running), RUNNING_TIMEOUT_FACTOR if is_running else 1.0)
 
     def get_deadline_multiplier(self, peer: str) -> float:
         """Return the factor that extends the deadline of a call. A slow peer must handle abandoned calls too."""
@@ -262,7 +289,7 @@ class Monitors:
 
     def handle_watch_end(self, peer: str, reason: str) -> list[Effect]:
         """Renew a stream that is complete, or investigate why it failed."""
-        self.watches.record_end(peer)
+        self.watches.record_end(peer, is_complete=not reason)
         slot = self.watches.find_target(peer)
         if slot is None:
             return []
@@ -472,12 +499,10 @@ class Monitors:
             return True
         if investigation.probing_since == math.inf:
             return False
-        timeout_seconds = investigation.timeout_seconds * self.get_multiplier(slot)
-        if table.generated_at[slot] > investigation.probing_since:
-            timeout_seconds *= RUNNING_TIMEOUT_FACTOR
+        timeout_seconds = investigation.timeout_seconds * self._get_vote_multiplier(slot)
         return (
             self._has_lasted(investigation.probing_since, OWN_SILENCE_FRACTION * timeout_seconds)
-            and self._has_lasted(investigation.silent_since, timeout_seconds)
+            and self._has_lasted(max(investigation.silent_since, table.replied_at.item(slot)), timeout_seconds)
             # Replies from the time of a pause may still be waiting to be read.
             and self._has_lasted(health.resumed_at, min(health.paused_seconds or math.inf, self._late_seconds))
         )

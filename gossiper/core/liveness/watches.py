@@ -34,6 +34,8 @@ class WatchTarget:
     """The time of the last evidence that the member replies, or at which this node started to watch it."""
     opened_at: float = -math.inf
     is_open: bool = False
+    is_renewing: bool = False
+    """Whether the last stream was complete, and the next has not started. The member was running a moment before."""
     arrived_at: float = -math.inf
     """The time of the last heartbeat on the current stream."""
 
@@ -116,10 +118,11 @@ class Watches:
         target, now = self.targets[slot], self._state.now.monotonic
         if target.arrived_at > -math.inf:  # The first message answers the request, and is not on the member's schedule.
             self._detector.windows.report_one(slot, now)
-        target.arrived_at = now
+        target.arrived_at, target.is_renewing = now, False
 
-    def record_end(self, endpoint: str) -> None:
+    def record_end(self, endpoint: str, *, is_complete: bool) -> None:
         """Record that the stream from ``endpoint`` has ended."""
         for target in self.targets.values():
             if target.endpoint == endpoint:
                 target.is_open, target.arrived_at = False, -math.inf
+                target.is_renewing |= is_complete

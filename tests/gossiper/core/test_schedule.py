@@ -211,11 +211,11 @@ def test_late_timers_raise_the_score_once_per_round_and_punctual_rounds_lower_it
     assert [health.record_delay(1.7, now) for now in (2.0, 2.05, 2.1)] == [False] * 3
     assert (health.score, health.multiplier, health.is_overloaded) == (2, 2.0, False)
     for _ in range(10):
-        health.start_round()
+        health.start_round(0.0)
         health.record_delay(0.0, 0.3)
     scores = []
     for _ in range(HEALTH_SCORE_MAX + 2):
-        health.start_round()
+        health.start_round(0.0)
         scores.append(health.score)
     assert scores == [*range(HEALTH_SCORE_MAX, -1, -1), 0]
 
