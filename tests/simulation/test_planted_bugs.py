@@ -123,7 +123,7 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "no gaps: an initial partial state does not count as a full state",
-        518,
+        46,
         "version_gap",
         SourcePatch(
             ClusterState,
@@ -304,7 +304,7 @@ GOSSIP_BUGS = (
     ),
     PlantedBug(
         "compact digests: the hash covers the verdicts",
-        650,
+        1134,
         "verdicts_differ",
         SourcePatch(compact, "_hash_states", ("np.concatenate((versions, verdicts))", "versions")),
     ),
@@ -348,7 +348,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a quorum read takes the newest row",
-        3,
+        0,
         "lost_write",
         SourcePatch(coordinator.Coordinator, "_reconcile", ("or (row != current and row.wins_over(current))", "")),
     ),
@@ -393,7 +393,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a stale replica is rejected",
-        4,
+        1,
         "stored_row_regressed",
         EARLY_PURGE_PATCH,
         SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),
