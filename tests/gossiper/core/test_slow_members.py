@@ -45,7 +45,7 @@ def test_calls_to_a_slow_member_have_longer_deadlines() -> None:
         async with MemoryCluster() as cluster:
             observer, member = [await cluster.start_node() for _ in range(2)]
             await cluster.converged()
-            member._runner.engine.monitors.health.start_round = lambda late_seconds=0.0: None  # type: ignore[method-assign]
+            member._runner.engine.monitors.health.start_round = lambda *_, **__: None  # type: ignore[method-assign]
             member._runner.engine.monitors.health.score = HEALTH_SCORE_MAX
             await asyncio.sleep(3.0)
             cluster.network.delay(observer.endpoint, member.endpoint, 2.0)
