@@ -46,8 +46,6 @@ SELF_CONTACT_ATTEMPTS_MAX: Final = 8
 #: How far the generation may be ahead of the wall clock before a warning is logged. A larger gap means that the clock
 #: was set back.
 CLOCK_BEHIND_WARNING_SECONDS: Final = 5
-#: The duration of the shadow round after which a slow link is reported.
-LINK_WARNING_SECONDS: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +190,7 @@ class Startup:
         _update_seeds(shadow, await self._seeds.reload())
         shadow.restart_timers(self._clock())
         scan = PortScan(shadow)
-        has_warned, started_at = False, self._clock().monotonic
+        has_warned = False
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_seeds(shadow))]
@@ -203,9 +201,7 @@ class Startup:
                         query = partial(self._query_peer, shadow, peer, unique_syn)
                         pending_tasks.append(tasks.create_task(scan.call(peer, query)))
                     self._progress_event.clear()
-                    # A seed that many nodes call at once appears to have a slow link for a few seconds.
-                    is_long = self._clock().monotonic - started_at > LINK_WARNING_SECONDS
-                    if shadow.link_warning and is_long and not has_warned:
+                    if shadow.link_warning and not has_warned:
                         has_warned = True
                         logger.warning("%s", shadow.link_warning)
                     with contextlib.suppress(TimeoutError):

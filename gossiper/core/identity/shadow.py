@@ -274,7 +274,8 @@ class ShadowRound:
             for warning in (
                 () if is_slow else self.transfers.record_full_message(peer, deadline_fraction, now.monotonic)
             ):
-                self.link_warning = warning.text
+                if ack.partial_states:  # Small states are slow only because many nodes call the seed at once.
+                    self.link_warning = warning.text
             if self._count_progress() > progress:
                 self._progressed_at = now.monotonic
                 if self.source is None and not self._complete_ack_count:

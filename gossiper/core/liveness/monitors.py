@@ -49,7 +49,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.overlay import Overlay, find_adjacent
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
+from gossiper.core.table import NO_PEER, LivenessCode
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 
@@ -224,10 +224,17 @@ class Monitors:
         is_crowded = self.is_cluster_forming() and (scores[-1] or self.health.raised_at > since)
         # Two slow peers may share a machine with this one.
         multiplier = max(self.get_multiplier(slot), compute_multiplier(HEALTH_SCORE_MAX if is_crowded else scores[-2]))
-        target = self.watches.targets.get(slot)
-        has_new_heartbeat = table.generated_at[slot] > self.investigations[slot].probing_since
-        is_running = has_new_heartbeat or (target is not None and target.is_renewing)
-        return max(multiplier * (1 + is_running), RUNNING_TIMEOUT_FACTOR if is_running else 1.0)
+        return max(2 * multiplier, RUNNING_TIMEOUT_FACTOR) if self._is_running(slot) else multiplier
+
+    def _is_running(self, slot: int) -> bool:
+        """Return True if a member under investigation has shown that it is running, although it does not reply."""
+        table, now, target = self._state.table, self._state.now, self.watches.targets.get(slot)
+        generated_at = table.generated_at.item(slot)
+        if table.received_from[slot] != NO_PEER:
+            # If all heartbeats arrive by way of many peers, their age is underestimated. The wall clock bounds it.
+            wall = table.generation.item(slot) + table.heartbeat.item(slot) * table.interval_ms.item(slot) / 1000
+            generated_at = min(generated_at, wall - now.wall + now.monotonic)
+        return generated_at > self.investigations[slot].probing_since or (target is not None and target.is_renewing)
 
     def get_deadline_multiplier(self, peer: str) -> float:
         """Return the factor that extends the deadline of a call. A slow peer must handle abandoned calls too."""

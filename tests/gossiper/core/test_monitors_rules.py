@@ -192,14 +192,14 @@ def test_a_majority_counts_down_members_but_not_guests_or_departed_nodes(size: i
 # -- invariant 1: only a reply ends an investigation -------------------------------------------------------------------
 
 
-def test_gossiped_heartbeats_only_double_the_timeout() -> None:
+def test_gossiped_heartbeats_only_extend_the_timeout() -> None:
     node = MonitorDriver()
     history = []
-    for _ in range(9):
+    for _ in range(18):
         node.silence_target(1)
         node.apply(node.target, heartbeat=node.peer_heartbeat)
         history.append(node.get_liveness())
-    assert history == [ALIVE] * 8 + [SUSPECT]
+    assert history == [ALIVE] * 17 + [SUSPECT]
 
 
 def test_reply_clears_a_suspicion_and_its_votes() -> None:

@@ -10,7 +10,7 @@ from engine_cluster import make_monitored_cluster
 from gossiper.core.effects import SendFailed, TimerDue
 from gossiper.core.messages import Rumour
 from gossiper.limits import HEALTH_SCORE_MAX
-from gossiper.testing import MemoryCluster, run
+from gossiper.testing import Crossing, Fault, FaultKind, MemoryCluster, run
 
 
 @pytest.mark.parametrize("is_watcher_running", [True, False])
@@ -53,5 +53,52 @@ def test_calls_to_a_slow_member_have_longer_deadlines() -> None:
             table = observer._runner.engine.state.table
             assert table.probe_failed_at[table.find_slot(member.endpoint)] < 0
             assert observer.is_alive(member.endpoint)
+
+    run(scenario())
+
+
+def test_member_whose_calls_queue_up_for_ten_seconds_is_not_convicted_when_its_stream_ends() -> None:
+    """Inside gRPC, calls can wait while timers and open streams are punctual, so the member's score stays 0."""
+
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            _, member = [await cluster.start_node(seeds=("10.0.0.1:7000",)) for _ in range(2)]
+            await cluster.converged()
+            observer, deadline = cluster.nodes[0], asyncio.get_running_loop().time() + 30
+            while not any(target.opened_at > 0 for target in observer._runner.engine.monitors.watches.targets.values()):
+                assert asyncio.get_running_loop().time() < deadline
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(12)
+            # Only the open stream passes, so no other heartbeat shows that the member is running.
+            cluster.network.faults = lambda message: Fault(FaultKind.DROP) if message.is_request else None
+            for _ in range(14):
+                await asyncio.sleep(1)
+                assert observer.is_alive(member.endpoint)
+            cluster.network.faults = None
+
+    run(scenario())
+
+
+def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late() -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(data_dir=None) as cluster:
+            seed, loop = await cluster.start_node(), asyncio.get_running_loop()
+            free_at, call_count = 0.0, 0
+
+            def queue_calls(message: Crossing) -> Fault:
+                nonlocal free_at, call_count
+                if not (message.is_request and message.destination == seed.endpoint):
+                    return Fault(FaultKind.DELAY, 0.002)
+                free_at, call_count = max(free_at, loop.time()) + 0.15, call_count + 1
+                return Fault(FaultKind.DELAY, free_at - loop.time())
+
+            cluster.network.faults = queue_calls
+            members = await asyncio.gather(*(cluster.start_node() for _ in range(30)))
+            await cluster.converged(timeout_seconds=60)
+            await asyncio.sleep(10)
+            assert call_count <= 10 * len(members)
+            assert {int(node._runner.engine.state.table.verdict.max()) for node in members} == {1}
+            for node in cluster.nodes:
+                await cluster.kill(node)
 
     run(scenario())

@@ -109,7 +109,7 @@ async def test_convictions_from_across_a_partition_do_not_take_effect(
         for outside in majority:
             link = (outside.endpoint, inside.endpoint) if direction == "in" else (inside.endpoint, outside.endpoint)
             cluster.network.cut(*link, both=direction == "both")
-    await asyncio.sleep(30)
+    await asyncio.sleep(45)
     assert not any(node.is_alive(member.endpoint) for node in majority for member in minority)
     await cluster.heal()
     await asyncio.sleep(10)
@@ -123,7 +123,7 @@ async def test_member_that_takes_no_calls_neither_owns_nor_leads(cluster: Member
     (leader,) = (node for node in cluster.nodes if (view := node.leader("cron")) and view.is_local)
     others = [node for node in cluster.nodes if node is not leader]
     cluster.block_calls_to(leader.endpoint)
-    await cluster.wait_for_view(leader, "down", within_seconds=30)
+    await cluster.wait_for_view(leader, "down", within_seconds=40)
     await asyncio.sleep(20)
     for node in cluster.nodes:
         assert (new_leader := node.leader("cron")) is not None
