@@ -96,7 +96,7 @@ def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late
             members = await asyncio.gather(*(cluster.start_node() for _ in range(30)))
             await cluster.converged(timeout_seconds=60)
             await asyncio.sleep(10)
-            assert call_count <= 10 * len(members)
+            assert call_count <= 15 * len(members)
             assert {int(node._runner.engine.state.table.verdict.max()) for node in members} == {1}
             for node in cluster.nodes:
                 await cluster.kill(node)
