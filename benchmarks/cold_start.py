@@ -4,7 +4,7 @@ Usage: ``python -m benchmarks.cold_start [--nodes N] [--json]``
 
 Complete members run in virtual time with default settings. All start within one second through the public API, with
 the same three seeds. The benchmark counts the requests that each member sends, and the peers that it connects to,
-until all consider all alive. Open connections are counted in both directions, from 10 s after that.
+until all consider all alive. Open connections are counted in both directions, from 30 s after that.
 
 After a minute of idling it counts the bytes of all messages, including heartbeats, without transport overhead. Then
 members publish changes, and finally some hosts fail. The times are those of the last member.
@@ -26,8 +26,8 @@ from gossiper.testing import run
 from peerkit.rpc.fake_network import Crossing, Fault
 
 SEEDS: Final = 3
-#: The time after convergence in which members close the connections that they needed only for the start.
-CLOSING_SECONDS: Final = 10
+#: The time after convergence in which members stop polling, and close the connections of the start.
+CLOSING_SECONDS: Final = 30
 IDLE_SECONDS: Final = 60
 #: A multiple of the periods at which an idle member exchanges digests and renews its heartbeat stream.
 STEADY_SECONDS: Final = 30

@@ -132,8 +132,6 @@ CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
 #: The number of neighbors of a member that relies on gossiped heartbeats. With fewer, they spread more slowly.
 HEARTBEAT_PARTNERS: Final = 32
-#: The size up to which a joining node watches a peer as soon as it is admitted. Its rings change only a few times.
-SMALL_CLUSTER_MEMBERS: Final = 16
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 16
 #: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
@@ -350,9 +348,8 @@ class GossipEngine:
     @property
     def _may_watch(self) -> bool:
         """False while this node joins together with many others, because the rings keep changing."""
-        table = self.state.table
-        is_admitted = bool(table.verdict.item(self.state.local_slot))
-        return self.schedule.polled_peer is None or (is_admitted and len(table) <= SMALL_CLUSTER_MEMBERS)
+        is_admitted = bool(self.state.table.verdict.item(self.state.local_slot))
+        return self.schedule.polled_peer is None or (is_admitted and not self.monitors.is_cluster_forming())
 
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -361,6 +358,8 @@ class GossipEngine:
 
     def _report_rejections(self, event: EngineEvent) -> list[Effect]:
         """Return the metrics for rejected message entries, and a warning if any were forged."""
+        if not self.state.rejected:
+            return []
         rejections, self.state.rejected = self.state.rejected, Counter()
         effects: list[Effect] = [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
         if "forged" in rejections:

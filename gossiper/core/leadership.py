@@ -177,8 +177,8 @@ class Leadership:
 
     def start_round(self) -> None:
         """Publish the runs of the jobs that this node leads, and schedule a check of what depends on time."""
-        self._needs_step = True
-        if not self._state.table.is_stopped[self._state.local_slot]:
+        self._needs_step |= bool(self._candidacies or self._claims)
+        if self.job_runs and not self._state.table.is_stopped[self._state.local_slot]:
             self.publish_job_runs()
 
     def publish_job_runs(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections import Counter
@@ -376,8 +377,12 @@ class ProtocolRunner:
 
     async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
         """Publish a health change whenever the application stalls or recovers."""
+        due_at = self.clock().monotonic
         while True:
-            await asyncio.sleep(watchdog.poll_interval_seconds)
+            # On a fixed schedule, a poll shares its wakeup with a round. Missed polls are not repeated.
+            now, interval_seconds = self.clock().monotonic, watchdog.poll_interval_seconds
+            due_at += interval_seconds * max(1, math.ceil((now - due_at) / interval_seconds + 0.5))
+            await asyncio.sleep(due_at - now)
             stall_reason = watchdog.poll()
             if stall_reason != self._stall_reason:
                 with suppress(GossipError):  # gossip is disabled, or the node is leaving

@@ -255,6 +255,8 @@ class LocalEndpoint:
             return []
         published_effects = self._publish_pending()
         states = self._state.table.states[self._state.local_slot]
+        if not self._state.table.has_hidden_values[self._state.local_slot]:
+            return published_effects  # Nothing is deleted, expiring or signed.
         expired_keys = [key for key, value in states.items() if 0 < value.expires_at_ms <= self._state.now.wall_ms]
         version = self.next_version()
         if (expired_keys or self._state.has_new_certificate()) and version is not None:

@@ -270,12 +270,7 @@ class ShadowRound:
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
                 self._merge_state(state, now)
         if self._is_incomplete:
-            is_slow = ack.health_score  # Smaller messages would only add to the load of a slow member.
-            for warning in (
-                () if is_slow else self.transfers.record_full_message(peer, deadline_fraction, now.monotonic)
-            ):
-                if ack.partial_states:  # Small states are slow only because many nodes call the seed at once.
-                    self.link_warning = warning.text
+            self._adapt_budget(peer, ack, now, deadline_fraction)
             if self._count_progress() > progress:
                 self._progressed_at = now.monotonic
                 if self.source is None and not self._complete_ack_count:
@@ -285,6 +280,13 @@ class ShadowRound:
             if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
                 known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
                 known_node.record_verdict(int(ack.heartbeats.verdicts[index]), now)
+
+    def _adapt_budget(self, peer: str, ack: GossipDigestAck, now: Now, deadline_fraction: float) -> None:
+        if ack.health_score:
+            return  # Smaller messages would only add to the load of a slow member.
+        warnings = self.transfers.record_full_message(peer, deadline_fraction, now.monotonic)
+        if warnings and ack.partial_states:  # Small states are slow only because many nodes call the seed at once.
+            self.link_warning = warnings[0].text
 
     def _count_progress(self) -> int:
         return self.transfers.progress_count + len(self._peers) + len(self._saved_peers)

@@ -255,6 +255,12 @@ class SilentTransport:
         self.handler = handler
         return LOCAL_ENDPOINT
 
+    async def watch(self, *_: object, **__: object) -> None:
+        raise AssertionError("a member that relies on gossiped heartbeats must not watch")
+
+    def send_heartbeat(self, heartbeat: object) -> None:
+        raise AssertionError("nobody watches this member")
+
     async def disconnect(self, peer: str) -> None:
         return
 

@@ -97,6 +97,17 @@ async def test_members_that_vanish_together_are_convicted_and_no_others(
     await kill_all(cluster)
 
 
+@cluster_of(0, data_dir=None, interval_seconds=1.0)
+async def test_single_newcomer_watches_its_successor_without_waiting_for_its_polls(cluster: Members) -> None:
+    await start_together(cluster, 20)
+    await asyncio.sleep(61)
+    newcomer = await cluster.start_node()
+    await asyncio.sleep(0.2)
+    assert newcomer._runner.engine.schedule.polled_peer is not None
+    assert len(newcomer._runner.engine.monitors.watches.targets) == 1
+    await kill_all(cluster)
+
+
 @pytest.mark.parametrize("direction", ["both", "out", "in"])
 @pytest.mark.parametrize("minority_size", [1, 4])
 @cluster_of(0, data_dir=None)
@@ -209,7 +220,7 @@ async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartb
     with pytest.raises(JoinError, match="alive"):
         await cluster.start_node(replace=target.endpoint)
     with pytest.raises(LifecycleError, match="alive"):
-        await seed.assassinate(target.endpoint)
+        seed.assassinate(target.endpoint)
     await kill_all(cluster)
 
 
