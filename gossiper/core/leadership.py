@@ -40,7 +40,7 @@ from gossiper.core.events import (
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.participation import Participation, to_wait_seconds
 from gossiper.core.roles import format_role_numbers, is_valid_role, parse_role_numbers
-from gossiper.core.state import ClusterState
+from gossiper.core.state import ClusterState, is_conviction
 from gossiper.core.table import LivenessCode
 from gossiper.limits import ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
@@ -275,7 +275,7 @@ class Leadership:
             return False
         if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
             return True
-        if self._state.follows_verdicts and table.verdict[slot]:
+        if self._state.follows_verdicts and is_conviction(table.verdict.item(slot)):
             return False  # The cluster has convicted it, which does not happen because of one bad link.
         known_since, received_at = float(table.known_since[slot]), float(table.received_at[slot])
         marked_down_at = self._marked_down_at.get(endpoint, -math.inf)

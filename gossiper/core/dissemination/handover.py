@@ -2,8 +2,9 @@
 
 A rumour is pushed once, to live peers. That is not enough if no peer is marked alive yet, if the chosen peers have
 crashed or are stopping, or if this node stops before the push. This module watches the pushes and their replies, and
-sends an item again until ``fanout`` peers have acknowledged it or no peer is left. In a healthy cluster, it sends
-nothing. It keeps working after the shutdown has been announced, until the caller calls ``finish``.
+sends an item again until ``fanout`` peers have acknowledged it or no peer is left. The current neighbors must be among
+them, because a member whose predecessors have all failed is otherwise reached only by chance. In a healthy cluster, it
+sends nothing. It keeps working after the shutdown has been announced, until the caller calls ``finish``.
 
 An item of the local application is lost if no peer has acknowledged it although some peer may be running. A peer that
 refuses the connection or the message is not running, so a node whose peers have all stopped loses nothing.
@@ -56,6 +57,8 @@ class _Progress:
     """The newcomers that have yet to receive the item. No other member may know them."""
     settled_peers: set[str]
     """The peers that have the item or are not running."""
+    holders: set[str]
+    """The peers that have the item."""
     awaited_peers: set[str] = field(default_factory=set)
     """The peers to which the item is in flight."""
     ack_count: int = 0
@@ -107,7 +110,9 @@ class Handover:
         newcomers = [] if item is None else self._recipients.newcomers
         # A rumour is not pushed to a neighbor that is known to have it, which is as good as an acknowledgment.
         ack_count = len(settled_peers.intersection(self._recipients.neighbors))
-        self._items[item] = _Progress(now, resend_at, hops, newcomers, settled_peers, ack_count=ack_count)
+        self._items[item] = _Progress(
+            now, resend_at, hops, newcomers, settled_peers, set(settled_peers), ack_count=ack_count
+        )
         self._wake(now if newcomers else resend_at)
 
     def _wake(self, time: float) -> None:
@@ -129,6 +134,7 @@ class Handover:
             self._published_version = None
         for item, progress in self._find_items(message):
             progress.ack_count += peer not in progress.settled_peers
+            progress.holders.add(peer)
             self._unacknowledged.discard(item)
             self._settle(item, progress, peer)
 
@@ -144,10 +150,21 @@ class Handover:
     def _settle(self, item: _Item, progress: _Progress, peer: str) -> None:
         progress.awaited_peers.discard(peer)
         progress.settled_peers.add(peer)
-        if progress.ack_count >= self._fanout and progress.settled_peers.issuperset(progress.newcomers):
+        if self._is_delivered(progress):
             del self._items[item]
         elif self._is_closing:
             self._wake(self._state.now.monotonic)
+
+    def _is_delivered(self, progress: _Progress) -> bool:
+        return (
+            progress.ack_count >= self._fanout
+            and progress.settled_peers.issuperset(progress.newcomers)
+            and progress.holders.issuperset(self._list_required_neighbors())
+        )
+
+    def _list_required_neighbors(self) -> tuple[str, ...]:
+        """Return the neighbors that must acknowledge an item. A stopping node leaves them to the other holders."""
+        return () if self._is_closing else self._recipients.neighbors[: self._fanout]
 
     def _find_items(self, message: Push) -> list[tuple[_Item, _Progress]]:
         items: list[_Item] = list(message.user_events) if isinstance(message, Rumour) else []
@@ -177,6 +194,9 @@ class Handover:
         batches: dict[str, list[_Item]] = {}
         dropped_count = 0
         for item, progress in list(self._items.items()):
+            if self._is_delivered(progress):  # The neighbor that was missing has been replaced.
+                del self._items[item]
+                continue
             remaining_peers = (peer for peer in recipients if peer not in progress.settled_peers)
             if next(remaining_peers, None) is None or now >= progress.added_at + _get_lifetime_seconds(item):
                 dropped_count += item is not None and item in self._unacknowledged and progress.had_recipients
@@ -205,6 +225,9 @@ class Handover:
         if progress.resend_at <= now + TIMER_TOLERANCE_SECONDS:
             age_seconds = 0.0 if self._is_closing else now - progress.added_at
             progress.resend_at = now + max(RESEND_SECONDS, age_seconds / 2)
+            peers += [
+                peer for peer in self._list_required_neighbors() if peer not in excluded_peers and peer not in peers
+            ]
             # The awaited peers do not count, because they may have crashed.
             untried_peers = (peer for peer in recipients if peer not in excluded_peers and peer not in peers)
             peers += list(islice(untried_peers, max(0, self._fanout - progress.ack_count)))

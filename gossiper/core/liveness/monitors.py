@@ -155,8 +155,8 @@ class Monitors:
         """The peers to which a request for indirect probes is in flight."""
         self._queued_requests: dict[str, dict[int, None]] = {}
         """The slots that each peer has yet to be asked to probe."""
-        self._relayed_at: dict[int, float] = {}
-        """The time at which a relay last reached each slot for this node."""
+        self._relayed: dict[int, tuple[float, str]] = {}
+        """The time at which a relay last reached each slot for this node, and that relay."""
 
     # -- monitors and votes ------------------------------------------------------------------------------------------
 
@@ -264,6 +264,7 @@ class Monitors:
         self._check_watches()
         if self.investigations:
             self._wake(self._state.now.monotonic)
+        self._state.apply_delayed_admissions()
         slots = self._state.find_returning_slots(self._interval_seconds * 2)
         for slot in self._rng.sample(slots, min(len(slots), PROBES_IN_FLIGHT_MAX)) if not self.health.score else ():
             if self._state.endpoint in self.find_monitors(slot)[: self.policy.count]:
@@ -433,7 +434,7 @@ class Monitors:
             return []
         self._state.apply_heartbeats(np.array([slot]), np.array([ack.heartbeat]), ack.sender.endpoint)
         self._state.admit(slot)
-        self._relayed_at[slot] = self._state.now.monotonic
+        self._relayed[slot] = (self._state.now.monotonic, ack.sender.endpoint)
         return self.handle_reply(slot)
 
     def handle_suspicion(self, suspicion: Suspicion) -> None:
@@ -553,21 +554,33 @@ class Monitors:
         return any(relays.get(watcher) and watcher not in voters for watcher in watchers)
 
     def _ask(self, slot: int, investigation: Investigation) -> None:
-        """Queue requests to probe ``slot`` for its monitors, and for this node's neighbors if they are not enough."""
+        """Queue requests to probe ``slot`` for its monitors, and later for this node's neighbors if there is doubt."""
         state, now = self._state, self._state.now.monotonic
+        if self._overlay.silent_slots - {slot} and investigation.refused_since == math.inf:
+            # The neighbors change while silent ones give way, and a new one may be the only one to reach the member.
+            self._queue_requests(slot, [peer for peer in self._overlay.neighbors if peer not in investigation.relays])
         if now >= investigation.ask_at - TIMER_RESOLUTION_SECONDS:
             investigation.ask_at = now + self._interval_seconds * self.health.multiplier
             peers = self.find_monitors(slot)
             acknowledged_peers = [peer for peer, is_acknowledged in investigation.relays.items() if is_acknowledged]
-            is_suspect = state.table.liveness[slot] == LivenessCode.SUSPECT
-            if investigation.relays and (is_suspect or 1 + len(acknowledged_peers) < self.required_votes(len(peers))):
+            # After a mass failure, too few monitors are left to vote. In a partial partition, they may all be on this
+            # side, while another member still reaches both sides.
+            has_other_failures = not all(investigation.relays.values()) or self._overlay.silent_slots - {slot}
+            is_doubtful = state.table.liveness[slot] == LivenessCode.SUSPECT or state.table.conviction_count[slot]
+            if investigation.relays and (has_other_failures or is_doubtful):
                 peers += self._overlay.neighbors
-            for peer in dict.fromkeys((*acknowledged_peers, *peers)):
-                peer_slot = state.table.find_slot(peer)
-                if peer_slot not in (None, slot, state.local_slot) and peer_slot not in self._overlay.silent_slots:
-                    investigation.relays.setdefault(peer, False)
-                    self._queued_requests.setdefault(peer, {})[slot] = None
+            relayed_at, last_relay = self._relayed.get(slot, (-math.inf, ""))
+            if relayed_at > state.table.replied_at[slot]:  # This node has not reached the member by itself since.
+                peers.append(last_relay)
+            self._queue_requests(slot, (*acknowledged_peers, *peers))
         self._wake(investigation.ask_at)
+
+    def _queue_requests(self, slot: int, peers: Iterable[str]) -> None:
+        for peer in peers:
+            peer_slot = self._state.table.find_slot(peer)
+            if peer_slot not in {None, slot, self._state.local_slot} and peer_slot not in self._overlay.silent_slots:
+                self.investigations[slot].relays.setdefault(peer, False)
+                self._queued_requests.setdefault(peer, {})[slot] = None
 
     def _describe(self, investigation: Investigation) -> SilentMember:
         silence_seconds = min(self._measure(investigation.silent_since), investigation.timeout_seconds * 10)
@@ -579,7 +592,7 @@ class Monitors:
         for peer in self._overlay.neighbors if self._overlay.silent_slots and not self.health.is_overloaded else ():
             if (slot := table.find_slot(peer)) is None:
                 continue
-            reached_at = max(table.replied_at.item(slot), self._relayed_at.get(slot, -math.inf))
+            reached_at = max(table.replied_at.item(slot), self._relayed.get(slot, (-math.inf, ""))[0])
             if now - reached_at > self.base_timeout_seconds:
                 self._coordinate(slot, now)
 

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from members import Members, cluster_of, delay_by
 
-from gossiper import AsyncGossiper, JoinError, LifecycleError
+from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
 from gossiper.testing import Crossing, Fault, FaultKind
 
 DROP = Fault(FaultKind.DROP)
@@ -171,6 +171,48 @@ async def test_flapping_member_is_readmitted_more_and_more_slowly(cluster: Membe
         await asyncio.sleep(rest_seconds)
     assert delays == pytest.approx([2, 10, 34, 122, 2], abs=4)
     assert list_convicted(cluster, others) == set()
+
+
+@cluster_of(6)
+async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: Members) -> None:
+    *others, first, second = cluster.nodes
+    down_seconds = []
+    for _ in range(4):
+        cluster.split([first, second], others)
+        await cluster.wait_for_view(first, "down", by=others)
+        await cluster.wait_for_view(second, "down", by=others)
+        down_at = now()
+        await asyncio.sleep(5)
+        cluster.network.heal_all()
+        await cluster.converged(timeout_seconds=200)
+        down_seconds.append(now() - down_at)
+    assert down_seconds[2:] == pytest.approx([32, 120], abs=6)
+    assert list_convicted(cluster, others) == set()
+
+
+@cluster_of(9)
+async def test_nobody_is_convicted_while_one_member_reaches_both_sides(cluster: Members) -> None:
+    cluster.split(cluster.nodes[1:5], cluster.nodes[5:])
+    await asyncio.sleep(90)
+    assert list_convicted(cluster, list(cluster.nodes)) == set()
+    await cluster.heal()
+
+
+@cluster_of(0, data_dir=None)
+async def test_broadcast_reaches_a_member_whose_predecessors_have_all_failed(cluster: Members) -> None:
+    members = await start_together(cluster, 30)
+    await asyncio.sleep(5)
+    receiver = members[-1]
+    predecessors = [node for node in members if receiver.endpoint in node._runner.engine.overlay.neighbors]
+    sender = next(node for node in members if node not in predecessors)
+    for member in predecessors:
+        await cluster.kill(member)
+        cluster.network.kill(member.endpoint, host=True)
+    for number in range(10):
+        await sender.broadcast(f"event{number}")
+        await asyncio.sleep(0.05)
+    await cluster.wait_until(lambda: sum(isinstance(event, UserEvent) for event in cluster._events[receiver]) == 10, 15)
+    await kill_all(cluster)
 
 
 @cluster_of(3)
