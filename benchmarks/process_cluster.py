@@ -142,14 +142,14 @@ class Cluster:
         return [max(times.get(observer, math.inf) for observer in observers) for times in reports]
 
     def fail_members(
-        self, endpoints: Sequence[str], stop: Callable[[str], None], blocked: Sequence[str] = ()
+        self, endpoints: Sequence[str], stop: Callable[[str], None], spacing_seconds: float
     ) -> list[float]:
-        """Call ``stop`` on one endpoint per second, and return each detection time, ignoring ``blocked`` observers."""
+        """Call ``stop`` on one endpoint after the other, and return each detection time."""
         for endpoint in endpoints:
             self._failure_times[endpoint] = time.time()
             stop(endpoint)
-            time.sleep(1.0)
-        observers = [endpoint for endpoint in self.endpoints if endpoint not in {*self._failure_times, *blocked}]
+            time.sleep(spacing_seconds)
+        observers = [endpoint for endpoint in self.endpoints if endpoint not in self._failure_times]
         detection_times = self.wait_for_status("down", endpoints, observers, DETECTION_SECONDS_MAX)
         return [
             timestamp - self._failure_times[endpoint]

@@ -9,9 +9,10 @@ and wait for each other, so that the start can be reported with and without impo
 * ``idle``: After 15 quiet seconds, CPU time, packets and connections are measured for 30 s.
 * ``overload``: Busy loops starve all members of CPU time. Afterward, the benchmark measures the time until the packet
   rate stays within 25 % of the idle rate. This phase requires ``idle``.
-* ``failures``: Some processes are killed. Then the event loops of other members are blocked, and meanwhile some hosts
-  fail: their processes are suspended and their packets are dropped. The benchmark measures the time until the last live
-  member detects each failure.
+* ``failures``: Some processes are killed, and then some hosts fail: their processes are suspended and their packets are
+  dropped. The benchmark measures the time until the last live member detects each failure. The failures are spaced out,
+  because all members share the machine's cores, and would otherwise be measured under overload. Finally, the event
+  loops of other members are blocked, which must not get them convicted.
 * ``small``: The idle CPU time is measured again in a new cluster of 10 members.
 
 A healthy member counts as convicted if any member ever reports it down. Each cluster takes about six minutes.
@@ -48,7 +49,7 @@ RATE_WINDOW_SECONDS: Final = 10
 #: The multiple of the idle packet rate that still counts as idle.
 RATE_TOLERANCE: Final = 1.25
 #: One in this many members is killed. Equally large groups are stopped and blocked.
-MEMBERS_PER_FAILURE: Final = 10
+MEMBERS_PER_FAILURE: Final = 20
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 ROW_TITLES: Final = {
     "start_seconds": "start until all know all, s",
@@ -94,7 +95,8 @@ def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> 
                 if "overload" in phases and options.starve_seconds:
                     record("overload", _measure_overload(cluster, options, result["idle_packets_per_second"]))
             if "failures" in phases:
-                record("failures", _measure_failures(cluster, options.block_seconds if is_python else 0.0))
+                block_seconds = options.block_seconds if is_python else 0.0
+                record("failures", _measure_failures(cluster, block_seconds, options.spacing_seconds))
             record("end", {"healthy_convicted": cluster.count_false_convictions()})
         if "small" in phases:
             with open_cluster(command, SMALL_NODES, logs / f"{name}-small") as cluster:
@@ -168,18 +170,17 @@ def find_recovery_seconds(rates: Sequence[float], idle_rate: float) -> float:
     return math.inf if last == starts[-1] else last + 1.0
 
 
-def _measure_failures(cluster: Cluster, block_seconds: float) -> Json:
+def _measure_failures(cluster: Cluster, block_seconds: float, spacing_seconds: float) -> Json:
     group_size = math.ceil(len(cluster.endpoints) / MEMBERS_PER_FAILURE)
     kill_targets, stop_targets, sleep_targets, (spin_target, *_) = (
         cluster.endpoints[1 + number * group_size :][:group_size] for number in range(4)
     )
-    kill_seconds = cluster.fail_members(kill_targets, cluster.kill)
-    block_end = time.time() + block_seconds
+    kill_seconds = cluster.fail_members(kill_targets, cluster.kill, spacing_seconds)
+    stop_seconds = cluster.fail_members(stop_targets, cluster.stop_host, spacing_seconds)
     blocked = [*sleep_targets, spin_target] if block_seconds else []
     for endpoint in blocked:
         cluster.processes[endpoint].send_signal(signal.SIGUSR2 if endpoint == spin_target else signal.SIGUSR1)
-    stop_seconds = cluster.fail_members(stop_targets, cluster.stop_host, blocked)
-    time.sleep(max(0.0, block_end - time.time()))
+    time.sleep(block_seconds)
     return {"kill_seconds": kill_seconds, "stopped_host_seconds": stop_seconds, "blocked": len(blocked)}
 
 
@@ -214,7 +215,8 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--only", action="append", choices=LIBRARIES, help="run only this library; may be repeated")
     add("--tls", action=argparse.BooleanOptionalAction, help="run gossiper only with or without TLS (default: both)")
     add("--skip", nargs="+", action="extend", default=[], choices=PHASES, help="phases to skip")
-    add("--block-seconds", type=float, default=60.0, help="how long event loops block, or 0 (default: 60)")
+    add("--block-seconds", type=float, default=30.0, help="how long event loops block, or 0 (default: 30)")
+    add("--spacing-seconds", type=float, default=6.3, help="the time between two failures (default: %(default)s)")
     add("--starve-seconds", type=float, default=30.0, help="how long the overload lasts, or 0 (default: 30)")
     add("--busy-loops", type=int, default=16, help="busy loops per core during the overload (default: %(default)s)")
     add("--log-dir", type=Path, help="keep the events and each member's standard error in this directory")

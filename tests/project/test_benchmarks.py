@@ -120,7 +120,9 @@ def test_real_processes_distinguish_failed_from_blocked_members(
     monkeypatch.setattr(processes, "QUIET_SECONDS", 0.5)
     monkeypatch.setattr(processes, "IDLE_SECONDS", 1.0)
     skipped = ["small", "overload", *(["failures"] if tls else [])]
-    options = processes.parse_options(["--nodes=6", "--block-seconds=6", f"--log-dir={tmp_path}", "--skip", *skipped])
+    options = processes.parse_options(
+        ["--nodes=6", "--block-seconds=6", "--spacing-seconds=0", f"--log-dir={tmp_path}", "--skip", *skipped]
+    )
     result = processes.measure("gossiper", options, tls=tls)
     assert result["start_after_imports_seconds"] < result["start_seconds"] < math.inf
     assert min(result["idle_cpu_percent"], result["idle_packets_per_second"], *result["connections"]) > 0

@@ -36,7 +36,7 @@ import numpy as np
 
 from gossiper.core.effects import Effect, Send
 from gossiper.core.failure_detector import ArrivalWindows, NormalModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.local_health import LocalHealth, compute_multiplier
+from gossiper.core.liveness.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
 from gossiper.core.liveness.watches import Watches
 from gossiper.core.messages import (
     Conviction,
@@ -202,10 +202,12 @@ class Monitors:
     def get_multiplier(self, slot: int) -> float:
         """Return the factor that extends the timeouts for ``slot``, because this node or that member is slow."""
         table = self._state.table
-        # Only the watcher receives the score regularly. An older one is trusted for as long as a slow reply may take.
-        age_seconds = self._state.now.monotonic - table.replied_at.item(slot)
-        is_current = slot in self.watches.targets or age_seconds < SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
-        return compute_multiplier(max(self.health.score, table.health_score.item(slot) if is_current else 0))
+        score, age_seconds = table.health_score.item(slot), self._state.now.monotonic - table.replied_at.item(slot)
+        # Only the watcher receives the score regularly. For others, a low one may be left from a short burst of work.
+        is_current = slot in self.watches.targets or (
+            score >= OVERLOAD_SCORE and age_seconds < SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
+        )
+        return compute_multiplier(max(self.health.score, score if is_current else 0))
 
     def is_cluster_forming(self) -> bool:
         """Return True if many members have started recently."""
@@ -222,8 +224,10 @@ class Monitors:
         since = now.monotonic - SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
         scores = sorted([0, 0, *table.health_score[table.replied_at > since].tolist()])
         is_crowded = self.is_cluster_forming() and (scores[-1] or self.health.raised_at > since)
-        # Two slow peers may share a machine with this one.
-        multiplier = max(self.get_multiplier(slot), compute_multiplier(HEALTH_SCORE_MAX if is_crowded else scores[-2]))
+        shared_score = scores[-2] if scores[-2] >= OVERLOAD_SCORE else 0  # Two overloaded peers suggest a common cause.
+        multiplier = max(
+            self.get_multiplier(slot), compute_multiplier(HEALTH_SCORE_MAX if is_crowded else shared_score)
+        )
         return max(2 * multiplier, RUNNING_TIMEOUT_FACTOR) if self._is_running(slot) else multiplier
 
     def _is_running(self, slot: int) -> bool:
