@@ -247,7 +247,7 @@ class GossipEngine:
         Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
         """
         self.schedule = ExchangeSchedule(self.state, self.overlay, health, rng, first_peer=first_peer)
-        self.schedule.set_seeds(config.seeds)
+        self._set_seeds(config.seeds)
         self._is_watched = False
         self._rng = rng
         self._last_round_at = now.monotonic
@@ -669,7 +669,9 @@ class GossipEngine:
             self.monitors.health.record_call(event.deadline_fraction)
         warnings = self._digests.record_reply(event)
         # A slow process makes every link appear slow, and so does a member that many newcomers call.
-        return [] if warnings and (self.monitors.health.score or self.monitors.is_cluster_forming()) else warnings
+        if not warnings or self.monitors.health.score or event.peer == self.schedule.polled_peer:
+            return []
+        return [] if self.monitors.is_cluster_forming() else warnings
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
@@ -871,10 +873,16 @@ class GossipEngine:
     def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:
         """Contact new seeds that are not known members at once, because they may belong to a separate cluster."""
         old_seeds = set(self.schedule.seeds)
-        self.schedule.set_seeds(seeds)
+        self._set_seeds(seeds)
         strangers = [seed for seed in self.schedule.seeds if seed not in old_seeds and seed not in self.state.table]
         count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
         return [Send(seed, self._digests.build_syn(seed)) for seed in self._rng.sample(strangers, count)]
+
+    def _set_seeds(self, seeds: tuple[str, ...]) -> None:
+        self.schedule.set_seeds(seeds)
+        # A seed may be a name for a member that advertises another endpoint, and replied in the shadow round.
+        replied_peers = (peer for peer, has_replied in self.config.reported_peers.items() if has_replied)
+        self.monitors.seeds = frozenset((*seeds, *replied_peers))
 
 
 def _get_origin(event: EngineEvent) -> tuple[str, int]:

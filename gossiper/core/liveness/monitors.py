@@ -71,6 +71,8 @@ RUNNING_TIMEOUT_FACTOR: Final = 4.0
 #: While more than this many members have run for less than this many intervals, any slowness extends timeouts fully.
 YOUNG_MEMBERS_MAX: Final = 8
 YOUNG_INTERVALS: Final = 60
+#: The factor that extends the timeout of a seed in that case. With 200 processes on two cores, calls waited for 30 s.
+CROWDED_SEED_TIMEOUT_FACTOR: Final = 15.0
 #: The number of intervals for which a request for an indirect probe or a vote is valid. Both are repeated.
 VALID_INTERVALS: Final = 3
 #: The number of suspicion timeouts for which the health score in a member's last reply extends its timeouts.
@@ -143,6 +145,8 @@ class Monitors:
         self.watches = Watches(state, self.detector, interval_seconds)
         self.investigations: dict[int, Investigation] = {}
         """The open investigations, by slot."""
+        self.seeds: frozenset[str] = frozenset()
+        """The members that newcomers call first. The engine maintains them."""
         self.due = math.inf
         local_slots = np.array([state.local_slot], dtype=np.intp)
         windows.seed(local_slots)
@@ -228,6 +232,8 @@ class Monitors:
         multiplier = max(
             self.get_multiplier(slot), compute_multiplier(HEALTH_SCORE_MAX if is_crowded else shared_score)
         )
+        if is_crowded and table.get_endpoint(slot) in self.seeds:
+            return CROWDED_SEED_TIMEOUT_FACTOR
         return max(2 * multiplier, RUNNING_TIMEOUT_FACTOR) if self._is_running(slot) else multiplier
 
     def _is_running(self, slot: int) -> bool:

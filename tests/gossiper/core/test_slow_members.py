@@ -102,3 +102,16 @@ def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late
                 await cluster.kill(node)
 
     run(scenario())
+
+
+@pytest.mark.parametrize(("number", "seconds"), [(0, 40), (5, 19)], ids=["seed", "other member"])
+def test_forming_cluster_waits_longer_after_any_sign_of_slowness(number: int, seconds: int) -> None:
+    cluster, member = make_monitored_cluster(10), f"10.0.0.{number}:7000"
+    del cluster.engines[member]
+    for _ in range(seconds):
+        for engine in cluster.engines.values():
+            engine.monitors.health.raised_at = cluster.time
+        cluster.run(1)
+    assert cluster.get_liveness(member) == {"alive"}
+    cluster.run(25)
+    assert cluster.get_liveness(member) == {"down"}
