@@ -668,10 +668,7 @@ class GossipEngine:
         ):
             self.monitors.health.record_call(event.deadline_fraction)
         warnings = self._digests.record_reply(event)
-        # A slow process makes every link appear slow, and so does a member that many newcomers call.
-        if not warnings or self.monitors.health.score or event.peer == self.schedule.polled_peer:
-            return []
-        return [] if self.monitors.is_cluster_forming() else warnings
+        return [] if self.monitors.health.score else warnings  # A slow process makes every link appear slow.
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply

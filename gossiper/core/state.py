@@ -12,8 +12,8 @@ These invariants hold before and after every method:
 4. Deleted values stay deleted. An unknown key is only accepted with a version above ``states_version``.
 5. ALIVE means that the endpoint itself replied to a probe in its current generation, from this node or from another
    member. Members share that knowledge as a *verdict*, a counter that each admission makes odd and each conviction
-   makes even. The highest verdict wins. An admission takes effect unless the member is on probation, but only
-   ``convict`` marks a live member down. Verdicts are accepted only from live members and in replies to this node.
+   makes even. The highest verdict wins. An admission takes effect immediately, but only ``convict`` marks a live member
+   down. Verdicts are accepted only from live members and in replies to this node.
 6. A generation whose STATUS says that it stopped never becomes alive again. The endpoint returns with a higher one.
 7. Only a heartbeat above the known one is evidence of liveness. Duplicated and late messages are not.
 8. Liveness only changes as ``LIVENESS_TRANSITIONS`` allows. Events are emitted after the change.
@@ -773,40 +773,28 @@ class ClusterState:
 
     def measure_probation(self, slot: int) -> float:
         """Return the seconds for which a convicted member must keep replying before this node readmits it."""
-        responsive_seconds = max(0.0, self.now.monotonic - float(self.table.responsive_since[slot]))
-        return max(0.0, self._get_probation_seconds(slot) - responsive_seconds)
+        table, now = self.table, self.now.monotonic
+        count = min(int(table.conviction_count[slot]), len(PROBATION_INTERVALS))
+        seconds = PROBATION_INTERVALS[max(0, count - 1)] * int(table.interval_ms[self.local_slot]) / 1000
+        return max(0.0, seconds - max(0.0, now - float(table.responsive_since[slot])))
 
-    def _get_probation_seconds(self, slot: int) -> float:
-        count = min(int(self.table.conviction_count[slot]), len(PROBATION_INTERVALS))
-        return PROBATION_INTERVALS[max(0, count - 1)] * int(self.table.interval_ms[self.local_slot]) / 1000
+    def is_on_probation(self) -> bool:
+        """Return True if this node is convicted, and has itself repeatedly lost contact with most members.
 
-    def _is_admission_early(self, slot: int) -> bool:
-        """Return True if a peer has readmitted a member before its probation can have ended.
-
-        Members that are cut off together never convict each other, and so vouch for each other immediately. They have
-        convicted everybody else as often, so only the side with the majority insists on the probation.
+        Members that are cut off together never convict each other. They must not end each other's probation.
         """
         table = self.table
-        if not table.was_alive[slot] or self.now.monotonic >= table.convicted_at[slot] + self._get_probation_seconds(
-            slot
-        ):
+        if not is_conviction(table.verdict.item(self.local_slot)):
             return False
         is_member = table.is_confirmed & ~table.has_dead_status & ~table.is_stopped
         memory_seconds = FLAP_MEMORY_INTERVALS * int(table.interval_ms[self.local_slot]) / 1000
         is_flapping = (table.conviction_count > 1) & (table.convicted_at > self.now.monotonic - memory_seconds)
-        return bool(2 * np.count_nonzero(is_flapping & is_member) < np.count_nonzero(is_member))
-
-    def apply_delayed_admissions(self) -> None:
-        """Apply the admissions that arrived early, and are now due. The monitors call this once per round."""
-        table, slots = self.table, self._get_slots()[2]
-        for slot in slots[table.verdict[slots] % 2 == 1].tolist() if len(slots) else ():
-            if table.in_use[slot]:  # An earlier admission may have dropped this slot in a host id conflict.
-                self.apply_verdict(table.get_endpoint(slot), table.generation.item(slot), 0)
+        return bool(2 * np.count_nonzero(is_flapping & is_member) > np.count_nonzero(is_member))
 
     def admit(self, slot: int) -> None:
         """Mark an endpoint that was reached as alive, and raise its verdict unless that already says so."""
         verdict = self.table.verdict.item(slot)
-        if self.follows_verdicts and not verdict % 2:
+        if self.follows_verdicts and not verdict % 2 and not (self.table.is_alive(slot) and self.is_on_probation()):
             self._set_verdict(slot, verdict + 1)
         self._mark_alive(slot)
 
@@ -855,7 +843,7 @@ class ClusterState:
                 table.convicted_at[slot], table.conviction_count[slot] = self.now.monotonic, verdict // 2
                 self.mark_dead(slot, "convicted")
                 self._apply_identity(endpoint)
-        elif not (table.is_stopped[slot] or table.has_dead_status[slot] or self._is_admission_early(slot)):
+        elif not (table.is_stopped[slot] or table.has_dead_status[slot]):
             self._mark_alive(slot)
 
     def _set_verdict(self, slot: int, verdict: int) -> None:

@@ -297,7 +297,14 @@ class DigestExchange:
         else:
             is_full = False
         now = self._state.now.monotonic
-        return self.transfers.record_full_message(event.peer, event.deadline_fraction, now) if is_full else []
+        warnings = self.transfers.record_full_message(event.peer, event.deadline_fraction, now) if is_full else []
+        # Small states fill a message only after an outage or in a crowd of newcomers, and then the advice is wrong.
+        message = reply if isinstance(reply, GossipDigestAck) else request
+        return (
+            warnings
+            if isinstance(message, GossipDigestAck | GossipDigestAck2 | Rumour) and message.partial_states
+            else []
+        )
 
     # -- ACK ---------------------------------------------------------------------------------------------------------
 

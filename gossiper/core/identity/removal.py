@@ -20,7 +20,7 @@ from gossiper.core.application_states import (
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
+from gossiper.core.table import NEVER, LivenessCode
 from gossiper.core.versions import COUNTER_BITS, REMOVAL_STEP
 from gossiper.errors import LifecycleError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, INTERVAL_MS_MIN
@@ -58,6 +58,15 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
         raise LifecycleError(
             f"cannot remove {endpoint}: it is {state.get_view(slot).liveness.value}, not down; "
             "run 'nodetool decommission' on it, or stop it first"
+        )
+    table = state.table
+    stall_seconds = STALL_INTERVALS * int(table.interval_ms[slot]) / 1000
+    is_convicted = table.convicted_at[slot] > NEVER and not (table.is_stopped[slot] or table.has_dead_status[slot])
+    running_after = max(table.convicted_at[slot] + table.interval_ms[slot] / 1000, state.now.monotonic - stall_seconds)
+    if is_convicted and max(table.generated_at[slot], table.replied_at[slot]) > running_after:
+        raise LifecycleError(
+            f"cannot remove {endpoint}: it is down, but still running and sending heartbeats; "
+            "ask 'nodetool why' about it, or stop it first"
         )
     return _build_next_generation(state, slot, status, host_id)
 

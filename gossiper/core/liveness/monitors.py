@@ -155,6 +155,7 @@ class Monitors:
         self._state, self._overlay, self._rng = state, overlay, rng
         self._interval_seconds = interval_seconds
         self._late_seconds = max(LATE_INTERVALS * interval_seconds, LATE_FRACTION * self.base_timeout_seconds)
+        self._has_unverified_convictions = False
         self._asked_peers: set[str] = set()
         """The peers to which a request for indirect probes is in flight."""
         self._queued_requests: dict[str, dict[int, None]] = {}
@@ -274,7 +275,9 @@ class Monitors:
         self._check_watches()
         if self.investigations:
             self._wake(self._state.now.monotonic)
-        self._state.apply_delayed_admissions()
+        if self._has_unverified_convictions:  # A node on probation does not refute them, so it keeps checking.
+            self._has_unverified_convictions = False
+            self.verify_convictions(self._state.live_slots().tolist())
         slots = self._state.find_returning_slots(self._interval_seconds * 2)
         for slot in self._rng.sample(slots, min(len(slots), PROBES_IN_FLIGHT_MAX)) if not self.health.score else ():
             if self._state.endpoint in self.find_monitors(slot)[: self.policy.count]:
@@ -477,6 +480,7 @@ class Monitors:
         """Investigate those of ``slots`` that were convicted elsewhere, but are still alive for this node."""
         for slot in slots:
             if self._state.has_unverified_conviction(slot):
+                self._has_unverified_convictions = True
                 # If the conviction is wrong, the member's watcher refutes it before the others probe.
                 delay_seconds = (
                     0.0 if slot in self.watches.targets else self._late_seconds * self._rng.uniform(0.2, 0.5)
@@ -579,9 +583,9 @@ class Monitors:
             is_doubtful = state.table.liveness[slot] == LivenessCode.SUSPECT or state.table.conviction_count[slot]
             if investigation.relays and (has_other_failures or is_doubtful):
                 peers += self._overlay.neighbors
-            relayed_at, last_relay = self._relayed.get(slot, (-math.inf, ""))
-            if relayed_at > state.table.replied_at[slot]:  # This node has not reached the member by itself since.
-                peers.append(last_relay)
+            # A peer that has recently reached a member which this node cannot reach may be a bridge to this one too.
+            since = now - SCORE_VALID_TIMEOUTS * self.base_timeout_seconds
+            peers += (relay for relayed_at, relay in self._relayed.values() if relayed_at > since)
             self._queue_requests(slot, (*acknowledged_peers, *peers))
         self._wake(investigation.ask_at)
 

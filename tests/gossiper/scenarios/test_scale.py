@@ -184,9 +184,20 @@ async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: M
         down_at = now()
         await asyncio.sleep(5)
         cluster.network.heal_all()
+        if len(down_seconds) == 3:
+            break
         await cluster.converged(timeout_seconds=200)
         down_seconds.append(now() - down_at)
-    assert down_seconds[2:] == pytest.approx([32, 120], abs=6)
+    assert down_seconds == pytest.approx([7, 15, 39], abs=4)
+    await asyncio.sleep(15)
+    for node in (first, second):
+        assert node.endpoint not in {owner.endpoint for owner in node.owners("key", 6)}
+    with pytest.raises(LifecycleError, match="still running"):
+        others[0].remove(first.host_id)
+    await cluster.kill(first)
+    await cluster.wait_for_view(first, "down", within_seconds=3)
+    await cluster.assert_view_stays(first, "down", seconds=130)
+    await cluster.converged()
     assert list_convicted(cluster, others) == set()
 
 
