@@ -106,6 +106,8 @@ FORGERIES_PER_MESSAGE_MAX: Final = 16
 PROBATION_INTERVALS: Final = (0, 8, 32, 120)
 #: The number of intervals after its last conviction at which the earlier convictions of a member no longer count.
 FLAP_MEMORY_INTERVALS: Final = 600
+#: The number of intervals for which a new heartbeat shows that a convicted member is running.
+RUNNING_INTERVALS: Final = 10
 
 
 class ClusterState:
@@ -775,21 +777,34 @@ class ClusterState:
         """Return the seconds for which a convicted member must keep replying before this node readmits it."""
         table, now = self.table, self.now.monotonic
         count = min(int(table.conviction_count[slot]), len(PROBATION_INTERVALS))
+        if count > 1:
+            # Only a majority imposes a probation. Two sides that held each other down would both keep a leader.
+            is_flapping, member_count = self._find_flapping_members()
+            count *= bool(2 * np.count_nonzero(is_flapping) < member_count)
         seconds = PROBATION_INTERVALS[max(0, count - 1)] * int(table.interval_ms[self.local_slot]) / 1000
         return max(0.0, seconds - max(0.0, now - float(table.responsive_since[slot])))
 
     def is_on_probation(self) -> bool:
-        """Return True if this node is convicted, and has itself repeatedly lost contact with most members.
+        """Return True if this node is convicted, and has repeatedly lost contact with a majority that is running.
 
-        Members that are cut off together never convict each other. They must not end each other's probation.
+        Members that are cut off together never convict each other. They must not end each other's probation, unless
+        nobody else is left to do so.
         """
         table = self.table
         if not is_conviction(table.verdict.item(self.local_slot)):
             return False
+        is_flapping, member_count = self._find_flapping_members()
+        running_after = self.now.monotonic - RUNNING_INTERVALS * int(table.interval_ms[self.local_slot]) / 1000
+        is_running = table.alive_mask() | (table.received_at > running_after)
+        return bool(2 * np.count_nonzero(is_flapping) > member_count and (is_flapping & is_running).any())
+
+    def _find_flapping_members(self) -> tuple[Mask, int]:
+        """Return a mask of the members that this node has recently convicted twice, and the number of all members."""
+        table = self.table
         is_member = table.is_confirmed & ~table.has_dead_status & ~table.is_stopped
         memory_seconds = FLAP_MEMORY_INTERVALS * int(table.interval_ms[self.local_slot]) / 1000
         is_flapping = (table.conviction_count > 1) & (table.convicted_at > self.now.monotonic - memory_seconds)
-        return bool(2 * np.count_nonzero(is_flapping & is_member) > np.count_nonzero(is_member))
+        return is_flapping & is_member, int(np.count_nonzero(is_member))
 
     def admit(self, slot: int) -> None:
         """Mark an endpoint that was reached as alive, and raise its verdict unless that already says so."""

@@ -224,6 +224,7 @@ def flap(node: StateDriver, *, fails_after: int | None = None) -> int:
 def make_node() -> StateDriver:
     node = StateDriver(follows_verdicts=True)
     node.add_member()
+    node.add_member("10.0.0.99:7000")  # Only a majority imposes a probation.
     return node
 
 

@@ -176,7 +176,7 @@ async def test_flapping_member_is_readmitted_more_and_more_slowly(cluster: Membe
 @cluster_of(6)
 async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: Members) -> None:
     *others, first, second = cluster.nodes
-    down_seconds = []
+    down_seconds: list[float] = []
     for _ in range(4):
         cluster.split([first, second], others)
         await cluster.wait_for_view(first, "down", by=others)
@@ -199,6 +199,33 @@ async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: M
     await cluster.assert_view_stays(first, "down", seconds=130)
     await cluster.converged()
     assert list_convicted(cluster, others) == set()
+
+
+@cluster_of(5, metadata={"role": "cron"})
+async def test_probation_ends_when_the_majority_that_imposed_it_has_died(cluster: Members) -> None:
+    *others, first, second = cluster.nodes
+    for healed_seconds in (10, 4):
+        cluster.split([first, second], others)
+        await asyncio.sleep(14)
+        cluster.network.heal_all()
+        await asyncio.sleep(healed_seconds)
+    for member in others:
+        await cluster.kill(member)
+    await asyncio.sleep(30)
+    assert sorted(bool((leader := node.leader("cron")) and leader.is_local) for node in (first, second)) == [
+        False,
+        True,
+    ]
+    assert [len(node.owners("key", 2)) for node in (first, second)] == [2, 2]
+
+
+@cluster_of(2)
+async def test_two_sides_without_a_majority_put_nobody_on_probation(cluster: Members) -> None:
+    for _ in range(4):
+        cluster.split(cluster.nodes[:1], cluster.nodes[1:])
+        await asyncio.sleep(14)
+        cluster.network.heal_all()
+        await cluster.converged(timeout_seconds=6)
 
 
 @cluster_of(9)
