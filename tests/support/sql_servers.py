@@ -145,11 +145,11 @@ class SqlServer:
 
         wait_until(is_ready, f"{self.scheme} accepts queries", 60.0)
 
-    def stop(self) -> None:
-        """Stop the server and remove its data."""
+    def stop(self, *, kill: bool = False) -> None:
+        """Stop the server and remove its data. `kill` is for a single process that has no handler for SIGQUIT."""
         if self._process is not None:
             # The data is disposable. SIGQUIT stops all PostgreSQL processes immediately.
-            self._process.send_signal(signal.SIGQUIT if self.scheme == "postgresql" else signal.SIGKILL)
+            self._process.send_signal(signal.SIGQUIT if self.scheme == "postgresql" and not kill else signal.SIGKILL)
             self._process.wait(60)
         shutil.rmtree(self.directory)
 
@@ -196,7 +196,7 @@ def running_pgbouncer(postgresql: SqlServer) -> Iterator[SqlServer]:
         pooler.start(pgbouncer, str(configuration), database="postgres")
         yield pooler
     finally:
-        pooler.stop()
+        pooler.stop(kill=True)  # A background job inherits SIGQUIT as ignored.
 
 
 @contextmanager
