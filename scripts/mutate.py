@@ -34,7 +34,7 @@ LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test
 TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector_rules.py"),
-    "monitors": ("gossiper/core/liveness/monitors.py", LIVENESS_TESTS),
+    "monitors": ("gossiper/core/liveness/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "watches": ("gossiper/core/liveness/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
