@@ -6,8 +6,10 @@ from typing import Final
 
 #: The maximum key size. LMDB keys are limited to 511 bytes, of which the token prefix takes 8.
 KEY_BYTES_MAX: Final = 503
-#: The maximum value size. A row must fit into one chunk, so applications have to split larger values.
+#: The default limit on the size of a value.
 VALUE_BYTES_MAX: Final = 512 * 1024
+#: The highest limit on the size of a value that can be configured. A row must fit into one gRPC message of 4 MiB.
+VALUE_BYTES_CEILING: Final = 3 * 1024 * 1024
 #: The highest row version. Versions are unsigned 64-bit integers.
 VERSION_MAX: Final = 2**64 - 1
 #: The maximum size of the rows in one message. It is a quarter of gRPC's default receive limit, so that a chunk is
@@ -44,8 +46,10 @@ REPLICAS_MAX: Final = 64
 UPDATES_QUEUED_MAX: Final = 256
 #: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.
 PENDING_CHANGES_MAX: Final = 1_024
-#: The maximum size of a metadata value. It leaves ample room for a bitmap and a few numbers for each of 256 buckets.
-METADATA_BYTES_MAX: Final = 64 * 1024
+#: The maximum size of a metadata value. It leaves room for a list of replicas for each of 256 buckets.
+METADATA_BYTES_MAX: Final = 1024 * 1024
+#: The maximum number of ranges whose roots a replica computes in one call. A node with 256 tokens has about 770.
+RANGES_PER_ROOTS_MAX: Final = 4_096
 #: The maximum size of a metadata name, encoded as UTF-8.
 METADATA_NAME_BYTES_MAX: Final = 64
 #: The maximum number of concurrent LMDB read transactions. Each worker thread and each snapshot uses a 64-byte slot.

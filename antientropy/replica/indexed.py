@@ -4,7 +4,7 @@ The store reports each change under its write lock (see :meth:`~antientropy.stor
 listener appends it to a log. The log is applied to the index when the index is next used, or when the log is full.
 Applying a thousand changes delays the writer that filled the log by one or two milliseconds.
 
-Locks are acquired in this order: ``_index_lock`` (held while the index is changed, copied or replaced), the store's own
+Locks are acquired in this order: ``_index_lock`` (held while the index is read, changed or replaced), the store's own
 lock, and ``_log_lock`` (which protects the logs). The listener runs under the store's lock, so it never blocks on
 ``_index_lock``.
 
@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import closing
 from types import TracebackType
 from typing import Final, TypeVar, TypeVarTuple
 
@@ -29,6 +30,7 @@ from numpy.typing import NDArray
 from antientropy.core import hashing
 from antientropy.core.index import Index
 from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
+from antientropy.core.range_roots import LiveIndex, RootsQuery
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRange, clip_ranges, node_range
@@ -365,7 +367,7 @@ class Replica:
         self._configured_depth = tree_depth
         self._configured_epoch = epoch
         self._index_lock = threading.Lock()
-        self._index: Index | None = None
+        self._index: LiveIndex | None = None
         self._log_lock = threading.Lock()
         self._log: list[Changes] = []
         self._build_log: list[Changes] | None = None
@@ -459,14 +461,40 @@ class Replica:
         Raises:
             StoreError: The store cannot be read, or the replica has been closed.
         """
+        return self.roots([token_range], purge_watermarks)[1][0]
+
+    def roots(
+        self, ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None = None
+    ) -> tuple[int, list[Root]]:
+        """Compute the Merkle roots of several token ranges from one consistent state of the store.
+
+        Ranges that consist of whole buckets need no rows. For any other range, the rows near its ends are read the
+        first time that the index sees those ends. Tombstones are read only if some may have expired in the ranges.
+
+        Args:
+            ranges: At most 4,096 ascending, disjoint token ranges.
+            purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are ignored.
+
+        Returns:
+            The hash epoch, and the root of each range in that epoch.
+
+        Raises:
+            ValueError: There are too many ranges, or they are not ascending and disjoint.
+            StoreError: The store cannot be read, or the replica has been closed.
+        """
+        query = RootsQuery(ranges, purge_watermarks)
         self._ensure_open()
-        if token_range.is_full and not (
-            purge_watermarks is not None and purge_watermarks.any() and self.store.tombstone_count
-        ):
-            with self._index_lock:
-                return self._flush_log().tree.root
-        with self.snapshot(token_range, purge_watermarks) as snapshot:
-            return snapshot.root
+        with self._index_lock:
+            index = self._flush_log()
+            edges = index.find_missing_edges(query)
+            if not edges and not index.find_expiry_version(query):
+                return index.epoch, index.compute_roots(query, ())
+            with closing(self._open_reader()) as reader:
+                if edges:
+                    index.add_boundaries(query, reader.digests(edges))
+                expiry_version = index.find_expiry_version(query)
+                tombstones = reader.tombstones(expiry_version) if expiry_version else ()
+                return index.epoch, index.compute_roots(query, tombstones)
 
     def snapshot(self, token_range: TokenRange, purge_watermarks: NDArray[np.uint64] | None = None) -> ReplicaSnapshot:
         """Take a consistent snapshot of the rows and the index of a token range.
@@ -483,17 +511,25 @@ class Replica:
         """
         self._ensure_open()
         with self._index_lock:
-            log: list[Changes] = []
-            # Drain the log exactly when the reader opens, but apply it outside the store's lock.
-            reader = self.store.read(lambda: log.extend(self._drain_log()))
+            reader = self._open_reader()
             try:
-                index = self._get_index()
-                self._apply_log(index, log)
-                index = index.copy_range(token_range)
+                index = self._get_index().copy_range(token_range)
             except BaseException:
                 reader.close()
                 raise
         return ReplicaSnapshot(self.store, reader, index, token_range, purge_watermarks)
+
+    def _open_reader(self) -> RowReader:
+        """Open a reader and update the index to match it. The caller must hold ``_index_lock``."""
+        log: list[Changes] = []
+        # Drain the log exactly when the reader opens, but apply it outside the store's lock.
+        reader = self.store.read(lambda: log.extend(self._drain_log()))
+        try:
+            self._apply_log(self._get_index(), log)
+        except BaseException:
+            reader.close()
+            raise
+        return reader
 
     def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
         """Rebuild the index from all rows in the worker thread. The old index stays in use until the new one is ready.
@@ -571,7 +607,7 @@ class Replica:
             log, self._log, self._pending_count = self._log, [], 0
         return log
 
-    def _flush_log(self) -> Index:
+    def _flush_log(self) -> LiveIndex:
         """Apply the pending changes to the index and return it. The caller must hold ``_index_lock``."""
         index = self._get_index()
         self._apply_log(index, self._drain_log())
@@ -589,7 +625,7 @@ class Replica:
             self._is_growing = True
             self._worker.submit(self._rebuild, None, None)
 
-    def _get_index(self) -> Index:
+    def _get_index(self) -> LiveIndex:
         if self._index is None or self._closed:
             raise StoreClosedError("the replica is not open")
         return self._index
@@ -603,7 +639,7 @@ class Replica:
 
     def _build_index(self, epoch: int, depth: int | None) -> None:
         """Build a new index from all rows and install it. Writes and the old index remain available meanwhile."""
-        index = Index.empty(choose_depth(self.store.row_count) if depth is None else depth, epoch)
+        index = LiveIndex(choose_depth(self.store.row_count) if depth is None else depth, epoch)
         self._swap_build_log([])
         try:
             index_all_rows(self.store, index, lambda: self._swap_build_log([]), self._report_progress)

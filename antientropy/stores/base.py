@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, Row, RowDigests
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS, TokenRange
 from antientropy.core.tombstones import (
     PURGE_WATERMARK_KEY,
     WRITE_FENCE_KEY,
@@ -32,6 +32,12 @@ from antientropy.limits import (
     VALUE_BYTES_MAX,
     VERSION_MAX,
 )
+
+CLOSED_BUCKETS_KEY: Final = "closed"
+"""The metadata entry that lists the buckets in which a store accepts only repair writes.
+
+Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
+"""
 
 ChangeListener = Callable[[Changes], None]
 """A callback that receives the changes of each commit. See :meth:`RowStore.subscribe` for its contract."""
@@ -124,7 +130,8 @@ class RowStore(Protocol):
         A winning row is rejected if its version is below the write fence or the purge watermark of its bucket, whether
         or not its key is stored. Such a row may have been deleted by a tombstone that has since been purged, or may
         itself be a tombstone that arrived too late. The store skips the row and counts it in :attr:`rows_rejected`, and
-        the caller must not acknowledge it to the writer.
+        the caller must not acknowledge it to the writer. Every row in a closed bucket is rejected in the same way,
+        whatever its version and even if it would lose.
 
         Args:
             rows: The rows to apply.
@@ -161,6 +168,24 @@ class RowStore(Protocol):
         """
         ...
 
+    def drop_range(self, token_range: TokenRange) -> int:
+        """Remove all rows and tombstones in a range, with background priority and bounded memory.
+
+        The rows may be removed in several transactions, so close the buckets first if no write may interleave. The
+        removals are reported to the listener, and the metadata stays as it is. If the range is empty, nothing is
+        written.
+
+        Args:
+            token_range: The range to remove.
+
+        Returns:
+            The number of rows removed, including tombstones.
+
+        Raises:
+            StoreError: The store failed. Some rows may have been removed, and the call can be repeated.
+        """
+        ...
+
     def read_metadata(self, name: str) -> bytes | None:
         """Read a small named value that is stored, backed up and deleted together with the rows.
 
@@ -175,13 +200,14 @@ class RowStore(Protocol):
     def write_metadata(self, name: str, value: bytes) -> None:
         """Durably write a small named value.
 
-        The entries ``fence`` and ``floors`` hold the write fence and the purge watermarks, which
-        :class:`EnforcedWatermarks` decodes. Once this call returns, :meth:`apply` must enforce them, so no row that
-        violates them can appear afterward. They are overwritten rather than merged, so they can also be lowered.
+        The entries ``fence``, ``floors`` and ``closed`` hold the write fence, the purge watermarks and the closed
+        buckets, which :class:`EnforcedWatermarks` decodes. Once this call returns, :meth:`apply` must enforce them, so
+        no row that violates them can appear afterward. They are overwritten rather than merged, so they can also be
+        lowered.
 
         Args:
             name: The name of the entry, of 1 to 64 bytes in UTF-8.
-            value: The value, of at most 64 KiB.
+            value: The value, of at most 1 MiB.
 
         Raises:
             StoreError: The entry is invalid or the write failed. Nothing was written.
@@ -216,7 +242,7 @@ class RowStore(Protocol):
 
     @property
     def rows_rejected(self) -> int:
-        """The number of rows rejected by the write fence or a purge watermark since the store was opened."""
+        """The number of rows rejected by a watermark or a closed bucket since the store was opened."""
         ...
 
 
@@ -270,19 +296,20 @@ def as_quarantining_store(store: RowStore) -> QuarantiningStore | None:
     return cast("QuarantiningStore", store) if callable(getattr(store, "quarantine", None)) else None
 
 
-def check_row(row: Row) -> None:
+def check_row(row: Row, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
     """Validate a row against the limits that all stores share.
 
     Args:
         row: The row to validate.
+        value_bytes_max: The maximum size of its value, in bytes.
 
     Raises:
         RowRejectedError: The key, value or version is out of bounds, or a tombstone has a value.
     """
     if not 0 < len(row.key) <= KEY_BYTES_MAX:
         raise RowRejectedError(f"invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {len(row.key)}")
-    if len(row.value) > VALUE_BYTES_MAX:
-        raise RowRejectedError(f"value too large: expected at most {VALUE_BYTES_MAX} bytes, got {len(row.value)}")
+    if len(row.value) > value_bytes_max:
+        raise RowRejectedError(f"value too large: expected at most {value_bytes_max} bytes, got {len(row.value)}")
     if row.deleted and row.value:
         raise RowRejectedError(f"invalid tombstone: expected an empty value, got {len(row.value)} bytes")
     if not 0 <= row.version <= VERSION_MAX:
@@ -290,7 +317,7 @@ def check_row(row: Row) -> None:
 
 
 class EnforcedWatermarks:
-    """The write fence and the purge watermarks that a store enforces, decoded from its metadata.
+    """The write fence, the purge watermarks and the closed buckets that a store enforces, decoded from its metadata.
 
     Instances are immutable. A store creates one when it opens, and replaces it with the result of
     :meth:`with_metadata` whenever it writes metadata.
@@ -301,6 +328,7 @@ class EnforcedWatermarks:
 
     Attributes:
         purge_watermarks: The purge watermark of each bucket. Shape (256,), dtype uint64. Do not modify it.
+        closed_buckets: The buckets that accept only repair writes. Shape (256,), dtype bool. Do not modify it.
 
     Raises:
         StoreError: A stored watermark cannot be decoded.
@@ -318,13 +346,16 @@ class EnforcedWatermarks:
     """
 
     def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
-        self._metadata = {name: read_metadata(name) for name in (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY)}
+        names = (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY)
+        self._metadata = {name: read_metadata(name) for name in names}
         try:
+            self.closed_buckets: Final = _decode_closed_buckets(self._metadata[CLOSED_BUCKETS_KEY])
             fence = decode_versions(self._metadata[WRITE_FENCE_KEY])
             self.purge_watermarks: Final = decode_versions(self._metadata[PURGE_WATERMARK_KEY])
         except ValueError as error:
             raise StoreError(f"cannot decode the watermark metadata: {error}") from error
         # Lists are faster than arrays for the single lookup that each row needs.
+        self._closed_by_bucket: list[bool] = self.closed_buckets.tolist()
         self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
         self._fence_by_bucket: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
 
@@ -367,6 +398,17 @@ class EnforcedWatermarks:
         """
         return get_watermark(token, self._fence_by_bucket)
 
+    def is_closed(self, token: int) -> bool:
+        """Check whether the store rejects all non-repair writes at a token.
+
+        Args:
+            token: The token of a row.
+
+        Returns:
+            True if the token's bucket is closed.
+        """
+        return self._closed_by_bucket[token >> TOKEN_BITS - BUCKET_BITS]
+
     def is_expired(self, token: int, version: int) -> bool:
         """Check whether a tombstone may be purged.
 
@@ -380,6 +422,14 @@ class EnforcedWatermarks:
         return is_below(token, version, self._purge_by_bucket)
 
 
+def _decode_closed_buckets(data: bytes | None) -> NDArray[np.bool_]:
+    if data is None:
+        return np.zeros(BUCKETS, np.bool_)
+    if len(data) != BUCKETS // 8:
+        raise ValueError(f"invalid mask of closed buckets: expected {BUCKETS // 8} bytes, got {len(data)}")
+    return np.unpackbits(np.frombuffer(data, np.uint8)).astype(np.bool_)
+
+
 def check_metadata(name: str, value: bytes) -> None:
     """Validate a metadata entry against the limits that all stores share.
 
@@ -388,7 +438,7 @@ def check_metadata(name: str, value: bytes) -> None:
         value: Its value.
 
     Raises:
-        StoreError: The name is not 1 to 64 bytes long in UTF-8, or the value exceeds 64 KiB.
+        StoreError: The name is not 1 to 64 bytes long in UTF-8, or the value exceeds 1 MiB.
     """
     if not 0 < len(name.encode()) <= METADATA_NAME_BYTES_MAX:
         raise StoreError(

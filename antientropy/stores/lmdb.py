@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice, takewhile
 from pathlib import Path
 from types import TracebackType
 from typing import Final, NamedTuple
@@ -92,6 +93,9 @@ class WriteBatch:
 
     def put(self, row: EncodedRow, watermarks: EnforcedWatermarks | None) -> None:
         """Write a row if it wins over the stored row, enforcing the write fence unless `watermarks` is None."""
+        if watermarks is not None and watermarks.is_closed(row.token):
+            self.rejected += 1
+            return
         record = self.transaction.get(row.db_key)
         header = None if record is None or len(record) < ROW_HEADER.size else ROW_HEADER.unpack_from(record)
         if header is not None and (row.version, row.digest) <= (header[0], header[2]):
@@ -100,7 +104,7 @@ class WriteBatch:
             self.rejected += 1
             return
         if header is not None:
-            self._record_removal(row.db_key, row.token, *header)
+            self.record_removal(row.db_key, row.token, *header)
         if record is not None:
             self.rows -= 1  # A record without a header was never indexed, so there is no removal to report.
         self.transaction.put(row.db_key, row.record)
@@ -123,7 +127,7 @@ class WriteBatch:
         self.transaction.delete(db_key)
         self.rows -= 1
         version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, TOKEN.size)[0]
-        self._record_removal(db_key, token, version, TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
+        self.record_removal(db_key, token, version, TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
 
     def _find_tombstone_row(self, index_key: bytes) -> bytes | None:
         """Return the LMDB key of the row that a tombstone index entry refers to, or None if there is no such row."""
@@ -161,7 +165,7 @@ class WriteBatch:
                 self.transaction.delete(db_key, db=self._databases.tombstones)
                 self.tombstones -= 1
 
-    def _record_removal(self, db_key: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
+    def record_removal(self, db_key: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
         if flags & TOMBSTONE_FLAG:
             self.transaction.delete(tombstone_index_key(version, db_key, digest), db=self._databases.tombstones)
             self.tombstones -= 1
@@ -378,6 +382,35 @@ class LmdbRowStore:
                 batch.remove_tombstone(index_key)
         return len(expired_keys), resume_key
 
+    def drop_range(self, token_range: TokenRange) -> int:
+        """Remove all rows and tombstones in a range, in short transactions.
+
+        Args:
+            token_range: The range to remove.
+
+        Returns:
+            The number of rows removed, including tombstones.
+        """
+        removed_count = 0
+        start = TOKEN.pack(token_range.first)
+        while True:
+            with self._fair_lock.hold():
+                with self._read_transaction() as transaction, transaction.cursor() as cursor:
+                    candidates = (
+                        islice(cursor.iternext(values=False), ROWS_PER_SLICE) if cursor.set_range(start) else ()
+                    )
+                    db_keys = [*takewhile(lambda key: TOKEN.unpack_from(key)[0] <= token_range.last, candidates)]
+                if not db_keys:
+                    return removed_count
+                with self._write_transaction() as batch:
+                    for db_key in db_keys:
+                        record = bytes(batch.transaction.pop(db_key) or b"")
+                        batch.rows -= 1
+                        if len(record) >= ROW_HEADER.size:
+                            batch.record_removal(db_key, TOKEN.unpack_from(db_key)[0], *ROW_HEADER.unpack_from(record))
+            removed_count += len(db_keys)
+            start = db_keys[-1]
+
     def quarantine(self, row_ids: Sequence[bytes]) -> int:
         """Move rows that do not match their digest to the quarantine database, so that repair can replace them.
 
@@ -434,7 +467,7 @@ class LmdbRowStore:
 
         Args:
             name: The name of the entry, of 1 to 64 bytes in UTF-8.
-            value: The value, of at most 64 KiB.
+            value: The value, of at most 1 MiB.
 
         Raises:
             StoreError: The entry exceeds a limit or is an invalid watermark, or the write failed.

@@ -122,6 +122,9 @@ class MemoryRowStore:
         return applied_count
 
     def _put(self, stored_row: _StoredRow, changes: list[tuple[_StoredRow, int]], *, enforce_fence: bool) -> bool:
+        if enforce_fence and self._watermarks.is_closed(stored_row.token):
+            self._rows_rejected += 1
+            return False
         previous_row = self._rows.get(stored_row.row.key)
         precedence = (stored_row.row.version, stored_row.digest)
         if previous_row is not None and precedence <= (previous_row.row.version, previous_row.digest):
@@ -182,6 +185,23 @@ class MemoryRowStore:
             self._notify_listener(changes)
         return len(expired_rows)
 
+    def drop_range(self, token_range: TokenRange) -> int:
+        """Remove all rows and tombstones in a range, in short transactions.
+
+        Args:
+            token_range: The range to remove.
+
+        Returns:
+            The number of rows removed, including tombstones.
+        """
+        with self._lock:
+            dropped_rows = [stored_row for stored_row in self._rows.values() if token_range.contains(stored_row.token)]
+            changes: list[tuple[_StoredRow, int]] = []
+            for stored_row in dropped_rows:
+                self._remove(stored_row, changes)
+            self._notify_listener(changes)
+        return len(dropped_rows)
+
     def quarantine(self, row_ids: Sequence[bytes]) -> int:
         """Discard rows that do not match their digest, so that repair can replace them.
 
@@ -220,7 +240,7 @@ class MemoryRowStore:
 
         Args:
             name: The name of the entry, of 1 to 64 bytes in UTF-8.
-            value: The value, of at most 64 KiB.
+            value: The value, of at most 1 MiB.
 
         Raises:
             StoreError: The entry exceeds a limit, or is an invalid watermark.

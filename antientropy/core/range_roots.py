@@ -1,0 +1,209 @@
+"""Merkle roots of arbitrary token ranges, computed without copying the index and almost always without reading rows.
+
+A root is an XOR and a count, so the root of a range is the difference of two prefixes, where the prefix at token t
+summarizes all rows up to and including t. The hash tree has the prefix at the end of every leaf. The prefix at any
+other token needs the rows of one leaf. They are read once, and the prefix is then updated with every change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core import hashing
+from antientropy.core.index import Index
+from antientropy.core.merkle import FAN_OUT, HashTree, Root, make_root
+from antientropy.core.rows import Changes, RowDigests
+from antientropy.core.sketch import SketchBank
+from antientropy.core.tokens import (
+    BUCKET_LEVEL,
+    BUCKETS,
+    LEVEL_BITS,
+    TOKEN_BITS,
+    TokenRange,
+    bucket_of,
+    node_span,
+    nodes_for_tokens,
+)
+from antientropy.core.tombstones import find_expired
+from antientropy.limits import RANGES_PER_ROOTS_MAX, VERSION_MAX
+
+#: The maximum number of remembered prefixes (512 KiB), which is enough for both ends of the ranges of two full calls.
+BOUNDARIES_MAX: Final = 4 * RANGES_PER_ROOTS_MAX
+
+Tokens = NDArray[np.uint64]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Sums:
+    """The XOR of the mixed digests, of shape (n, 2), and the row count, of shape (n,), of n sets of rows."""
+
+    digests: NDArray[np.uint64]
+    counts: NDArray[np.int64]
+
+    @classmethod
+    def zero(cls, size: int) -> _Sums:
+        return cls(np.zeros((size, 2), np.uint64), np.zeros(size, np.int64))
+
+    def take(self, where: NDArray[np.int64] | NDArray[np.bool_] | slice) -> _Sums:
+        return _Sums(self.digests[where], self.counts[where])
+
+    def plus(self, other: _Sums) -> _Sums:
+        return _Sums(self.digests ^ other.digests, self.counts + other.counts)
+
+    def minus(self, other: _Sums) -> _Sums:
+        return _Sums(self.digests ^ other.digests, self.counts - other.counts)
+
+    def followed_by(self, other: _Sums) -> _Sums:
+        return _Sums(np.concatenate((self.digests, other.digests)), np.concatenate((self.counts, other.counts)))
+
+
+def _sum_prefixes(boundaries: Tokens, parts: Iterable[Changes], epoch: int) -> _Sums:
+    """Return the sum of the changes up to and including each of the ascending `boundaries`."""
+    sums = _Sums.zero(len(boundaries) + 1)
+    for part in parts:
+        segments = np.searchsorted(boundaries, part.tokens)
+        np.bitwise_xor.at(sums.digests, segments, hashing.epoch_digests(part.digests, epoch))
+        np.add.at(sums.counts, segments, part.signs.astype(np.int64))
+    return _Sums(np.bitwise_xor.accumulate(sums.digests[:-1]), np.cumsum(sums.counts[:-1]))
+
+
+def _sum_leaves(tree: HashTree, ends: NDArray[np.int64]) -> _Sums:
+    """Return the sum of the leaves before each of `ends`, from at most 15 nodes per level."""
+    sums, offsets = _Sums.zero(len(ends)), np.arange(FAN_OUT)
+    for level in reversed(tree.levels):
+        is_included = offsets < (ends % FAN_OUT)[:, None]
+        nodes = ((ends - ends % FAN_OUT)[:, None] + offsets) * is_included
+        sums.digests[:, 0] ^= np.bitwise_xor.reduce(level.high[nodes] * is_included, axis=1)
+        sums.digests[:, 1] ^= np.bitwise_xor.reduce(level.low[nodes] * is_included, axis=1)
+        sums.counts[:] += (level.counts[nodes] * is_included).sum(axis=1)
+        ends = ends // FAN_OUT
+    return sums
+
+
+class RootsQuery:
+    """The ranges whose roots are wanted, and the purge watermarks below which tombstones are hidden.
+
+    Raises:
+        ValueError: There are too many ranges, or they are not ascending and disjoint.
+    """
+
+    def __init__(self, ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None) -> None:
+        if len(ranges) > RANGES_PER_ROOTS_MAX:
+            raise ValueError(f"too many ranges: expected at most {RANGES_PER_ROOTS_MAX}, got {len(ranges)}")
+        for previous, following in pairwise(ranges):
+            if previous.last >= following.first:
+                raise ValueError(f"ranges must be ascending and disjoint, got {previous} before {following}")
+        self.firsts: Final = np.array([part.first for part in ranges], np.uint64)
+        self.lasts: Final = np.array([part.last for part in ranges], np.uint64)
+        self.boundaries: Final = np.union1d(self.firsts[self.firsts > 0] - np.uint64(1), self.lasts)
+        """The ascending tokens whose prefixes are needed."""
+        self.purge_watermarks: Final = np.zeros(BUCKETS, np.uint64)
+        """The purge watermarks of the buckets that overlap a range, and 0 for all others."""
+        if purge_watermarks is not None:
+            for first, last in {node_span(part, BUCKET_LEVEL) for part in ranges}:
+                self.purge_watermarks[first : last + 1] = purge_watermarks[first : last + 1]
+
+
+class LiveIndex(Index):
+    """The index that follows a store's changes. It also computes the roots of ranges, but its copies do not.
+
+    To compute roots, pass the rows of :meth:`find_missing_edges` to :meth:`add_boundaries`, and then pass the
+    tombstones below :meth:`find_expiry_version` to :meth:`compute_roots`. The rows must match the index throughout.
+    """
+
+    def __init__(self, depth: int, epoch: int) -> None:
+        super().__init__(HashTree(depth, epoch=epoch), SketchBank(epoch))
+        # A shallow tree has no node per bucket, so a second tree provides them.
+        self._prefix_tree = self.tree if depth >= BUCKET_LEVEL else HashTree(BUCKET_LEVEL, epoch=epoch)
+        self._leaf_bits = LEVEL_BITS * self._prefix_tree.depth
+        self._leaf_mask = np.uint64((1 << TOKEN_BITS - self._leaf_bits) - 1)
+        self._boundaries: Tokens = np.empty(0, np.uint64)
+        self._prefixes = _Sums.zero(0)
+        self._tombstone_bounds = np.full(BUCKETS, VERSION_MAX, np.uint64)
+        """For each bucket, a version below which it has no tombstone."""
+
+    def apply_changes(self, changes: Changes) -> None:
+        """Update the index with added and removed rows."""
+        super().apply_changes(changes)
+        self._track(changes)
+
+    def add_rows(self, rows: RowDigests) -> None:
+        """Add rows, which should be in token order."""
+        super().add_rows(rows)
+        self._track(Changes.from_added(rows))
+
+    def _track(self, changes: Changes) -> None:
+        if self._prefix_tree is not self.tree:
+            self._prefix_tree.apply_changes(changes.tokens, changes.digests, changes.signs)
+        if len(self._boundaries):
+            self._prefixes = self._prefixes.plus(_sum_prefixes(self._boundaries, [changes], self.epoch))
+        rows = RowDigests(changes.tokens, changes.versions, changes.digests)
+        added_tombstones = rows.take(rows.tombstones & (changes.signs > 0))
+        np.minimum.at(self._tombstone_bounds, bucket_of(added_tombstones.tokens), added_tombstones.versions)
+
+    def _is_inside_leaf(self, boundaries: Tokens) -> NDArray[np.bool_]:
+        is_inside: NDArray[np.bool_] = (boundaries & self._leaf_mask) != self._leaf_mask
+        return is_inside
+
+    def _find_missing_boundaries(self, query: RootsQuery) -> Tokens:
+        boundaries = query.boundaries[self._is_inside_leaf(query.boundaries)]
+        return np.setdiff1d(boundaries, self._boundaries, assume_unique=True)
+
+    def find_missing_edges(self, query: RootsQuery) -> list[TokenRange]:
+        """Return the ascending, disjoint ranges whose rows :meth:`add_boundaries` needs."""
+        boundaries = self._find_missing_boundaries(query)
+        last_by_first = dict(zip((boundaries & ~self._leaf_mask).tolist(), boundaries.tolist(), strict=True))
+        return [TokenRange(first, last) for first, last in last_by_first.items()]
+
+    def add_boundaries(self, query: RootsQuery, edge_rows: Iterable[RowDigests]) -> None:
+        """Remember the prefixes that `query` needs, given all rows in its missing edges."""
+        boundaries = self._find_missing_boundaries(query)
+        leaves = nodes_for_tokens(boundaries, self._leaf_bits)
+        edge_sums = _Sums.zero(1).followed_by(_sum_prefixes(boundaries, map(Changes.from_added, edge_rows), self.epoch))
+        # The edge rows of earlier leaves are part of those leaves, which the tree already counts.
+        within_leaf = edge_sums.take(slice(1, None)).minus(edge_sums.take(np.searchsorted(leaves, leaves)))
+        prefixes = _sum_leaves(self._prefix_tree, leaves).plus(within_leaf)
+        is_kept = np.isin(self._boundaries, query.boundaries) | (
+            len(self._boundaries) + len(boundaries) <= BOUNDARIES_MAX
+        )
+        boundaries = np.concatenate((self._boundaries[is_kept], boundaries))
+        order = np.argsort(boundaries)
+        self._boundaries = boundaries[order]
+        self._prefixes = self._prefixes.take(is_kept).followed_by(prefixes).take(order)
+
+    def find_expiry_version(self, query: RootsQuery) -> int:
+        """Return a version above all tombstones that `query` hides, or 0 if it is certain to hide none."""
+        return int(query.purge_watermarks.max(where=query.purge_watermarks > self._tombstone_bounds, initial=0))
+
+    def compute_roots(self, query: RootsQuery, tombstones: Iterable[RowDigests]) -> list[Root]:
+        """Return the root of each range, given all tombstones below :meth:`find_expiry_version`."""
+        boundaries = query.boundaries
+        prefixes = _sum_leaves(self._prefix_tree, nodes_for_tokens(boundaries, self._leaf_bits) + 1)
+        is_inside = self._is_inside_leaf(boundaries)
+        remembered = self._prefixes.take(np.searchsorted(self._boundaries, boundaries[is_inside]))
+        prefixes.digests[is_inside], prefixes.counts[is_inside] = remembered.digests, remembered.counts
+
+        bounds = np.full(BUCKETS, self.find_expiry_version(query), np.uint64)
+
+        def select_expired(part: RowDigests) -> Changes:
+            np.minimum.at(bounds, bucket_of(part.tokens), part.versions)
+            return Changes.from_removed(part.take(find_expired(part, query.purge_watermarks)))
+
+        prefixes = prefixes.plus(_sum_prefixes(boundaries, map(select_expired, tombstones), self.epoch))
+        # Removals do not raise the bounds, so this is where the index learns that tombstones have been purged.
+        self._tombstone_bounds = np.maximum(self._tombstone_bounds, bounds)
+
+        prefixes = _Sums.zero(1).followed_by(prefixes)
+        sums = prefixes.take(np.searchsorted(boundaries, query.lasts, "right")).minus(
+            prefixes.take(np.searchsorted(boundaries, query.firsts))
+        )
+        return [
+            make_root(high, low, count)
+            for (high, low), count in zip(sums.digests.tolist(), sums.counts.tolist(), strict=True)
+        ]

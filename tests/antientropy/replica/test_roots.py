@@ -1,0 +1,136 @@
+"""``Replica.roots`` agrees with a brute-force oracle, and reads rows only when it must."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+
+from antientropy import LmdbRowStore, MemoryRowStore, Replica, Row, RowDigests, TokenRange
+from antientropy.core import hashing, range_roots
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import TOKEN_MAX, node_range
+from antientropy.limits import RANGES_PER_ROOTS_MAX
+from antientropy.stores.memory import MemoryReader
+
+BUCKET_RANGES = [node_range(2, bucket) for bucket in range(256)]
+
+
+def compute_root(rows: Sequence[Row], token_range: TokenRange, watermarks: NDArray[np.uint64], epoch: int) -> Root:
+    digest = count = 0
+    for row in rows:
+        if token_range.contains(row.token) and not (row.deleted and row.version < watermarks[row.token >> 56]):
+            high, low = hashing.epoch_digests(hashing.digest_columns(row.digest), epoch)[0].tolist()
+            digest ^= high << 64 | low
+            count += 1
+    return Root(digest.to_bytes(16, "big"), count)
+
+
+def split_ring(firsts: Sequence[int]) -> list[TokenRange]:
+    return [TokenRange(first, end - 1) for first, end in pairwise(sorted({0, *firsts, TOKEN_MAX + 1}))]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_roots_match_the_oracle(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(range_roots, "BOUNDARIES_MAX", 20)
+    rng = random.Random(seed)
+    keys = [b"%d" % number for number in range(150)]
+    # The ends of the ranges are on rows, next to rows, at the ends of buckets and of the ring, and anywhere else.
+    cuts = [hashing.token_of(key) + offset for key in keys[:10] for offset in (0, 1)]
+    cuts += [1, TOKEN_MAX, *(rng.randrange(256) << 56 for _ in range(5)), *(rng.getrandbits(64) for _ in range(9))]
+    store = LmdbRowStore(tmp_path, durable=False) if seed % 2 else MemoryRowStore()
+    with Replica(store, tree_depth=1 + seed % 3) as replica:
+        for step in range(40):
+            watermarks = np.array([rng.choice([0, rng.randrange(step + 9)]) for _ in range(256)], np.uint64)
+            ranges = [part for part in split_ring(rng.sample(cuts, rng.randrange(12))) if rng.random() < 0.8]
+            match rng.randrange(10):
+                case 0:
+                    store.purge(watermarks, rng.randrange(30))
+                case 1 if ranges:
+                    store.drop_range(rng.choice(ranges))
+                case 2:
+                    replica.rebuild(rng.randrange(9), tree_depth=rng.randint(1, 3)).result(30)
+                case _:
+                    rows = [Row(key, rng.randrange(step + 9), b"", rng.random() < 0.4) for key in rng.sample(keys, 30)]
+                    store.apply(rows, from_repair=True)
+            rows = store.scan()
+            expected = [compute_root(rows, part, watermarks, replica.epoch) for part in ranges]
+            assert replica.roots(ranges, watermarks) == (replica.epoch, expected)
+    store.close()
+
+
+class CountingStore(MemoryRowStore):
+    """A store that counts its readers."""
+
+    reader_count = 0
+
+    def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
+        self.reader_count += 1
+        return super().read(on_open)
+
+
+def fill(store: MemoryRowStore, version: int, *, deleted: bool = False) -> None:
+    store.apply([Row(b"%d" % number, version, b"", deleted) for number in range(300)])
+
+
+@pytest.mark.parametrize("depth", [1, 2, 3])
+def test_buckets_need_no_rows_and_free_ranges_need_them_once(depth: int) -> None:
+    store, rng = CountingStore(), random.Random(depth)
+    ranges = split_ring([rng.getrandbits(64) for _ in range(770)])
+    fill(store, 1)
+    with Replica(store, tree_depth=depth) as replica:
+        store.reader_count = 0
+        assert sum(root.count for root in replica.roots(BUCKET_RANGES)[1]) == 300
+        assert store.reader_count == 0
+        first_roots = replica.roots(ranges)
+        fill(store, 2)
+        assert replica.roots(ranges) != first_roots
+        replica.root(ranges[7])
+        assert store.reader_count == 1
+
+
+def test_tombstones_are_read_only_while_some_may_have_expired_in_the_ranges() -> None:
+    store = CountingStore()
+    fill(store, 5, deleted=True)
+    empty_buckets = [part for part in BUCKET_RANGES if not store.scan(part)]
+    watermarks = np.full(256, 6, np.uint64)
+    with Replica(store) as replica:
+        store.reader_count = 0
+        replica.roots(BUCKET_RANGES, watermarks - np.uint64(1))
+        replica.roots(empty_buckets, watermarks)
+        assert store.reader_count == 0
+        assert replica.root(TokenRange.full(), watermarks).count == 0
+        store.purge(watermarks, 1_000)
+        for _ in range(3):
+            replica.roots(BUCKET_RANGES, watermarks)
+        assert store.reader_count == 2
+
+
+def test_writes_during_the_call_do_not_reach_its_roots(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = MemoryRowStore()
+    fill(store, 1)
+    rows, ranges, read_digests = store.scan(), split_ring([2**63 + 2**55, 2**62 + 2**55]), MemoryReader.digests
+
+    def write_and_read(reader: MemoryReader, edges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        for version in range(2, 6):
+            fill(store, version)
+        return read_digests(reader, edges)
+
+    with Replica(store) as replica:
+        monkeypatch.setattr(MemoryReader, "digests", write_and_read)
+        for expected_rows in (lambda: rows, store.scan):
+            expected = [compute_root(expected_rows(), part, np.zeros(256, np.uint64), 0) for part in ranges]
+            assert replica.roots(ranges) == (0, expected)
+
+
+def test_invalid_ranges_are_rejected() -> None:
+    with Replica(MemoryRowStore()) as replica:
+        with pytest.raises(ValueError, match="disjoint"):
+            replica.roots([TokenRange(0, 5), TokenRange(5, 6)])
+        with pytest.raises(ValueError, match="too many"):
+            replica.roots(split_ring(range(RANGES_PER_ROOTS_MAX + 1)))
