@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         StoreReadOnlyError,
         UnknownKeyspaceError,
     )
-    from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX
+    from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
     from antientropy.membership import FixedMembership, Membership, ReplicatedRange
     from antientropy.metrics import RepairMetrics
     from antientropy.models import (
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from antientropy.scheduler import RepairScheduler
     from antientropy.service import RepairService
     from antientropy.stores.base import (
+        CLOSED_BUCKETS_KEY,
         ChangeListener,
         EnforcedWatermarks,
         RowReader,
@@ -66,12 +67,17 @@ if TYPE_CHECKING:
     )
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
+    from antientropy.stores.template import BaseRowReader, BaseRowStore, RowHeader, StoreTransaction
     from peerkit.rpc.channels import new_server
 
 __all__ = [
+    "CLOSED_BUCKETS_KEY",
     "DIGESTS_PER_CHUNK_MAX",
     "ROWS_PER_READ_MAX",
+    "VALUE_BYTES_MAX",
     "AntiEntropyError",
+    "BaseRowReader",
+    "BaseRowStore",
     "ChangeListener",
     "Changes",
     "ConfigError",
@@ -105,6 +111,7 @@ __all__ = [
     "Root",
     "Row",
     "RowDigests",
+    "RowHeader",
     "RowReader",
     "RowRejectedError",
     "RowStore",
@@ -117,6 +124,7 @@ __all__ = [
     "StoreFullError",
     "StoreInUseError",
     "StoreReadOnlyError",
+    "StoreTransaction",
     "Strategy",
     "Throttle",
     "TokenRange",
@@ -145,10 +153,12 @@ _NAMES_BY_MODULE = {
     ".replica.indexed": "Replica ReplicaSnapshot",
     ".scheduler": "RepairScheduler",
     ".service": "RepairService",
-    ".stores.base": "EnforcedWatermarks ChangeListener ScrubResult RowReader RowStore check_metadata check_row",
-    ".limits": "DIGESTS_PER_CHUNK_MAX ROWS_PER_READ_MAX",
+    ".stores.base": "CLOSED_BUCKETS_KEY EnforcedWatermarks ChangeListener ScrubResult RowReader RowStore "
+    "check_metadata check_row",
+    ".limits": "DIGESTS_PER_CHUNK_MAX ROWS_PER_READ_MAX VALUE_BYTES_MAX",
     ".stores.lmdb": "LmdbRowStore",
     ".stores.memory": "MemoryRowStore",
+    ".stores.template": "BaseRowReader BaseRowStore RowHeader StoreTransaction",
     ".rpc.throttle": "Throttle",
     "peerkit.rpc.channels": "new_server",
 }

@@ -22,7 +22,7 @@ class Row:
     Args:
         key: The key, of 1 to 503 bytes.
         version: An unsigned 64-bit timestamp that the application chooses, for example from a hybrid logical clock.
-        value: The value, of at most 512 KiB. It must be empty for a tombstone.
+        value: The value, of at most 512 KiB unless the store has another limit. It must be empty for a tombstone.
         deleted: Whether the row is a tombstone.
 
     Example:

@@ -39,6 +39,8 @@ CLOSED_BUCKETS_KEY: Final = "closed"
 Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
 """
 
+_BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
+
 ChangeListener = Callable[[Changes], None]
 """A callback that receives the changes of each commit. See :meth:`RowStore.subscribe` for its contract."""
 
@@ -106,7 +108,8 @@ class RowStore(Protocol):
     """A set of rows with at most one row per key.
 
     Implementations must be thread-safe. Their methods may block, because the library calls them from worker threads.
-    Use :class:`antientropy.testing.StoreContract` to test an implementation.
+    :class:`~antientropy.BaseRowStore` implements the rules below on top of a few storage primitives. Use
+    :class:`antientropy.testing.StoreContract` to test an implementation.
     """
 
     def read(self, on_open: Callable[[], None] = _do_nothing) -> RowReader:
@@ -407,7 +410,7 @@ class EnforcedWatermarks:
         Returns:
             True if the token's bucket is closed.
         """
-        return self._closed_by_bucket[token >> TOKEN_BITS - BUCKET_BITS]
+        return self._closed_by_bucket[token >> _BUCKET_SHIFT]
 
     def is_expired(self, token: int, version: int) -> bool:
         """Check whether a tombstone may be purged.

@@ -6,23 +6,20 @@ LMDB allows one writer and any number of readers at a time. :mod:`antientropy.st
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice, takewhile
 from pathlib import Path
 from types import TracebackType
-from typing import Final, NamedTuple
+from typing import Final
 
 import lmdb
-import numpy as np
-from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.rows import Changes, Row
+from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
-from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX
-from antientropy.stores.base import ChangeListener, EnforcedWatermarks, check_metadata, check_row
+from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
+from antientropy.stores.base import EnforcedWatermarks
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     REBUILD_ADVICE,
@@ -41,144 +38,134 @@ from antientropy.stores.lmdb_files import (
     tombstone_index_key,
     translate_errors,
 )
-from antientropy.stores.write_lock import ROWS_PER_SLICE, FairWriteLock
+from antientropy.stores.template import BaseRowStore, RowHeader
 
 
-class EncodedRow(NamedTuple):
-    """A row with its token and digest, encoded as an LMDB key and record."""
-
-    token: int
-    db_key: bytes
-    version: int
-    digest: bytes
-    deleted: bool
-    record: bytes
-
-    @classmethod
-    def from_row(cls, row: Row) -> EncodedRow:
-        """Return the encoded form of `row`.
-
-        Raises:
-            RowRejectedError: The row exceeds a limit.
-        """
-        check_row(row)
-        token, digest = row.token, row.digest
-        header = ROW_HEADER.pack(row.version, TOMBSTONE_FLAG if row.deleted else 0, digest)
-        return cls(token, TOKEN.pack(token) + row.key, row.version, digest, row.deleted, header + row.value)
-
-
-class WriteBatch:
-    """Applies and records the changes of one write transaction, which must use ``rows`` and ``buffers=True``."""
+class LmdbTransaction:
+    """A :class:`~antientropy.StoreTransaction` over a write transaction that uses ``rows`` and ``buffers=True``."""
 
     def __init__(self, transaction: lmdb.Transaction[memoryview[int]], databases: Databases) -> None:
-        self.transaction = transaction
+        self._transaction = transaction
         self._databases = databases
-        self._tokens: list[int] = []
-        self._versions: list[int] = []
-        self._digests: list[bytes] = []
-        self._signs: list[int] = []
-        self.applied = 0
-        """The number of rows written."""
-        self.rejected = 0
-        """The number of rows rejected by the write fence or a purge watermark."""
-        self.tombstones = 0
-        """The net change in the number of tombstones."""
+        self._corrupt_tokens: set[bytes] = set()
+        """The tokens of the removed rows whose headers cannot be trusted to locate their tombstone index entries."""
         self.version_max = 0
-        self.rows = 0
-        """The net change in the number of rows."""
+        """The highest version that this transaction has written."""
 
-    def changes(self) -> Changes:
-        """Return the rows that this batch has added and removed."""
-        return Changes.from_lists(self._tokens, self._versions, self._digests, self._signs)
+    def get_header(self, token: int, key: bytes) -> RowHeader | None:
+        """Return the header of a row. A record without a header was never indexed, so it counts as missing."""
+        record = self._transaction.get(TOKEN.pack(token) + key)
+        if record is None or len(record) < ROW_HEADER.size:
+            return None
+        version, _, digest = ROW_HEADER.unpack_from(record)
+        return RowHeader(token, key, version, digest)
 
-    def put(self, row: EncodedRow, watermarks: EnforcedWatermarks | None) -> None:
-        """Write a row if it wins over the stored row, enforcing the write fence unless `watermarks` is None."""
-        if watermarks is not None and watermarks.is_closed(row.token):
-            self.rejected += 1
-            return
-        record = self.transaction.get(row.db_key)
-        header = None if record is None or len(record) < ROW_HEADER.size else ROW_HEADER.unpack_from(record)
-        if header is not None and (row.version, row.digest) <= (header[0], header[2]):
-            return
-        if watermarks is not None and row.version < watermarks.get_write_fence(row.token):
-            self.rejected += 1
-            return
-        if header is not None:
-            self.record_removal(row.db_key, row.token, *header)
-        if record is not None:
-            self.rows -= 1  # A record without a header was never indexed, so there is no removal to report.
-        self.transaction.put(row.db_key, row.record)
-        self.rows += 1
-        if row.deleted:
-            index_key = tombstone_index_key(row.version, row.db_key, row.digest)
-            self.transaction.put(index_key, b"", db=self._databases.tombstones)
-            self.tombstones += 1
-        self._record_change(row.token, row.version, row.digest, 1)
-        self.applied += 1
-        self.version_max = max(self.version_max, row.version)
+    def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
+        """Yield the headers of the rows in a range, and quarantine the records that have no header."""
+        for db_key in self._iter_keys(self._databases.rows, TOKEN.pack(token_range.first)):
+            token = TOKEN.unpack_from(db_key)[0]
+            if token > token_range.last:
+                return
+            if (header := self.get_header(token, db_key[TOKEN.size :])) is None:
+                self.quarantine_if_corrupt(db_key)
+            else:
+                yield header
 
-    def remove_tombstone(self, index_key: bytes) -> None:
-        """Remove a tombstone, given its key in the tombstone index."""
-        db_key = self._find_tombstone_row(index_key)
-        if db_key is None:
-            self.transaction.delete(index_key, db=self._databases.tombstones)
-            self.tombstones -= 1
-            return
-        self.transaction.delete(db_key)
-        self.rows -= 1
-        version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, TOKEN.size)[0]
-        self.record_removal(db_key, token, version, TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
+    def iter_tombstones(self, after: RowHeader | None) -> Iterator[RowHeader]:
+        """Yield the headers of the tombstones that follow `after`, and remove the index entries that have no row."""
+        # The suffix sorts after every digest.
+        start = b"\0" if after is None else TOKEN.pack(after.version) + TOKEN.pack(after.token) + b"\xff" * 17
+        for index_key in self._iter_keys(self._databases.tombstones, start):
+            if (header := self._find_tombstone(index_key)) is None:
+                self._transaction.delete(index_key, db=self._databases.tombstones)
+            else:
+                yield header
 
-    def _find_tombstone_row(self, index_key: bytes) -> bytes | None:
-        """Return the LMDB key of the row that a tombstone index entry refers to, or None if there is no such row."""
-        header = ROW_HEADER.pack(TOKEN.unpack_from(index_key)[0], TOMBSTONE_FLAG, index_key[2 * TOKEN.size :])
-        token = index_key[TOKEN.size : 2 * TOKEN.size]
-        with self.transaction.cursor() as cursor:
+    def _iter_keys(self, database: lmdb._Database, start: bytes) -> Iterator[bytes]:
+        """Yield the keys from `start` on. The caller may delete them, because no cursor is kept between keys."""
+        while True:
+            with self._transaction.cursor(db=database) as cursor:
+                if not cursor.set_range(start):
+                    return
+                db_key = bytes(cursor.key())
+            yield db_key
+            start = db_key + b"\0"
+
+    def _find_tombstone(self, index_key: bytes) -> RowHeader | None:
+        """Return the header of the row that a tombstone index entry refers to, or None if there is no such row."""
+        version, token = TOKEN.unpack_from(index_key)[0], index_key[TOKEN.size : 2 * TOKEN.size]
+        digest = index_key[2 * TOKEN.size :]
+        record = ROW_HEADER.pack(version, TOMBSTONE_FLAG, digest)
+        with self._transaction.cursor() as cursor:
             has_entry = cursor.set_range(token)
             while has_entry and bytes(cursor.key()[: TOKEN.size]) == token:
-                if bytes(cursor.value()[: ROW_HEADER.size]) == header:
-                    return bytes(cursor.key())
+                if bytes(cursor.value()[: ROW_HEADER.size]) == record:
+                    return RowHeader(TOKEN.unpack(token)[0], bytes(cursor.key()[TOKEN.size :]), version, digest)
                 has_entry = cursor.next()
         return None
 
-    def quarantine_if_corrupt(self, db_key: bytes) -> bool:
-        """Move a row to the quarantine database if it does not match its digest, and return True if it was moved."""
-        stored_record = self.transaction.get(db_key)
+    def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
+        """Store a row, and update the tombstone index."""
+        token, key, version, digest = header
+        db_key = TOKEN.pack(token) + key
+        if previous is not None and previous.deleted:
+            self._remove_index_entry(db_key, previous)
+        self._transaction.put(
+            db_key, ROW_HEADER.pack(version, TOMBSTONE_FLAG if row.deleted else 0, digest) + row.value
+        )
+        if row.deleted:
+            self._transaction.put(tombstone_index_key(version, db_key, digest), b"", db=self._databases.tombstones)
+        if version > self.version_max:  # noqa: PLR1730 - this is faster than max(), and runs for every row
+            self.version_max = version
+
+    def delete(self, header: RowHeader) -> None:
+        """Remove a row and its entry in the tombstone index."""
+        db_key = TOKEN.pack(header.token) + header.key
+        record = self._transaction.get(db_key)
+        if record is not None and len(record) == ROW_HEADER.size and not is_intact(db_key, bytes(record)):
+            self._corrupt_tokens.add(db_key[: TOKEN.size])
+        self._transaction.delete(db_key)
+        if header.deleted:
+            self._remove_index_entry(db_key, header)
+
+    def _remove_index_entry(self, db_key: bytes, header: RowHeader) -> None:
+        index_key = tombstone_index_key(header.version, db_key, header.digest)
+        self._transaction.delete(index_key, db=self._databases.tombstones)
+
+    def put_metadata(self, name: str, value: bytes) -> None:
+        """Store a metadata entry."""
+        self._transaction.put(name.encode(), value, db=self._databases.metadata)
+
+    def quarantine_if_corrupt(self, db_key: bytes) -> list[RowHeader] | None:
+        """Move a row to the quarantine database if it does not match its digest.
+
+        Returns:
+            None if the row was not moved. Otherwise, a list with its header, which is empty if it has none.
+        """
+        stored_record = self._transaction.get(db_key)
         record = None if stored_record is None else bytes(stored_record)
         if record is None or is_intact(db_key, record):
-            return False
-        self.transaction.put(db_key, record, db=self._databases.quarantine)
-        self.transaction.delete(db_key)
-        self.rows -= 1
-        if len(record) >= ROW_HEADER.size:
-            version, _, digest = ROW_HEADER.unpack_from(record)
-            self._record_change(TOKEN.unpack_from(db_key)[0], version, digest, -1)
-        return True
+            return None
+        header = self.get_header(TOKEN.unpack_from(db_key)[0], db_key[TOKEN.size :])
+        self._transaction.put(db_key, record, db=self._databases.quarantine)
+        self._transaction.delete(db_key)
+        self._corrupt_tokens.add(db_key[: TOKEN.size])
+        return [] if header is None else [header]
 
-    def remove_orphaned_index_entries(self, tokens: set[bytes]) -> None:
-        """Remove the tombstone index entries at `tokens` that no longer have a row."""
-        # The header of a corrupt row cannot be trusted to locate its entry, so scan the index.
-        with self.transaction.cursor(db=self._databases.tombstones) as cursor:
-            index_keys = [bytes(db_key) for db_key in cursor.iternext(values=False) if bytes(db_key[8:16]) in tokens]
-        for db_key in index_keys:
-            if self._find_tombstone_row(db_key) is None:
-                self.transaction.delete(db_key, db=self._databases.tombstones)
-                self.tombstones -= 1
-
-    def record_removal(self, db_key: bytes, token: int, version: int, flags: int, digest: bytes) -> None:
-        if flags & TOMBSTONE_FLAG:
-            self.transaction.delete(tombstone_index_key(version, db_key, digest), db=self._databases.tombstones)
-            self.tombstones -= 1
-        self._record_change(token, version, digest, -1)
-
-    def _record_change(self, token: int, version: int, digest: bytes, sign: int) -> None:
-        self._tokens.append(token)
-        self._versions.append(version)
-        self._digests.append(digest)
-        self._signs.append(sign)
+    def remove_orphaned_index_entries(self) -> None:
+        """Remove the tombstone index entries of the corrupt rows that this transaction has removed."""
+        if not self._corrupt_tokens:
+            return
+        with self._transaction.cursor(db=self._databases.tombstones) as cursor:
+            index_keys = [
+                bytes(key) for key in cursor.iternext(values=False) if bytes(key[8:16]) in self._corrupt_tokens
+            ]
+        for index_key in index_keys:
+            if self._find_tombstone(index_key) is None:
+                self._transaction.delete(index_key, db=self._databases.tombstones)
 
 
-class LmdbRowStore:
+class LmdbRowStore(BaseRowStore[LmdbTransaction, LmdbReader]):
     """A durable, thread-safe :class:`~antientropy.RowStore` that keeps its rows in an LMDB environment.
 
     Only the process that opened the store may use it, so a daemon must open it after its last fork. Once the store is
@@ -188,8 +175,11 @@ class LmdbRowStore:
         path: The directory of the store. It is created if it does not exist.
         map_bytes_max: The maximum size of the data file, in bytes.
         durable: Whether to fsync each commit. Disable this only for tests, or for rows that can be fetched again.
+        value_bytes_max: The size of the largest value that the store accepts, from 0 to 3 MiB. Larger rows that are
+            already stored remain readable.
 
     Raises:
+        ValueError: `value_bytes_max` is out of range.
         StoreReadOnlyError: The directory cannot be created or written.
         StoreFullError: There is no space for the initial files.
         StoreCorruptError: The files are corrupt, do not belong to a row store, or have an unknown format.
@@ -206,16 +196,20 @@ class LmdbRowStore:
         b'Ada'
     """
 
-    def __init__(self, path: str | Path, *, map_bytes_max: int = LMDB_MAP_BYTES, durable: bool = True) -> None:
+    def __init__(
+        self,
+        path: str | Path,
+        *,
+        map_bytes_max: int = LMDB_MAP_BYTES,
+        durable: bool = True,
+        value_bytes_max: int = VALUE_BYTES_MAX,
+    ) -> None:
+        super().__init__(value_bytes_max=value_bytes_max)
         self.path: Final = Path(path)
-        self._lock = threading.RLock()
-        self._fair_lock = FairWriteLock(self._lock)
         self._readers: set[LmdbReader] = set()
-        self._listener: ChangeListener | None = None
         self._closed = False
         self._reads_finished = threading.Condition()
         self._active_reads = 0
-        self._rows_rejected = 0
         self._owner_lock = lock_directory(self.path)
         try:
             with translate_errors(self.path, "open"):
@@ -278,138 +272,24 @@ class LmdbRowStore:
 
     # --- writing ---
 
-    def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
-        """Store each row that wins over the stored row for its key, in one durable transaction.
-
-        Args:
-            rows: The rows to apply. Rows older than the write fence are skipped and counted in :attr:`rows_rejected`.
-            from_repair: Whether the rows come from a repair. Such rows bypass the write fence, and are committed in
-                transactions of a few milliseconds each, so an error may leave some of them applied.
-
-        Returns:
-            The number of rows that changed the store.
-
-        Raises:
-            RowRejectedError: A row exceeds a limit. Nothing was applied.
-            StoreFullError: The disk or the memory map is full. The store remains usable.
-            StoreError: The write failed. The transaction was rolled back, and the store remains usable.
-        """
-        encoded_rows = [EncodedRow.from_row(row) for row in rows]
-        if from_repair:
-            return self._fair_lock.write(encoded_rows, lambda slice_rows: self._write(slice_rows, None))
-        with self._fair_lock.hold():
-            return self._write(encoded_rows, self._watermarks)
-
-    def _write(self, encoded_rows: Iterable[EncodedRow], watermarks: EnforcedWatermarks | None) -> int:
-        self._check_open()
-        with self._write_transaction() as batch:
-            for row in encoded_rows:
-                batch.put(row, watermarks)
-        return batch.applied
-
     @contextmanager
-    def _write_transaction(self) -> Iterator[WriteBatch]:
-        """Run a write transaction, then update the counters and notify the listener. The caller holds the lock."""
+    def _begin_write(self) -> Iterator[LmdbTransaction]:
+        """Run a write transaction and update the counters. If it changes nothing, LMDB neither writes nor syncs."""
+        self._check_open()
+        databases = self._databases
         with (
             translate_errors(self.path, "write"),
-            self._environment.begin(db=self._databases.rows, write=True, buffers=True) as transaction,
+            self._environment.begin(db=databases.rows, write=True, buffers=True) as lmdb_transaction,
         ):
-            batch = WriteBatch(transaction, self._databases)
-            yield batch
-            if batch.version_max > self._version_max:
-                transaction.put(VERSION_KEY, TOKEN.pack(batch.version_max), db=self._databases.meta)
-        self._row_count += batch.rows
-        self._tombstone_count += batch.tombstones
-        self._version_max = max(self._version_max, batch.version_max)
-        self._rows_rejected += batch.rejected
-        if self._listener is not None:
-            changes = batch.changes()
-            if len(changes):
-                self._listener(changes)
-
-    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
-        """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.
-
-        Args:
-            purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
-            rows_max: The maximum number of tombstones to remove.
-
-        Returns:
-            The number of tombstones removed.
-
-        Raises:
-            StoreError: A write failed. Some tombstones may already have been removed.
-        """
-        with self._fair_lock.hold():
-            self._check_open()
-            if bool((purge_watermarks > self._watermarks.purge_watermarks).any()):
-                self._write_metadata(*self._watermarks.encode_purge(purge_watermarks))
-            watermarks = self._watermarks
-        removed_count = 0
-        start: bytes | None = b"\0"
-        while start is not None and removed_count < rows_max:
-            with self._fair_lock.hold():
-                self._check_open()
-                slice_count, start = self._purge_slice(watermarks, start, min(ROWS_PER_SLICE, rows_max - removed_count))
-            removed_count += slice_count
-        return removed_count
-
-    def _purge_slice(self, watermarks: EnforcedWatermarks, start: bytes, rows_max: int) -> tuple[int, bytes | None]:
-        """Remove a batch of expired tombstones, and return the count and the key to resume at (None when done)."""
-        end = TOKEN.pack(int(watermarks.purge_watermarks.max()))
-        expired_keys: list[bytes] = []
-        scanned_count = 0
-        with (
-            translate_errors(self.path, "read"),
-            self._environment.begin(db=self._databases.tombstones) as transaction,
-            transaction.cursor() as cursor,
-        ):
-            has_entry = cursor.set_range(start)
-            while (
-                has_entry
-                and scanned_count < 16 * rows_max
-                and len(expired_keys) < rows_max
-                and (index_key := bytes(cursor.key())) < end
-            ):
-                version, token = TOKEN.unpack_from(index_key)[0], TOKEN.unpack_from(index_key, 8)[0]
-                if watermarks.is_expired(token, version):
-                    expired_keys.append(index_key)
-                scanned_count += 1
-                has_entry = cursor.next()
-            resume_key = bytes(cursor.key()) if has_entry and bytes(cursor.key()) < end else None
-        with self._write_transaction() as batch:
-            for index_key in expired_keys:
-                batch.remove_tombstone(index_key)
-        return len(expired_keys), resume_key
-
-    def drop_range(self, token_range: TokenRange) -> int:
-        """Remove all rows and tombstones in a range, in short transactions.
-
-        Args:
-            token_range: The range to remove.
-
-        Returns:
-            The number of rows removed, including tombstones.
-        """
-        removed_count = 0
-        start = TOKEN.pack(token_range.first)
-        while True:
-            with self._fair_lock.hold():
-                with self._read_transaction() as transaction, transaction.cursor() as cursor:
-                    candidates = (
-                        islice(cursor.iternext(values=False), ROWS_PER_SLICE) if cursor.set_range(start) else ()
-                    )
-                    db_keys = [*takewhile(lambda key: TOKEN.unpack_from(key)[0] <= token_range.last, candidates)]
-                if not db_keys:
-                    return removed_count
-                with self._write_transaction() as batch:
-                    for db_key in db_keys:
-                        record = bytes(batch.transaction.pop(db_key) or b"")
-                        batch.rows -= 1
-                        if len(record) >= ROW_HEADER.size:
-                            batch.record_removal(db_key, TOKEN.unpack_from(db_key)[0], *ROW_HEADER.unpack_from(record))
-            removed_count += len(db_keys)
-            start = db_keys[-1]
+            transaction = LmdbTransaction(lmdb_transaction, databases)
+            yield transaction
+            transaction.remove_orphaned_index_entries()
+            if transaction.version_max > self._version_max:
+                lmdb_transaction.put(VERSION_KEY, TOKEN.pack(transaction.version_max), db=databases.meta)
+            row_count = lmdb_transaction.stat(databases.rows)["entries"]
+            tombstone_count = lmdb_transaction.stat(databases.tombstones)["entries"]
+        self._row_count, self._tombstone_count = row_count, tombstone_count
+        self._version_max = max(self._version_max, transaction.version_max)
 
     def quarantine(self, row_ids: Sequence[bytes]) -> int:
         """Move rows that do not match their digest to the quarantine database, so that repair can replace them.
@@ -424,15 +304,13 @@ class LmdbRowStore:
             StoreError: A write failed.
         """
         quarantined_count = 0
-        for first in range(0, len(row_ids), ROWS_PER_SLICE):
+        for first in range(0, len(row_ids), self._rows_per_slice):
             with self._fair_lock.hold():
-                self._check_open()
-                with self._write_transaction() as batch:
-                    db_keys = row_ids[first : first + ROWS_PER_SLICE]
-                    quarantined_keys = [db_key for db_key in db_keys if batch.quarantine_if_corrupt(db_key)]
-                    if quarantined_keys:
-                        batch.remove_orphaned_index_entries({db_key[: TOKEN.size] for db_key in quarantined_keys})
-                quarantined_count += len(quarantined_keys)
+                with self._begin_write() as transaction:
+                    results = map(transaction.quarantine_if_corrupt, row_ids[first : first + self._rows_per_slice])
+                    moved_rows = [headers for headers in results if headers is not None]
+                self._report_changes([], [header for headers in moved_rows for header in headers])
+            quarantined_count += len(moved_rows)
         return quarantined_count
 
     def read_quarantined(self) -> dict[bytes, bytes]:
@@ -462,60 +340,13 @@ class LmdbRowStore:
         with self._read_transaction() as transaction:
             return transaction.get(name.encode(), db=self._databases.metadata)
 
-    def write_metadata(self, name: str, value: bytes) -> None:
-        """Durably write a metadata entry. If it is a watermark, it is enforced immediately.
-
-        Args:
-            name: The name of the entry, of 1 to 64 bytes in UTF-8.
-            value: The value, of at most 1 MiB.
-
-        Raises:
-            StoreError: The entry exceeds a limit or is an invalid watermark, or the write failed.
-        """
-        check_metadata(name, value)
-        with self._fair_lock.hold():
-            self._check_open()
-            self._write_metadata(name, value)
-
-    def _write_metadata(self, name: str, value: bytes) -> None:
-        watermarks = self._watermarks.with_metadata(name, value)
-        with self._write_transaction() as batch:
-            batch.transaction.put(name.encode(), value, db=self._databases.metadata)
-        self._watermarks = watermarks
-
-    def subscribe(self, listener: ChangeListener | None) -> None:
-        """Set the listener that receives all later changes, replacing any previous listener.
-
-        Args:
-            listener: The new listener, or None to unsubscribe.
-        """
-        with self._lock:
-            self._listener = listener
-
     # --- reading ---
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> LmdbReader:
-        """Open a snapshot of the current rows. Writes are blocked only while the read transaction starts.
-
-        Args:
-            on_open: A callback that is called atomically with taking the snapshot.
-
-        Returns:
-            A reader, which the caller must close.
-
-        Raises:
-            StoreError: Too many readers are open, or the read failed.
-        """
-        with self._lock:
-            self._check_open()
-            reader = LmdbReader(self.path, self._environment, self._databases, self._readers.discard)
-            try:
-                on_open()
-            except BaseException:
-                reader.close()
-                raise
-            self._readers.add(reader)
-            return reader
+    def _open_reader(self) -> LmdbReader:
+        self._check_open()
+        reader = LmdbReader(self.path, self._environment, self._databases, self._readers.discard)
+        self._readers.add(reader)
+        return reader
 
     def get(self, key: bytes) -> Row | None:
         """Look up the row for a key.
@@ -626,11 +457,6 @@ class LmdbRowStore:
             pages: int = self._environment.info()["last_pgno"] + 1
             page_bytes: int = self._environment.stat()["psize"]
         return pages * page_bytes
-
-    @property
-    def rows_rejected(self) -> int:
-        """The number of rows rejected by the write fence or a purge watermark since the store was opened."""
-        return self._rows_rejected
 
     @property
     def version_max(self) -> int:

@@ -247,6 +247,8 @@ _SCAN_BATCH_ROWS_MAX: Final = 4_096
 _LOOKUPS_PER_BATCH: Final = 128
 #: The number of complete rows that are read per lock acquisition. Their values are all in memory at the same time.
 _ROWS_PER_BATCH: Final = 64
+#: The size at which such a batch ends early, so that a high limit on the size of a value does not multiply its memory.
+_BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The average record size above which a reader uses memory views. For smaller records, copying is faster.
 _COPIED_RECORD_BYTES_MAX: Final = 3_072
 
@@ -356,15 +358,17 @@ class LmdbReader:
         token_index, start = 0, b""
         while token_index < len(tokens):
             entries: list[tuple[bytes, bytes]] = []
+            batch_bytes = 0
             with self._open_cursor() as cursor:
-                while token_index < len(tokens) and len(entries) < _ROWS_PER_BATCH:
+                while token_index < len(tokens) and len(entries) < _ROWS_PER_BATCH and batch_bytes < _BATCH_BYTES_MAX:
                     token = TOKEN.pack(tokens[token_index])
                     has_entry = cursor.set_range(start or token)
                     while has_entry and (db_key := bytes(cursor.key()))[:8] == token:
-                        if len(entries) >= _ROWS_PER_BATCH:
+                        if len(entries) >= _ROWS_PER_BATCH or batch_bytes >= _BATCH_BYTES_MAX:
                             start = db_key
                             break
                         entries.append((db_key, bytes(cursor.value())))
+                        batch_bytes += len(entries[-1][1])
                         has_entry = cursor.next()
                     else:
                         token_index, start = token_index + 1, b""
@@ -376,6 +380,7 @@ class LmdbReader:
         start: bytes | None = TOKEN.pack(token_range.first)
         while start is not None:
             entries: list[tuple[bytes, bytes]] = []
+            batch_bytes = 0
             with self._open_cursor() as cursor:
                 has_entry = cursor.set_range(start)
                 start = None
@@ -383,14 +388,14 @@ class LmdbReader:
                     db_key = bytes(cursor.key())
                     if TOKEN.unpack_from(db_key)[0] > token_range.last:
                         break
-                    if len(entries) >= _ROWS_PER_BATCH:
+                    if len(entries) >= _ROWS_PER_BATCH or batch_bytes >= _BATCH_BYTES_MAX:
                         start = db_key
                         break
                     entries.append((db_key, bytes(cursor.value())))
+                    batch_bytes += len(db_key) + len(entries[-1][1])
                     has_entry = cursor.next()
-            row_bytes = sum(len(db_key) + len(record) for db_key, record in entries)
             corrupt_keys = tuple(db_key for db_key, record in entries if not is_intact(db_key, record))
-            yield ScrubResult(len(entries), row_bytes, corrupt_keys)
+            yield ScrubResult(len(entries), batch_bytes, corrupt_keys)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
         """Yield the digests of the tombstones older than `before_version`, oldest first."""

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
-from antientropy.testing.store_contract import StoreContract
+import pytest
+
+# pytest shows the compared values only for the modules that it rewrites, and a module must be registered before import.
+pytest.register_assert_rewrite("antientropy.testing.store_contract")
+
+from antientropy.testing.store_contract import StoreContract  # noqa: E402
 
 __all__ = ["StoreContract"]

@@ -1,6 +1,6 @@
 """A reusable pytest suite that checks whether a store meets the ``RowStore`` contract.
 
-``docs/repair.md`` explains how to write a store.
+``docs/stores.md`` explains how to write a store.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from antientropy.limits import (
     VERSION_MAX,
 )
 from antientropy.replica.indexed import Replica
-from antientropy.stores.base import RowReader, RowStore
+from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowReader, RowStore
 
 FULL_RANGE: Final = TokenRange.full()
 #: The timeout for the threads in concurrency tests.
@@ -66,6 +66,7 @@ class StoreContract:
     Attributes:
         is_durable: Whether the store keeps its rows and metadata when it is closed and reopened.
         version_max: The highest version that the store supports, if that is less than 2**64 - 1.
+        value_bytes_max: The size of the largest value that the store accepts, if that is not 512 KiB.
 
     Example:
         >>> from antientropy import LmdbRowStore
@@ -77,6 +78,7 @@ class StoreContract:
 
     is_durable: bool = True
     version_max: int = VERSION_MAX
+    value_bytes_max: int = VALUE_BYTES_MAX
 
     def open_store(self, path: Path) -> RowStore:
         """Open the store under test. Subclasses must override this method.
@@ -173,7 +175,7 @@ class StoreContract:
         for invalid_row in (
             Row(b"", 1, b""),
             Row(b"k" * (KEY_BYTES_MAX + 1), 1, b""),
-            Row(b"k", 1, b"v" * (VALUE_BYTES_MAX + 1)),
+            Row(b"k", 1, b"v" * (self.value_bytes_max + 1)),
             Row(b"k", -1, b""),
             Row(b"k", self.version_max + 1, b""),
             Row(b"k", 1, b"v", deleted=True),
@@ -188,7 +190,7 @@ class StoreContract:
 
     def test_the_largest_row_fits(self, store: RowStore) -> None:
         """Check that the store accepts both the largest and the smallest valid row."""
-        row = Row(b"k" * KEY_BYTES_MAX, self.version_max, b"v" * VALUE_BYTES_MAX)
+        row = Row(b"k" * KEY_BYTES_MAX, self.version_max, b"v" * self.value_bytes_max)
         smallest_row = Row(b"\0", 0, b"")
         assert store.apply([row, smallest_row]) == 2
         assert read_all_rows(store) == sort_rows([row, smallest_row])
@@ -265,17 +267,18 @@ class StoreContract:
         assert {row.key for row in read_all_rows(store)} == {row.key for row in rows} - {b"4"}
 
     def test_a_reader_is_a_snapshot(self, store: RowStore) -> None:
-        """Check that a reader is not affected by writes and purges made after it was opened."""
+        """Check that a reader is not affected by writes, purges and drops made after it was opened."""
         rows = sort_rows([*make_rows(50), Row(b"gone", 3, b"", deleted=True)])
         store.apply(rows)
         with open_reader(store) as reader:
             store.apply([Row(row.key, 9, b"newer") for row in rows[:10]])
             store.apply([Row(b"another", 9, b"v")])
             store.purge(uniform_watermarks(9), 10)
+            assert len(read_all_rows(store)) == 51
+            store.drop_range(FULL_RANGE)
             assert fingerprints(reader.digests([FULL_RANGE])) == [fingerprint(row) for row in rows]
             assert list(reader.rows_at([row.token for row in rows])) == rows
             assert sum(len(chunk) for chunk in reader.tombstones(9)) == 1
-        assert len(read_all_rows(store)) == 51
 
     def test_a_closed_reader_raises(self, store: RowStore) -> None:
         """Check that reads fail after close(), and that closing twice or during an iteration is safe."""
@@ -318,7 +321,7 @@ class StoreContract:
         ):
             with pytest.raises(StoreError):
                 store.write_metadata(name, value)
-        for name in (tombstones.WRITE_FENCE_KEY, tombstones.PURGE_WATERMARK_KEY):
+        for name in (tombstones.WRITE_FENCE_KEY, tombstones.PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY):
             with pytest.raises(StoreError):
                 store.write_metadata(name, b"\x80")
             assert store.read_metadata(name) is None
@@ -378,6 +381,73 @@ class StoreContract:
         fence[hashing.token_of(b"known") >> 56] = 20
         store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(fence))
         assert store.apply([Row(b"known", 19, b"late"), Row(b"new", 11, b"z")]) == 1
+
+    def test_closed_buckets_accept_only_repair_writes(self, store: RowStore) -> None:
+        """Check that every other write to a closed bucket is rejected and counted, whatever its version."""
+        stored_row, new_row, open_row = Row(b"known", 5, b"x"), Row(b"new", 5, b"x"), Row(b"open", 5, b"x")
+        store.apply([stored_row])
+        store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(stored_row, new_row))
+        newest_row = Row(b"known", self.version_max, b"", deleted=True)
+        assert store.apply([Row(b"known", 4, b"older"), stored_row, newest_row, new_row, open_row]) == 1
+        assert store.rows_rejected == 4, "in a closed bucket, even a row that loses must count as rejected"
+        assert read_all_rows(store) == sort_rows([stored_row, open_row])
+        assert store.apply([newest_row], from_repair=True) == 1
+        store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(stored_row))
+        assert store.apply([new_row]) == 1, "write_metadata must be able to reopen a bucket"
+        assert read_all_rows(store) == sort_rows([newest_row, new_row, open_row])
+        assert store.rows_rejected == 4
+
+    # --- dropping ranges ---
+
+    def test_drop_range_removes_exactly_the_rows_in_the_range(self, store: RowStore) -> None:
+        """Check that rows and tombstones are removed up to both ends of the range, and are counted and reported."""
+        recorder = ChangeRecorder()
+        store.subscribe(recorder)
+        rows = sort_rows(Row(b"%d" % number, number % 7, b"", deleted=number % 3 == 0) for number in range(900))
+        store.apply(rows)
+        for token_range in (
+            TokenRange(rows[100].token, rows[700].token),
+            TokenRange(rows[100].token, rows[700].token),
+            TokenRange(rows[10].token + 1, rows[20].token - 1),
+            TokenRange(rows[800].token, TOKEN_MAX),
+            TokenRange(0, rows[0].token),
+            FULL_RANGE,
+        ):
+            remaining_rows = [row for row in rows if not token_range.contains(row.token)]
+            dropped_count = store.drop_range(token_range)
+            assert dropped_count == len(rows) - len(remaining_rows)
+            rows = remaining_rows
+            assert read_all_rows(store) == rows
+            assert recorder.rows() == [fingerprint(row) for row in rows], "the listener must receive every removal"
+            with open_reader(store) as reader:
+                listed_tombstones = sorted(fingerprints(reader.tombstones(7)))
+            assert listed_tombstones == [fingerprint(row) for row in rows if row.deleted]
+            check_counters(store, rows)
+
+    def test_drop_range_removes_all_keys_of_a_token(self, store: RowStore, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Check that no row is skipped when a transaction ends among the rows of one token."""
+        monkeypatch.setattr(hashing, "token_of", lambda _: TOKEN_MAX)
+        store.apply(make_rows(600))
+        assert store.drop_range(FULL_RANGE) == 600
+        assert read_all_rows(store) == []
+
+    def test_drop_range_keeps_the_metadata(self, store: RowStore) -> None:
+        """Check that a drop works in a closed bucket, keeps the watermarks, and lets repair fill the range again."""
+        row = Row(b"known", 5, b"x")
+        store.apply([row])
+        versions = tombstones.encode_versions(uniform_watermarks(9))
+        metadata = {
+            "mine": b"1",
+            tombstones.WRITE_FENCE_KEY: versions,
+            tombstones.PURGE_WATERMARK_KEY: versions,
+            CLOSED_BUCKETS_KEY: encode_closed_buckets(row),
+        }
+        for name, value in metadata.items():
+            store.write_metadata(name, value)
+        assert store.drop_range(FULL_RANGE) == 1
+        assert {name: store.read_metadata(name) for name in metadata} == metadata
+        assert store.apply([Row(b"known", 10, b"closed"), Row(b"new", 8, b"late")]) == 0
+        assert store.apply([row], from_repair=True) == 1
 
     # --- changes ---
 
@@ -465,7 +535,7 @@ class StoreContract:
             replica.close()
 
     def test_rows_and_metadata_survive_reopening(self, tmp_path: Path) -> None:
-        """Check that a reopened store has the same rows, counters, metadata and watermarks."""
+        """Check that a reopened store has the same rows, counters, metadata, watermarks and closed buckets."""
         if not self.is_durable:
             pytest.skip("the store is not durable")
         rows = [*make_rows(30), Row(b"gone", 8, b"", deleted=True)]
@@ -474,12 +544,16 @@ class StoreContract:
             store.write_metadata("mine", b"1")
             store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(tombstones.uniform_versions(9)))
             store.purge(uniform_watermarks(4), 10)
+            dropped_row = Row(b"dropped", 20, b"", deleted=True)
+            store.apply([dropped_row])
+            store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(dropped_row))
+            store.drop_range(TokenRange(dropped_row.token, dropped_row.token))
         with self.temporary_store(tmp_path) as store:
             assert read_all_rows(store) == sort_rows(rows)
             check_counters(store, rows)
             assert store.read_metadata("mine") == b"1"
-            assert store.apply([Row(b"late", 8, b"v")]) == 0
-            assert store.rows_rejected == 1
+            assert store.apply([Row(b"late", 8, b"v"), dropped_row]) == 0
+            assert store.rows_rejected == 2
             assert store.stored_bytes > 0
 
 
@@ -509,6 +583,11 @@ class ChangeRecorder:
 def uniform_watermarks(version: int) -> NDArray[np.uint64]:
     """Return the same purge watermark for every bucket."""
     return np.full(BUCKETS, version, np.uint64)
+
+
+def encode_closed_buckets(*rows: Row) -> bytes:
+    """Return the metadata value that closes the buckets of `rows`."""
+    return np.packbits(np.isin(np.arange(BUCKETS), [row.token >> 56 for row in rows])).tobytes()
 
 
 def make_rows(count: int) -> list[Row]:

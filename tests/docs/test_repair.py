@@ -21,7 +21,6 @@ from antientropy import (
     RepairState,
     Row,
 )
-from antientropy.testing import StoreContract
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.nodetool.main import main as nodetool
 
@@ -32,22 +31,6 @@ EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
 def find_example(with_text: str) -> str:
     """Return the first example that contains ``with_text``."""
     return next(text for text in EXAMPLES if with_text in text)
-
-
-def test_store_contract_example_runs(tmp_path: Path) -> None:
-    namespace: dict[str, object] = {}
-    exec(find_example("StoreContract"), namespace)
-    contract = namespace["TestMyStore"]
-    assert isinstance(contract, type)
-    assert issubclass(contract, StoreContract)
-    suite = contract()
-    with suite.temporary_store(tmp_path) as store:
-        suite.test_rows_below_the_write_fence_are_rejected(store)
-    suite.test_the_winning_row_is_kept_in_any_order()
-    with pytest.raises(pytest.skip.Exception):
-        suite.test_rows_and_metadata_survive_reopening(tmp_path)
-    tests = [name for name in dir(StoreContract) if name.startswith("test_")]
-    assert f"The contract has {len(tests)} tests" in TEXT
 
 
 async def test_fixed_membership_example_synchronizes_two_stores(

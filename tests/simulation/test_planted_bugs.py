@@ -17,7 +17,7 @@ from simulated_nodes import SimulatedNodes, run_scenario
 from antientropy.core import tombstones
 from antientropy.core.rows import Row
 from antientropy.maintenance import Maintenance
-from antientropy.stores.memory import MemoryRowStore
+from antientropy.stores.template import BaseRowStore
 from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
 from gossiper.core.exchange import compact
@@ -380,12 +380,9 @@ STORE_BUGS = (
         4,
         "stored_row_regressed",
         SourcePatch(
-            MemoryRowStore,
-            "_put",
-            (
-                "precedence <= (previous_row.row.version, previous_row.digest)",
-                "stored_row.digest == previous_row.digest",
-            ),
+            BaseRowStore,
+            "_write_rows",
+            ("(version, digest) <= (previous.version, previous.digest)", "digest == previous.digest"),
         ),
     ),
     PlantedBug(

@@ -123,9 +123,10 @@ def test_writes_during_the_call_do_not_reach_its_roots(monkeypatch: pytest.Monke
 
     with Replica(store) as replica:
         monkeypatch.setattr(MemoryReader, "digests", write_and_read)
-        for expected_rows in (lambda: rows, store.scan):
-            expected = [compute_root(expected_rows(), part, np.zeros(256, np.uint64), 0) for part in ranges]
+        for _ in range(2):
+            expected = [compute_root(rows, part, np.zeros(256, np.uint64), 0) for part in ranges]
             assert replica.roots(ranges) == (0, expected)
+            rows = store.scan()
 
 
 def test_invalid_ranges_are_rejected() -> None:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
+
+import pytest
 
 from antientropy import LmdbRowStore, MemoryRowStore
 from antientropy.stores.base import RowStore
@@ -12,14 +17,15 @@ from antientropy.testing import StoreContract
 
 class TestMemory(StoreContract):
     is_durable = False
+    value_bytes_max = 1_000
 
     def open_store(self, path: Path) -> RowStore:
-        return MemoryRowStore()
+        return MemoryRowStore(value_bytes_max=self.value_bytes_max)
 
     def corrupt_row(self, store: RowStore, key: bytes) -> None:
         assert isinstance(store, MemoryRowStore)
-        record = store._rows[key]
-        store._rows[key] = replace(record, row=replace(record.row, value=b"rot"))
+        record = store._table.rows[key]
+        store._table.rows[key] = replace(record, row=replace(record.row, value=b"rot"))
 
 
 class TestLmdb(StoreContract):
@@ -35,3 +41,34 @@ class TestLmdb(StoreContract):
             for lmdb_key, record in list(cursor):
                 if bytes(lmdb_key[8:]) == key:
                     transaction.put(lmdb_key, bytes(record[:-1]) + b"!")
+
+
+BROKEN_STORE_TESTS = """
+from antientropy import MemoryRowStore
+from antientropy.testing import StoreContract
+
+
+class Store(MemoryRowStore):
+    def drop_range(self, token_range):
+        return super().drop_range(token_range) + 1_000
+
+
+class TestStore(StoreContract):
+    def open_store(self, path):
+        return Store()
+"""
+
+
+@pytest.mark.process
+def test_a_failure_shows_the_compared_values(tmp_path: Path) -> None:
+    (tmp_path / "test_broken.py").write_text(BROKEN_STORE_TESTS)
+    result = subprocess.run(
+        [sys.executable, "-m", "pytest", "-k", "keys_of_a_token"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=100,
+    )
+    assert "assert 1600 == 600" in result.stdout, result.stdout + result.stderr

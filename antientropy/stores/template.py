@@ -1,0 +1,537 @@
+"""Base classes that implement the rules of a row store on top of a few storage primitives.
+
+:class:`BaseRowStore` validates rows, selects winners, enforces the watermarks, purges, drops ranges and reports
+changes. :class:`BaseRowReader` splits scans into chunks and verifies rows. A subclass only stores and finds rows.
+"""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import cached_property
+from itertools import islice, takewhile
+from typing import ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core.rows import Changes, Row, RowDigests
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import StoreClosedError, StoreCorruptError
+from antientropy.limits import DIGESTS_PER_CHUNK_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
+from antientropy.stores.base import (
+    ChangeListener,
+    EnforcedWatermarks,
+    RowReader,
+    ScrubResult,
+    check_metadata,
+    check_row,
+)
+from antientropy.stores.write_lock import ROWS_PER_SLICE, FairWriteLock
+
+#: The number of tombstones that a purge may examine in one transaction, as a multiple of the number that it may remove.
+_PURGE_SCAN_FACTOR: Final = 4
+
+Item = TypeVar("Item")
+
+
+class RowHeader(NamedTuple):
+    """Everything that a store keeps about a row apart from its value.
+
+    Args:
+        token: The token of the key, from 0 to 2**64 - 1.
+        key: The key of the row.
+        version: The version of the row, from 0 to 2**64 - 1.
+        digest: The 16-byte digest that the row had when it was written.
+
+    Example:
+        >>> from antientropy import Row, RowHeader
+        >>> row = Row(b"user:7", 2, b"", deleted=True)
+        >>> RowHeader(row.token, row.key, row.version, row.digest).deleted
+        True
+    """
+
+    token: int
+    key: bytes
+    version: int
+    digest: bytes
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the row is a tombstone, which is the first bit of its digest."""
+        return self.digest[0] >= 0x80
+
+
+class StoreTransaction(Protocol):
+    """The storage primitives that :class:`BaseRowStore` uses within one write transaction.
+
+    Only one transaction is open at a time. It must see its own writes. The caller may abandon an iterator, and never
+    resumes one after a write.
+    """
+
+    def get_header(self, token: int, key: bytes) -> RowHeader | None:
+        """Look up the header of a row.
+
+        Args:
+            token: The token of the key.
+            key: The row key.
+
+        Returns:
+            The header, or None if the key is not stored.
+        """
+        ...
+
+    def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
+        """List the rows in a range.
+
+        Args:
+            token_range: The range to list.
+
+        Returns:
+            The headers of the rows and tombstones, in token order.
+        """
+        ...
+
+    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
+        """List tombstones, without scanning all rows.
+
+        Args:
+            after: If given, only tombstones with a higher ``(version, token)`` are listed.
+
+        Returns:
+            The headers of the tombstones, ordered by ``(version, token)``.
+        """
+        ...
+
+    def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
+        """Store a row unconditionally.
+
+        Args:
+            header: The header of the row.
+            row: The row.
+            previous: The header of the stored row that it replaces, if there is one.
+        """
+        ...
+
+    def delete(self, header: RowHeader) -> None:
+        """Remove a row without leaving a tombstone.
+
+        Args:
+            header: The header of a stored row or tombstone.
+        """
+        ...
+
+    def put_metadata(self, name: str, value: bytes) -> None:
+        """Store a metadata entry, replacing any previous value.
+
+        Args:
+            name: The name of the entry.
+            value: Its value.
+        """
+        ...
+
+
+Transaction = TypeVar("Transaction", bound=StoreTransaction)
+Reader = TypeVar("Reader", bound=RowReader)
+
+
+class BaseRowStore(ABC, Generic[Transaction, Reader]):
+    """A :class:`~antientropy.RowStore` that leaves only the storage of rows to its subclass.
+
+    A subclass implements ``_begin_write``, ``_open_reader``, :meth:`read_metadata` and three counters. It reports
+    failures of its storage as :class:`~antientropy.StoreError`. The guide "Write your own store" has a complete one.
+
+    Args:
+        value_bytes_max: The size of the largest value that the store accepts, from 0 to 3 MiB. Larger rows that are
+            already stored remain readable.
+
+    Raises:
+        ValueError: `value_bytes_max` is out of range.
+
+    Example:
+        >>> from antientropy import BaseRowStore
+        >>> sorted(BaseRowStore.__abstractmethods__)
+        ['_begin_write', '_open_reader', 'read_metadata', 'row_count', 'stored_bytes', 'tombstone_count']
+    """
+
+    _rows_per_slice: ClassVar[int] = ROWS_PER_SLICE
+    """The maximum number of rows that one transaction purges or drops."""
+    _slices_repair_writes: ClassVar[bool] = True
+    """Whether repair rows are written in transactions of a few milliseconds, so that other writes can interleave."""
+
+    def __init__(self, *, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
+        if not 0 <= value_bytes_max <= VALUE_BYTES_CEILING:
+            raise ValueError(f"value_bytes_max must be between 0 and {VALUE_BYTES_CEILING}, got {value_bytes_max}")
+        self.value_bytes_max: Final = value_bytes_max
+        self._lock = threading.RLock()
+        self._fair_lock = FairWriteLock(self._lock)
+        self._listener: ChangeListener | None = None
+        self._rows_rejected = 0
+
+    # --- what a subclass implements ---
+
+    @abstractmethod
+    def _begin_write(self) -> AbstractContextManager[Transaction]:
+        """Start a transaction that is committed durably when its block ends, and rolled back if the block raises."""
+
+    @abstractmethod
+    def _open_reader(self) -> Reader:
+        """Return a snapshot that later writes do not affect. No transaction is open during the call."""
+
+    @abstractmethod
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a metadata entry.
+
+        Args:
+            name: The name of the entry.
+
+        Returns:
+            The value, or None if it has never been written.
+        """
+
+    @property
+    @abstractmethod
+    def row_count(self) -> int:
+        """The number of rows, including tombstones."""
+
+    @property
+    @abstractmethod
+    def tombstone_count(self) -> int:
+        """The number of tombstones."""
+
+    @property
+    @abstractmethod
+    def stored_bytes(self) -> int:
+        """The storage space that the rows use, in bytes."""
+
+    # --- the rules ---
+
+    @cached_property
+    def _watermarks(self) -> EnforcedWatermarks:
+        """The watermarks in force. They are loaded on first use, which must happen under the lock."""
+        return EnforcedWatermarks(self.read_metadata)
+
+    @property
+    def rows_rejected(self) -> int:
+        """The number of rows rejected by a watermark or a closed bucket since the store was opened."""
+        return self._rows_rejected
+
+    def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
+        """Store each row that wins over the stored row for its key, in one transaction.
+
+        Args:
+            rows: The rows to apply. Rows that are older than the write fence or are in a closed bucket are skipped and
+                counted in :attr:`rows_rejected`.
+            from_repair: Whether the rows come from a repair. Such rows bypass the write fence and closed buckets. They
+                may be committed in transactions of a few milliseconds each, so an error may leave some of them applied.
+
+        Returns:
+            The number of rows that changed the store.
+
+        Raises:
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
+            StoreError: The write failed, for example because the disk is full. The store remains usable.
+        """
+        incoming_rows = []
+        for row in rows:
+            check_row(row, self.value_bytes_max)
+            incoming_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
+        if from_repair and self._slices_repair_writes:
+            return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(slice_rows, None))
+        with self._fair_lock.hold():
+            return self._write_rows(incoming_rows, None if from_repair else self._watermarks)
+
+    def _write_rows(self, rows: Iterable[tuple[RowHeader, Row]], watermarks: EnforcedWatermarks | None) -> int:
+        """Write the winning rows in one transaction. The caller holds the lock."""
+        added: list[RowHeader] = []
+        removed: list[RowHeader] = []
+        rejected_count = 0
+        with self._begin_write() as transaction:
+            for header, row in rows:
+                token, key, version, digest = header
+                if watermarks is not None and watermarks.is_closed(token):
+                    rejected_count += 1
+                    continue
+                previous = transaction.get_header(token, key)
+                if previous is not None and (version, digest) <= (previous.version, previous.digest):
+                    continue
+                if watermarks is not None and version < watermarks.get_write_fence(token):
+                    rejected_count += 1
+                    continue
+                transaction.put(header, row, previous)
+                added.append(header)
+                if previous is not None:
+                    removed.append(previous)
+        self._rows_rejected += rejected_count
+        self._report_changes(added, removed)
+        return len(added)
+
+    def _remove_rows(self, select: Callable[[Transaction], Iterable[RowHeader]]) -> list[RowHeader]:
+        """Remove the rows that `select` yields in one transaction, report the changes, and return the headers."""
+        with self._fair_lock.hold():
+            with self._begin_write() as transaction:
+                headers = list(select(transaction))
+                for header in headers:
+                    transaction.delete(header)
+            self._report_changes([], headers)
+        return headers
+
+    def _report_changes(self, added: list[RowHeader], removed: list[RowHeader]) -> None:
+        if self._listener is not None and (added or removed):
+            tokens, _, versions, digests = zip(*added, *removed, strict=True)
+            self._listener(Changes.from_lists(tokens, versions, digests, [1] * len(added) + [-1] * len(removed)))
+
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.
+
+        Args:
+            purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
+            rows_max: The maximum number of tombstones to remove.
+
+        Returns:
+            The number of tombstones removed.
+
+        Raises:
+            StoreError: A write failed. Some tombstones may already have been removed.
+        """
+        with self._fair_lock.hold():
+            if bool((purge_watermarks > self._watermarks.purge_watermarks).any()):
+                self._write_metadata(*self._watermarks.encode_purge(purge_watermarks))
+        removed_count, is_finished = 0, False
+        last_kept: RowHeader | None = None
+
+        def select_expired(transaction: Transaction) -> Iterator[RowHeader]:
+            nonlocal last_kept, is_finished
+            watermarks, selected_count = self._watermarks, removed_count
+            selected_max = min(rows_max, removed_count + self._rows_per_slice)
+            candidates = _take_older(transaction.iter_tombstones(last_kept), int(watermarks.purge_watermarks.max()))
+            for scanned_count, header in enumerate(candidates, 1):
+                if watermarks.is_expired(header.token, header.version):
+                    selected_count += 1
+                    yield header
+                else:
+                    last_kept = header
+                if selected_count == selected_max or scanned_count == _PURGE_SCAN_FACTOR * self._rows_per_slice:
+                    return
+            is_finished = True
+
+        while not is_finished and removed_count < rows_max:
+            removed_count += len(self._remove_rows(select_expired))
+        return removed_count
+
+    def drop_range(self, token_range: TokenRange) -> int:
+        """Remove all rows and tombstones in a range, in short transactions. The metadata stays as it is.
+
+        Args:
+            token_range: The range to remove.
+
+        Returns:
+            The number of rows removed, including tombstones.
+
+        Raises:
+            StoreError: A write failed. Some rows may have been removed, and the call can be repeated.
+        """
+        removed_count = 0
+
+        def select_slice(transaction: Transaction) -> Iterator[RowHeader]:
+            return islice(transaction.iter_headers(token_range), self._rows_per_slice)
+
+        while True:
+            headers = self._remove_rows(select_slice)
+            removed_count += len(headers)
+            if len(headers) < self._rows_per_slice:
+                return removed_count
+            # More rows may share the last token. Earlier tokens are not revisited, so writers cannot prolong the drop.
+            token_range = TokenRange(headers[-1].token, token_range.last)
+
+    def write_metadata(self, name: str, value: bytes) -> None:
+        """Write a metadata entry. Watermarks and closed buckets are enforced as soon as the call returns.
+
+        Args:
+            name: The name of the entry, of 1 to 64 bytes in UTF-8.
+            value: The value, of at most 1 MiB.
+
+        Raises:
+            StoreError: The entry exceeds a limit or cannot be decoded, or the write failed.
+        """
+        check_metadata(name, value)
+        with self._fair_lock.hold():
+            self._write_metadata(name, bytes(value))
+
+    def _write_metadata(self, name: str, value: bytes) -> None:
+        watermarks = self._watermarks.with_metadata(name, value)
+        with self._begin_write() as transaction:
+            transaction.put_metadata(name, value)
+        self._watermarks = watermarks
+
+    def subscribe(self, listener: ChangeListener | None) -> None:
+        """Set the listener that receives all later changes, replacing any previous listener.
+
+        Args:
+            listener: The new listener, or None to unsubscribe.
+        """
+        with self._lock:
+            self._listener = listener
+
+    def read(self, on_open: Callable[[], None] = lambda: None) -> Reader:
+        """Open a snapshot of the current rows. Writes are blocked only while it opens.
+
+        Args:
+            on_open: A callback that is called atomically with taking the snapshot.
+
+        Returns:
+            A reader, which the caller must close.
+
+        Raises:
+            StoreError: The snapshot cannot be opened.
+        """
+        with self._lock:
+            reader = self._open_reader()
+            try:
+                on_open()
+            except BaseException:
+                reader.close()
+                raise
+            return reader
+
+
+def _take_older(tombstones: Iterable[RowHeader], before_version: int) -> Iterator[RowHeader]:
+    return takewhile(lambda header: header.version < before_version, tombstones)
+
+
+class BaseRowReader(ABC):
+    """A :class:`~antientropy.RowReader` that leaves only the listing and loading of rows to its subclass.
+
+    The methods of the subclass are called by one thread at a time, and never after :meth:`release`.
+    :meth:`iter_headers` and :meth:`iter_tombstones` are those of :class:`StoreTransaction`, so one class can be both.
+
+    Example:
+        >>> from antientropy import BaseRowReader
+        >>> sorted(BaseRowReader.__abstractmethods__)
+        ['iter_headers', 'iter_tombstones', 'load_row', 'release']
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    @abstractmethod
+    def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
+        """List the rows in a range.
+
+        Args:
+            token_range: The range to list.
+
+        Returns:
+            The headers of the rows and tombstones, in token order.
+        """
+
+    @abstractmethod
+    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
+        """List tombstones, without scanning all rows.
+
+        Args:
+            after: If given, only tombstones with a higher ``(version, token)`` are listed.
+
+        Returns:
+            The headers of the tombstones, ordered by ``(version, token)``.
+        """
+
+    @abstractmethod
+    def load_row(self, header: RowHeader) -> Row:
+        """Load a row without verifying it.
+
+        Args:
+            header: A header that this reader has listed.
+
+        Returns:
+            The row as it is stored.
+        """
+
+    @abstractmethod
+    def release(self) -> None:
+        """Release the snapshot. :meth:`close` calls this method once."""
+
+    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        """Read the digests of all rows in the given ranges.
+
+        Args:
+            ranges: Ascending, disjoint token ranges.
+
+        Returns:
+            Chunks of digests in token order.
+        """
+        return self._read_chunks(lambda: (header for part in ranges for header in self.iter_headers(part)))
+
+    def tombstones(self, before_version: int) -> Iterator[RowDigests]:
+        """Read the digests of old tombstones.
+
+        Args:
+            before_version: Only tombstones with a lower version are included.
+
+        Returns:
+            Chunks of digests, oldest first.
+        """
+        return self._read_chunks(lambda: _take_older(self.iter_tombstones(None), before_version))
+
+    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
+        """Read the rows at the given tokens, and verify each against its digest.
+
+        Args:
+            tokens: Tokens in ascending order.
+
+        Yields:
+            The rows in token order.
+
+        Raises:
+            StoreCorruptError: A row does not match its digest.
+        """
+        for header, row in self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens)):
+            if row.digest != header.digest:
+                raise StoreCorruptError(
+                    f"the row at token {header.token} does not match its digest; scrub this replica"
+                )
+            yield row
+
+    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
+        """Verify all rows in a range against their digests.
+
+        Args:
+            token_range: The range to verify.
+
+        Yields:
+            One result per row. A corrupt row is identified by its key.
+        """
+        for header, row in self._iterate_locked(self._load_rows([token_range])):
+            yield ScrubResult(1, len(row.key) + len(row.value), () if row.digest == header.digest else (header.key,))
+
+    def close(self) -> None:
+        """Release the snapshot, after waiting for any read in another thread. Closing it again has no effect."""
+        with self._lock:
+            if not self._is_closed:
+                self._is_closed = True
+                self.release()
+
+    def _load_rows(self, ranges: Iterable[TokenRange]) -> Iterator[tuple[RowHeader, Row]]:
+        return ((header, self.load_row(header)) for part in ranges for header in self.iter_headers(part))
+
+    def _read_chunks(self, list_headers: Callable[[], Iterator[RowHeader]]) -> Iterator[RowDigests]:
+        def split() -> Iterator[RowDigests]:
+            headers = list_headers()
+            while chunk := [*islice(headers, DIGESTS_PER_CHUNK_MAX)]:
+                tokens, _, versions, digests = zip(*chunk, strict=True)
+                yield RowDigests.from_lists(tokens, versions, digests)
+
+        return self._iterate_locked(split())
+
+    def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
+        while True:
+            with self._lock:
+                if self._is_closed:
+                    raise StoreClosedError("the reader has been closed")
+                item = next(items, None)
+            if item is None:
+                return
+            yield item

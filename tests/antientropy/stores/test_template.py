@@ -1,0 +1,93 @@
+"""Tests of the rules that ``BaseRowStore`` adds to the store contract: slicing, limits and damaged rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from antientropy import LmdbRowStore, MemoryRowStore, Row, RowRejectedError, TokenRange
+from antientropy.limits import VALUE_BYTES_CEILING
+from antientropy.stores import lmdb_files
+from antientropy.stores.write_lock import ROWS_PER_SLICE
+from antientropy.testing.store_contract import read_all_rows, sort_rows
+
+FULL = TokenRange.full()
+TOMBSTONES = [Row(b"%d" % number, number, b"", deleted=True) for number in range(3_000)]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[LmdbRowStore]:
+    with LmdbRowStore(tmp_path, durable=False) as store:
+        yield store
+
+
+def test_a_drop_uses_short_transactions(store: LmdbRowStore) -> None:
+    store.apply(TOMBSTONES)
+    sizes: list[int] = []
+    store.subscribe(lambda changes: sizes.append(len(changes)))
+    assert store.drop_range(FULL) == sum(sizes) == 3_000
+    assert max(sizes) <= ROWS_PER_SLICE
+
+
+def test_dropping_an_empty_range_commits_nothing(store: LmdbRowStore) -> None:
+    store.apply(TOMBSTONES[:1])
+    transaction_id = store._environment.info()["last_txnid"]
+    assert store.drop_range(TokenRange(0, TOMBSTONES[0].token - 1)) == 0
+    assert store._environment.info()["last_txnid"] == transaction_id
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda record: record[:5], lambda record: b"!" + record[1:], lambda record: record[:9] + bytes(16)]
+)
+def test_dropping_a_damaged_tombstone_leaves_no_index_entry(
+    store: LmdbRowStore, damage: Callable[[bytes], bytes]
+) -> None:
+    store.apply(TOMBSTONES[:3])
+    with store._environment.begin(write=True, db=store._databases.rows) as transaction:
+        db_key, record = next(iter(transaction.cursor()))
+        transaction.put(db_key, damage(record))
+    store.drop_range(FULL)
+    assert (store.row_count, store.tombstone_count, [*store.read().tombstones(9)]) == (0, 0, [])
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_purge_continues_past_many_unexpired_tombstones(
+    store: LmdbRowStore, is_durable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MemoryRowStore, "_rows_per_slice", ROWS_PER_SLICE)
+    target = store if is_durable else MemoryRowStore()
+    target.apply(TOMBSTONES)
+    watermarks = np.zeros(256, np.uint64)
+    watermarks[:8] = 3_000
+    kept_rows = [row for row in TOMBSTONES if row.token >> 56 >= 8]
+    assert target.purge(watermarks, 3_000) == 3_000 - len(kept_rows)
+    assert target.scan() == sort_rows(kept_rows)
+
+
+def test_large_rows_remain_readable_under_a_lower_limit(tmp_path: Path) -> None:
+    row = Row(b"large", 1, bytes(VALUE_BYTES_CEILING))
+    with LmdbRowStore(tmp_path, durable=False, value_bytes_max=VALUE_BYTES_CEILING) as store:
+        store.apply([row])
+    with LmdbRowStore(tmp_path, durable=False, value_bytes_max=10) as store:
+        assert read_all_rows(store) == store.scan() == [store.get(b"large")] == [row]
+        with pytest.raises(RowRejectedError, match="at most 10 "):
+            store.apply([Row(b"large", 2, bytes(11))])
+        assert store.apply([Row(b"large", 2, bytes(10))]) == 1
+
+
+@pytest.mark.parametrize("limit", [-1, VALUE_BYTES_CEILING + 1])
+def test_an_invalid_limit_is_rejected_before_any_file_is_created(tmp_path: Path, limit: int) -> None:
+    with pytest.raises(ValueError, match="value_bytes_max"):
+        LmdbRowStore(tmp_path / "rows", value_bytes_max=limit)
+    assert not (tmp_path / "rows").exists()
+
+
+def test_batches_of_large_rows_end_early(store: LmdbRowStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lmdb_files, "_BATCH_BYTES_MAX", 250)
+    rows = [Row(b"%d" % number, 1, bytes(100)) for number in range(10)]
+    store.apply(rows)
+    assert read_all_rows(store) == sort_rows(rows)
+    assert [result.rows for result in store.read().scrub(FULL)] == [2] * 5
