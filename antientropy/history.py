@@ -13,10 +13,12 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections import deque
+from bisect import bisect_left, bisect_right
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from enum import Enum
+from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any, Final
 
@@ -116,12 +118,16 @@ class RepairHistory:
         self._append(_format_range(keyspace, entry))
 
     def _put_range(self, keyspace: str, entry: RepairedRange) -> None:
-        remaining_entries = [
+        entries, token_range = self._ranges.get(keyspace, []), entry.token_range
+        first = bisect_left(entries, token_range.first, key=lambda part: part.token_range.last)
+        end = bisect_right(entries, token_range.last, key=lambda part: part.token_range.first)
+        remainders = [
             replace(old_entry, token_range=remainder)
-            for old_entry in self._ranges.get(keyspace, [])
-            for remainder in subtract(old_entry.token_range, [entry.token_range])
+            for old_entry in entries[first:end]
+            for remainder in subtract(old_entry.token_range, [token_range])
         ]
-        self._ranges[keyspace] = sorted([*remaining_entries, entry], key=lambda part: part.token_range)
+        new_entries = sorted([*remainders, entry], key=lambda part: part.token_range)
+        self._ranges[keyspace] = entries[:first] + new_entries + entries[end:]
 
     # --- persistence ---
 
@@ -227,36 +233,50 @@ def summarize_ranges(
         purge_watermarks: The local purge watermark of each bucket, with shape (256,).
         unreachable_peers: The replicas whose history could not be fetched.
     """
-    entries_newest_first = sorted(repaired_ranges, key=lambda entry: -entry.repaired_at)
-    return [
-        _summarize_range(keyspace, entry, entries_newest_first, purge_watermarks, unreachable_peers)
-        for entry in local_ranges
-    ]
+    entries_by_replicas: defaultdict[tuple[str, ...], list[RepairedRange]] = defaultdict(list)
+    for entry in repaired_ranges:
+        entries_by_replicas[entry.replicas].append(entry)
+    latest_repairs = {replicas: _LatestRepairs(entries) for replicas, entries in entries_by_replicas.items()}
+    summaries = []
+    for local_range in local_ranges:
+        repairs = latest_repairs.get(tuple(sorted(local_range.replicas)))
+        oldest_entry = None if repairs is None else repairs.find_oldest(local_range.token_range)
+        summaries.append(
+            RangeSummary(
+                keyspace=keyspace,
+                token_range=local_range.token_range,
+                repaired_at=None if oldest_entry is None else oldest_entry.repaired_at,
+                purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
+                differences_last=0 if oldest_entry is None else oldest_entry.differences,
+                not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
+            )
+        )
+    return summaries
 
 
-def _summarize_range(
-    keyspace: str,
-    local_range: ReplicatedRange,
-    entries_newest_first: Sequence[RepairedRange],
-    purge_watermarks: NDArray[np.uint64],
-    unreachable_peers: frozenset[str],
-) -> RangeSummary:
-    replicas = tuple(sorted(local_range.replicas))
-    uncovered_ranges, oldest_entry = [local_range.token_range], None
-    for entry in entries_newest_first:
-        remaining_ranges = [remainder for part in uncovered_ranges for remainder in subtract(part, [entry.token_range])]
-        if entry.replicas == replicas and remaining_ranges != uncovered_ranges:
-            uncovered_ranges, oldest_entry = remaining_ranges, entry
-        if not uncovered_ranges:
-            break
-    return RangeSummary(
-        keyspace=keyspace,
-        token_range=local_range.token_range,
-        repaired_at=None if uncovered_ranges or oldest_entry is None else oldest_entry.repaired_at,
-        purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
-        differences_last=0 if uncovered_ranges or oldest_entry is None else oldest_entry.differences,
-        not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
-    )
+class _LatestRepairs:
+    """The latest repair of every token, computed from n overlapping entries in one sweep of O(n log n) steps."""
+
+    def __init__(self, entries: Sequence[RepairedRange]) -> None:
+        self._entries_newest_first = sorted(entries, key=lambda entry: -entry.repaired_at)
+        ranges = [entry.token_range for entry in self._entries_newest_first]
+        self._segment_firsts = sorted({0, *(part.first for part in ranges), *(part.last + 1 for part in ranges)})
+        self._ranks: list[int] = []
+        """For each segment, the position of the newest entry that covers it, or the number of entries if none does."""
+        pending_ranks = sorted(range(len(ranges)), key=lambda rank: -ranges[rank].first)
+        started_ranks: list[int] = []
+        for first in self._segment_firsts:
+            while pending_ranks and ranges[pending_ranks[-1]].first <= first:
+                heappush(started_ranks, pending_ranks.pop())
+            while started_ranks and ranges[started_ranks[0]].last < first:
+                heappop(started_ranks)
+            self._ranks.append(started_ranks[0] if started_ranks else len(ranges))
+
+    def find_oldest(self, token_range: TokenRange) -> RepairedRange | None:
+        """Return the oldest of the latest repairs of the tokens in a range, or None if a token was never repaired."""
+        first = bisect_right(self._segment_firsts, token_range.first) - 1
+        rank = max(self._ranks[first : bisect_right(self._segment_firsts, token_range.last)])
+        return self._entries_newest_first[rank] if rank < len(self._entries_newest_first) else None
 
 
 def build_history_response(repaired_ranges: Iterable[RepairedRange]) -> pb.RecallResponse:

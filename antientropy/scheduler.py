@@ -33,7 +33,8 @@ class RepairScheduler:
 
     The time of each range's last repair comes from the histories of all replicas. A restart therefore loses only the
     failure counts, and a range that another node has just repaired is not repaired again. A range is skipped while one
-    of its replicas is down, because its repair could not complete. :meth:`status` reports such ranges.
+    of its replicas is down, because its repair could not complete. :meth:`status` reports such ranges. A range
+    whose only replica is this node is repaired too, because its tombstones can be purged only after a repair.
 
     Args:
         service: The service that runs the repairs.
@@ -227,7 +228,7 @@ class RepairScheduler:
                     ),
                 )
                 for local_range in self._membership.ranges(keyspace)
-                if local_range.primary == local_endpoint and set(local_range.replicas) != {local_endpoint}
+                if local_range.primary == local_endpoint
             ]
         self._schedule.observe(planned_ranges, self._clock())
 

@@ -260,3 +260,16 @@ async def test_paused_or_disabled_scheduler_starts_no_repair(tmp_path: Path) -> 
         await disabled_scheduler.start()
         assert disabled_scheduler.status().stopped
         assert not disabled_scheduler.is_running
+
+
+async def test_range_with_a_single_replica_is_repaired() -> None:
+    store = MemoryRowStore()
+    store.apply(make_rows(10))
+    async with memory_cluster(store) as cluster:
+        scheduler = make_scheduler(cluster, 0)
+        await scheduler.start()
+        try:
+            await wait_until(lambda: any(entry.repaired_at is not None for entry in scheduler.status().ranges))
+            assert [entry.failures for entry in scheduler.status().ranges] == [0]
+        finally:
+            await scheduler.stop()
