@@ -1,8 +1,11 @@
 """Replica repair: compare hash trees, find exactly the rows that differ, and stream only those rows.
 
-Create a :class:`RepairService` from your stores and a :class:`Membership`, register it on the gRPC server that peers
-connect to (see :func:`new_server`), and call :meth:`~RepairService.repair`. A store is a :class:`MemoryRowStore`, an
-:class:`LmdbRowStore` (which requires lmdb), or your own implementation of :class:`RowStore`.
+For a sharded store, give a gossiper and a store to a :class:`ShardedNode`.
+
+Without gossip, create a :class:`RepairService` from your stores and a :class:`Membership`, register it on the gRPC
+server that peers connect to (see :func:`new_server`), and call :meth:`~RepairService.repair`. A store is a
+:class:`MemoryRowStore`, an :class:`LmdbRowStore` (which requires lmdb), or your own implementation of
+:class:`RowStore`.
 
 The exported names are imported lazily, so that a command that only queries a node does not have to load numpy.
 """
@@ -14,17 +17,23 @@ from importlib import import_module
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this package.
 if TYPE_CHECKING:
     from antientropy.admin import RepairAdmin
+    from antientropy.cluster.handoff import HandoffStatus
+    from antientropy.cluster.node import ReplicaNode
+    from antientropy.cluster.sharded import ShardedNode
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import row_digest, token_of
     from antientropy.core.merkle import HashTree, Root
     from antientropy.core.modes import RepairMode, Strategy
+    from antientropy.core.placement import partition_of
     from antientropy.core.rows import Changes, Row, RowDigests
     from antientropy.core.schedule import SchedulerSettings
     from antientropy.core.tokens import TokenRange
     from antientropy.errors import (
         AntiEntropyError,
+        ClusterError,
         ConfigError,
         PeerError,
+        ReadRejectedError,
         RepairError,
         RepairRequestError,
         RepairRunningError,
@@ -37,6 +46,7 @@ if TYPE_CHECKING:
         StoreInUseError,
         StoreReadOnlyError,
         UnknownKeyspaceError,
+        WriteRejectedError,
     )
     from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
     from antientropy.membership import FixedMembership, Membership, ReplicatedRange
@@ -80,16 +90,19 @@ __all__ = [
     "BaseRowStore",
     "ChangeListener",
     "Changes",
+    "ClusterError",
     "ConfigError",
     "EnforcedWatermarks",
     "FixedMembership",
     "FlowPreview",
+    "HandoffStatus",
     "HashTree",
     "LmdbRowStore",
     "Membership",
     "MemoryRowStore",
     "PeerError",
     "RangeSummary",
+    "ReadRejectedError",
     "RepairAdmin",
     "RepairConfig",
     "RepairError",
@@ -106,6 +119,7 @@ __all__ = [
     "RepairUpdate",
     "Replica",
     "ReplicaDescription",
+    "ReplicaNode",
     "ReplicaSnapshot",
     "ReplicatedRange",
     "Root",
@@ -118,6 +132,7 @@ __all__ = [
     "SchedulerSettings",
     "ScrubResult",
     "ServiceStoppedError",
+    "ShardedNode",
     "StoreClosedError",
     "StoreCorruptError",
     "StoreError",
@@ -129,9 +144,11 @@ __all__ = [
     "Throttle",
     "TokenRange",
     "UnknownKeyspaceError",
+    "WriteRejectedError",
     "check_metadata",
     "check_row",
     "new_server",
+    "partition_of",
     "row_digest",
     "token_of",
 ]
@@ -141,7 +158,11 @@ _NAMES_BY_MODULE = {
     ".admin": "RepairAdmin",
     ".models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "RepairInfo RepairState",
+    ".cluster.handoff": "HandoffStatus",
+    ".cluster.node": "ReplicaNode",
+    ".cluster.sharded": "ShardedNode",
     ".config": "RepairConfig",
+    ".core.placement": "partition_of",
     ".core.hashing": "row_digest token_of",
     ".core.merkle": "HashTree Root",
     ".core.modes": "RepairMode Strategy",

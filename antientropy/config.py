@@ -9,7 +9,7 @@ from pathlib import Path
 
 from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
-from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS
+from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
 
 
@@ -31,8 +31,12 @@ class RepairConfig:
             to detect a stalled peer.
         sessions_max: The maximum number of snapshots held open for peers at the same time. Each uses 3 MB of memory, or
             28 MB if the store has more than two million rows.
-        passes_max: The maximum number of passes, each of which streams rows and compares the replicas again. Rows that
-            still differ afterward were written during the repair, and are left to normal replication.
+        passes_max: The maximum number of passes, each of which streams rows and compares the replicas again. Replicas
+            that are being written to need two. If a row from before the repair is still missing afterward, the repair
+            is only partially completed.
+        row_bytes_max: The maximum size of a value that this node sends or accepts in a repair, up to 3 MiB. A larger
+            row is skipped and reported by key, and the repair is only partially completed. Use the same limit on all
+            nodes, and pass it to the built-in stores as ``value_bytes_max``.
         bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
             1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up, and below 32 KiB
             the transfer of large rows times out. The limit can be changed while the service is running.
@@ -46,8 +50,8 @@ class RepairConfig:
             If None, versions are not timestamps, so in-flight writes cannot be recognized and tombstones are never
             purged.
         version_time: The inverse of ``version_at``. It is used to show versions as times in messages.
-        in_flight_seconds: Rows written more recently than this are not streamed, because the original write is
-            probably still on its way to the other replicas.
+        in_flight_seconds: How long a session waits, once, before it streams rows with recent versions, because the
+            original write is probably still on its way to the other replicas.
         propagation_delay_seconds: The time after which a write is assumed to have left every queue. A repair covers
             the writes that are at least this much older than its start.
         vouch_step_seconds: The granularity of the repaired watermark. Repairs that start within the same step record
@@ -61,8 +65,7 @@ class RepairConfig:
         not_ready_wait_seconds: How long a replica may make no progress while it builds its index or applies rows before
             it is treated as failed.
         pass_rows_max: The maximum number of differing rows that are found and streamed before the replicas are compared
-            again. If it is too low, comparisons are wasted. If it is too high, snapshots stay open for a long time and
-            hold on to the disk space of rows that have since changed.
+            again. If it is too low, comparisons are wasted. If it is too high, the differences use a lot of memory.
         pass_bytes_max: The maximum number of bytes streamed in one pass, estimated from the average row size.
         scrub_period_seconds: The period over which all rows and the index are reread and verified, at an even pace, or
             0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If the
@@ -88,6 +91,7 @@ class RepairConfig:
     rpc_timeout_seconds: float = 10.0
     sessions_max: int = 8
     passes_max: int = 4
+    row_bytes_max: int = VALUE_BYTES_MAX
     bytes_per_second: float | None = 64 * 1024 * 1024
     data_dir: Path | None = None
     lease_seconds: float = 15.0
@@ -156,6 +160,8 @@ class RepairConfig:
             problems.append(
                 f"bytes_per_second must be greater than 0, or None for no limit, got {self.bytes_per_second}"
             )
+        if not 0 < self.row_bytes_max <= VALUE_BYTES_CEILING:
+            problems.append(f"row_bytes_max must be between 1 and {VALUE_BYTES_CEILING}, got {self.row_bytes_max}")
         if self.heartbeat_seconds * 3 > self.lease_seconds:
             problems.append(
                 f"heartbeat_seconds must be at most a third of lease_seconds ({self.lease_seconds}), "

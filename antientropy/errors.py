@@ -47,6 +47,18 @@ class RowRejectedError(StoreError):
     """A row is invalid, for example because its key, value or version exceeds a limit."""
 
 
+class WriteRejectedError(StoreError):
+    """A node of a sharded cluster did not store a row, so the write must not be counted as acknowledged by it."""
+
+
+class ReadRejectedError(StoreError):
+    """A node of a sharded cluster does not have a complete copy of the partition that was read."""
+
+
+class ClusterError(AntiEntropyError):
+    """A node cannot start, or an operation on its cluster is unsafe or did not finish."""
+
+
 class RepairError(AntiEntropyError):
     """A repair could not start or continue."""
 

@@ -1,7 +1,7 @@
 """The repair history of a node: its finished repairs, and when each range was last repaired.
 
 The history is kept in memory and in a JSON Lines file, so that it survives a restart. It is used for reports to
-operators and for tombstone purging, which treats a missing entry as "not repaired yet". Losing entries is therefore
+operators and by the scheduler, which treats a missing entry as "not repaired yet". Losing entries is therefore
 safe, and a full disk or a corrupt file never prevents a repair from running.
 
 Each node records only the repairs that it coordinated. To find out when a range was last repaired, the histories of all
@@ -51,10 +51,6 @@ class RepairedRange:
     token_range: TokenRange
     replicas: tuple[str, ...]
     """The sorted endpoints of the participants. The entry is valid only for this exact set of replicas."""
-    session: int
-    """The session ID. The next repair of the range sends it to the replicas to confirm that the session completed."""
-    acknowledged_version: int
-    """The repaired watermark that every replica has durably recorded. Older tombstones may be purged."""
     repaired_at: float
     """The start time of the repair, in seconds since the epoch."""
     differences: int
@@ -297,8 +293,7 @@ async def fetch_peer_histories(
 ) -> tuple[list[RepairedRange], frozenset[str]]:
     """Fetch the histories of all other replicas.
 
-    Repairs that involved a different set of replicas than the current one are ignored. The entries are used only for
-    reporting and never for tombstone purging, so their ``session`` and ``acknowledged_version`` are 0.
+    Repairs that involved a different set of replicas than the current one are ignored.
 
     Returns:
         The history entries, and the endpoints of the replicas that are down or did not respond.
@@ -344,8 +339,6 @@ def _parse_history_response(
         RepairedRange(
             token_range=codec.read_range(entry),
             replicas=replicas_by_hash[entry.replicas_hash],
-            session=0,
-            acknowledged_version=0,
             repaired_at=entry.repaired_at,
             differences=entry.differences,
         )

@@ -42,6 +42,12 @@ TREE_DEPTH_MAX: Final = 5
 KEYSPACE_BYTES_MAX: Final = 255
 #: The maximum number of replicas of a range. A replica set has only a few nodes, so more indicates a misconfiguration.
 REPLICAS_MAX: Final = 64
+#: The maximum number of ranges in one repair. They are validated in one request, which then takes 300 kB.
+RANGES_PER_REPAIR_MAX: Final = 4_096
+#: The maximum number of members of a sharded cluster. It equals the number of partitions.
+RING_MEMBERS_MAX: Final = 256
+#: The maximum number of removed members that a sharded cluster remembers, at 50 bytes each. The oldest are forgotten.
+REMOVED_MEMBERS_MAX: Final = 4_096
 #: The maximum number of updates queued for a slow listener. When the queue is full, the oldest update is dropped.
 UPDATES_QUEUED_MAX: Final = 256
 #: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.
@@ -85,8 +91,12 @@ OPEN_SESSIONS_MAX: Final = 256
 LEASE_AGE_SECONDS_MAX: Final = 24 * 3600.0
 #: The period within which the scrub rereads all rows. Riak also uses one week.
 SCRUB_PERIOD_SECONDS: Final = 7 * 24 * 3600.0
-#: The maximum lead of a peer's hash epoch over the local one. A rebuild adds only 1, so more indicates a faulty peer.
-EPOCH_LEAD_MAX: Final = 1_000
+#: The maximum number of skipped rows that one transfer or session describes. The others are only counted.
+SKIPPED_ROWS_LISTED_MAX: Final = 10
+#: The maximum length of the reason why a row was skipped.
+SKIP_REASON_CHARACTERS_MAX: Final = 400
+#: The maximum number of changes to its range that a snapshot can undo (33 MB). An updated row counts twice.
+SNAPSHOT_CHANGES_MAX: Final = 1_000_000
 #: The maximum number of repaired ranges that a node reports. This is ample, as a node owns at most 256 tokens.
 REPAIRED_RANGES_MAX: Final = 1_024
 #: The maximum number of symbols in one request. The reply takes 900 kB, under a quarter of gRPC's default limit.

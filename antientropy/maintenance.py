@@ -20,9 +20,9 @@ from typing import Final
 
 from antientropy.config import RepairConfig
 from antientropy.core import tombstones
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, node_range
+from antientropy.core.hashing import next_epoch
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TokenRange, node_range
 from antientropy.errors import StoreError
-from antientropy.history import RepairedRange
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, PURGE_ROWS_PER_SLICE_MAX
 from antientropy.membership import Membership
 from antientropy.metrics import RepairMetrics
@@ -50,8 +50,8 @@ class Maintenance:
         clock: A function that returns the current time in seconds since the epoch.
         executor: The executor for blocking store operations.
         metrics: The metrics that count the results of the scrub.
-        get_purgeable_ranges: A function that returns the repaired ranges of a keyspace. It returns None while this node
-            or a peer is comparing replicas, because purging changes root hashes.
+        is_repairing: A function that returns True while this node or a peer is comparing the replicas of a keyspace.
+            Nothing is purged meanwhile, because purging changes root hashes.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Maintenance:
         clock: Callable[[], float],
         executor: Executor,
         metrics: RepairMetrics,
-        get_purgeable_ranges: Callable[[str], Sequence[RepairedRange] | None],
+        is_repairing: Callable[[str], bool],
     ) -> None:
         self._replicas = replicas
         self._peer_service = peer_service
@@ -73,7 +73,7 @@ class Maintenance:
         self._clock = clock
         self._executor = executor
         self._metrics = metrics
-        self._get_purgeable_ranges = get_purgeable_ranges
+        self._is_repairing = is_repairing
         self._last_logged_version = 0
         """The highest future watermark logged so far, which prevents duplicate log messages."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -164,18 +164,14 @@ class Maintenance:
         """
         await self._reconcile_watermarks(keyspace)
         removed_count, batch_size = 0, PURGE_ROWS_PER_SLICE_MAX
-        while (
-            batch_size >= PURGE_ROWS_PER_SLICE_MAX
-            and (repaired_ranges := self._get_purgeable_ranges(keyspace)) is not None
-        ):
-            batch_size = await in_thread(
-                self._executor, self._purge_batch, keyspace, self._compute_purge_limits(keyspace, repaired_ranges)
-            )
+        while batch_size >= PURGE_ROWS_PER_SLICE_MAX and not self._is_repairing(keyspace):
+            local_ranges = [local_range.token_range for local_range in self._membership.ranges(keyspace)]
+            batch_size = await in_thread(self._executor, self._purge_batch, keyspace, local_ranges)
             removed_count += batch_size
         return removed_count
 
-    def _purge_batch(self, keyspace: str, purge_limits: tombstones.Versions) -> int:
-        store = self._replicas[keyspace].store
+    def _purge_batch(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> int:
+        store, purge_limits = self._replicas[keyspace].store, self._compute_purge_limits(keyspace, local_ranges)
         purge_watermarks = (
             self._peer_service.watermarks[keyspace].read().with_purge(purge_limits, self._config.purge).purge_watermarks
         )
@@ -188,23 +184,14 @@ class Maintenance:
             logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
         return removed_count
 
-    def _compute_purge_limits(self, keyspace: str, repaired_ranges: Sequence[RepairedRange]) -> tombstones.Versions:
+    def _compute_purge_limits(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> tombstones.Versions:
         """Return the purge limit of each bucket. Tombstones older than the limit may be purged."""
         config = self._config
         if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
             return tombstones.compute_time_based_watermarks(
                 self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds
             )
-        local_ranges = self._membership.ranges(keyspace)
-        purgeable_ranges = [
-            (overlap, entry.acknowledged_version)
-            for entry in repaired_ranges
-            for local_range in local_ranges
-            if entry.replicas == tuple(sorted(local_range.replicas))
-            and (overlap := entry.token_range.intersection(local_range.token_range)) is not None
-        ]
-        purgeable_ranges += self._peer_service.get_purge_permissions(keyspace)
-        return tombstones.bucket_versions(purgeable_ranges, [local_range.token_range for local_range in local_ranges])
+        return self._peer_service.watermarks[keyspace].get_purge_limits(local_ranges)
 
     # --- scrub ---
 
@@ -234,7 +221,7 @@ class Maintenance:
         if len(replicas) > 1 and min(live_replicas, default="") == local_endpoint:
             logger.info("finished scrubbing keyspace %s; rebuilding its index with a new hash seed", keyspace)
             replica = self._replicas[keyspace]
-            await asyncio.wrap_future(replica.rebuild(replica.epoch + 1))
+            await asyncio.wrap_future(replica.rebuild(next_epoch(replica.epoch)))
 
 
 #: The name of the metadata entry that holds the next bucket to scrub.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -10,7 +11,7 @@ from typing import Final, Protocol
 
 from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import ConfigError, RepairRequestError
-from antientropy.limits import REPLICAS_MAX
+from antientropy.limits import RANGES_PER_REPAIR_MAX, REPLICAS_MAX
 from antientropy.models import RepairOptions
 
 #: Matches ``host:port``, where the host is a name, an IPv4 address, or an IPv6 address in brackets.
@@ -195,17 +196,21 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
         if not options.primary_only or local_range.primary == membership.local_endpoint
     ]
     if options.token_ranges:
-        _check_ranges_are_local(options.token_ranges, local_ranges, keyspace)
+        _check_ranges_are_ordered(options.token_ranges)
         matching_ranges = [
             replace(local_range, token_range=overlap)
             for requested_range in options.token_ranges
-            for local_range in matching_ranges
+            for local_range in find_overlapping(matching_ranges, requested_range)
             if (overlap := local_range.token_range.intersection(requested_range)) is not None
         ]
     if not matching_ranges:
         description = "no primary range" if options.primary_only else "no range"
         raise RepairRequestError(f"this node holds {description} of keyspace {keyspace} that matches the request")
     ranges = _merge_adjacent(sorted(matching_ranges, key=lambda local_range: local_range.token_range))
+    if len(ranges) > RANGES_PER_REPAIR_MAX:
+        raise RepairRequestError(
+            f"cannot repair {len(ranges)} ranges at once: at most {RANGES_PER_REPAIR_MAX} are supported"
+        )
     if (replica_count := max(len(local_range.replicas) for local_range in ranges)) > REPLICAS_MAX:
         raise RepairRequestError(
             f"cannot repair a range with {replica_count} replicas: at most {REPLICAS_MAX} are supported"
@@ -222,17 +227,24 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
     ]
 
 
-def _check_ranges_are_local(
-    requested_ranges: Sequence[TokenRange], local_ranges: Sequence[ReplicatedRange], keyspace: str
-) -> None:
+def find_overlapping(local_ranges: Sequence[ReplicatedRange], token_range: TokenRange) -> Sequence[ReplicatedRange]:
+    """Return those of the ascending, disjoint ``local_ranges`` that overlap ``token_range``."""
+    start = bisect_left(local_ranges, token_range.first, key=lambda local_range: local_range.token_range.last)
+    stop = bisect_left(local_ranges, token_range.last + 1, key=lambda local_range: local_range.token_range.first)
+    return local_ranges[start:stop]
+
+
+def is_covered(token_range: TokenRange, local_ranges: Sequence[ReplicatedRange]) -> bool:
+    """Return whether the ascending, disjoint ``local_ranges`` contain every token of ``token_range``."""
+    return not subtract(token_range, [local_range.token_range for local_range in local_ranges])
+
+
+def _check_ranges_are_ordered(requested_ranges: Sequence[TokenRange]) -> None:
     for previous_range, next_range in pairwise(requested_ranges):
         if next_range.first <= previous_range.last:
             raise RepairRequestError(
                 f"token ranges {previous_range} and {next_range} overlap or are not in ascending order"
             )
-    for token_range in requested_ranges:
-        if gaps := subtract(token_range, sorted(local_range.token_range for local_range in local_ranges)):
-            raise RepairRequestError(f"tokens {gaps[0]} of keyspace {keyspace} are not held by this node")
 
 
 def _merge_adjacent(ranges: Sequence[ReplicatedRange]) -> list[ReplicatedRange]:
@@ -286,13 +298,9 @@ def _select_peers(
 
 def describe_ring_change(selection: SelectedRange, keyspace: str, membership: Membership) -> str:
     """Describe any ring change that affects ``selection``, or return an empty string if there is none."""
-    local_ranges = membership.ranges(keyspace)
-    if any(
-        local_range.token_range.intersection(selection.token_range) is not None
-        and set(local_range.replicas) != set(selection.replicas)
-        for local_range in local_ranges
-    ):
+    local_ranges = find_overlapping(membership.ranges(keyspace), selection.token_range)
+    if any(set(local_range.replicas) != set(selection.replicas) for local_range in local_ranges):
         return "the ring has changed and these tokens now have different replicas; run the repair again"
-    if subtract(selection.token_range, sorted(local_range.token_range for local_range in local_ranges)):
+    if not is_covered(selection.token_range, local_ranges):
         return "the ring has changed and this node no longer holds these tokens; run the repair again"
     return ""

@@ -18,8 +18,8 @@ class RepairOptions:
     """The options of one repair. By default, all local ranges are repaired with all of their replicas.
 
     Args:
-        token_ranges: The ranges to repair, disjoint and in ascending order. If empty, all ranges of the keyspace that
-            this node holds are repaired.
+        token_ranges: The ranges to repair, disjoint and in ascending order. Tokens that this node does not hold are
+            left out, and the outcome says so. If empty, all ranges of the keyspace that this node holds are repaired.
         primary_only: Repair only the ranges for which this node is the primary replica (``-pr``).
         peers: The replicas to repair with (``-hosts``). Each entry is ``host:port``, or ``host`` for all replicas on
             that host. If empty, all replicas are used. The coordinator always participates.

@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from random import Random
 from types import TracebackType
 from typing import Final
@@ -23,7 +24,7 @@ import grpc.aio
 
 from antientropy.config import RepairConfig
 from antientropy.coordinator.context import RepairContext
-from antientropy.coordinator.coordinator import RepairCoordinator
+from antientropy.coordinator.coordinator import RepairCoordinator, RepairedCallback
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
     RepairRequestError,
@@ -31,7 +32,7 @@ from antientropy.errors import (
     ServiceStoppedError,
     UnknownKeyspaceError,
 )
-from antientropy.history import RepairedRange, RepairHistory, fetch_peer_histories, summarize_ranges
+from antientropy.history import RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.limits import HISTORY_REPAIRS_MAX
 from antientropy.maintenance import Maintenance
 from antientropy.membership import Membership, SelectedRange, select_ranges
@@ -67,6 +68,7 @@ class RepairService:
 
     Attributes:
         metrics: The counters of this service.
+        transport: The transport for calls to peers.
         throttle: The bandwidth limiter that all repairs on this node share.
 
     Raises:
@@ -111,7 +113,7 @@ class RepairService:
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
         self._membership = membership
-        self._transport = GrpcTransport(self._config.credentials()) if transport is None else transport
+        self.transport: Final = GrpcTransport(self._config.credentials()) if transport is None else transport
         self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self._clock = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
@@ -125,7 +127,7 @@ class RepairService:
             self._replicas,
             membership,
             self._config,
-            transport=self._transport,
+            transport=self.transport,
             executor=self._executor,
             random=self._random,
             throttle=self.throttle.acquire,
@@ -140,7 +142,7 @@ class RepairService:
             clock=clock,
             executor=self._maintenance_executor,
             metrics=self.metrics,
-            get_purgeable_ranges=self._get_purgeable_ranges,
+            is_repairing=self._is_repairing,
         )
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -173,7 +175,7 @@ class RepairService:
             task.cancel()
         await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), return_exceptions=True)
         await self.peer_service.stop()
-        await self._transport.close()
+        await self.transport.close()
         for replica in self._replicas.values():
             await asyncio.to_thread(replica.close)
         for executor in (self._executor, self._maintenance_executor):
@@ -264,7 +266,7 @@ class RepairService:
         self._get_replica(keyspace)
         repaired_ranges, unreachable_peers = list(self._history.ranges(keyspace)), frozenset[str]()
         if ask_peers:
-            peer_entries, unreachable_peers = await fetch_peer_histories(self._transport, self._membership, keyspace)
+            peer_entries, unreachable_peers = await fetch_peer_histories(self.transport, self._membership, keyspace)
             repaired_ranges += peer_entries
         purge_watermarks = (
             await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)
@@ -275,7 +277,9 @@ class RepairService:
 
     # --- repairs ---
 
-    async def repair(self, keyspace: str, options: RepairOptions | None = None) -> AsyncGenerator[RepairUpdate, None]:
+    async def repair(
+        self, keyspace: str, options: RepairOptions | None = None, *, on_repaired: RepairedCallback | None = None
+    ) -> AsyncGenerator[RepairUpdate, None]:
         """Synchronize this node's replica of a keyspace with its peers.
 
         A peer that is down or fails does not cause an exception, so check the state of the last update.
@@ -286,19 +290,22 @@ class RepairService:
         Args:
             keyspace: The name of the keyspace.
             options: The ranges, peers and mode. If None, all local ranges are repaired with all of their replicas.
+            on_repaired: A coroutine function that is called during the repair with ranges that are now in sync on all
+                of their replicas. Each replica then has every row that any of them had when the repair started.
 
         Yields:
             Progress updates. The last one has a final state.
 
         Raises:
             UnknownKeyspaceError: The service has no store for this keyspace.
-            RepairRequestError: The options are invalid, for example because they name a range that this node does not
-                hold or a peer that is not a replica.
+            RepairRequestError: The options are invalid, for example because this node holds none of the ranges that
+                they name, or they name a peer that is not a replica.
             RepairRunningError: An overlapping repair on this node did not finish in time.
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
             StoreError: The local store failed.
         """
         repair = await self._create_repair(keyspace, RepairOptions() if options is None else options)
+        repair.on_repaired = on_repaired
         progress = repair.progress
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before it starts never gets to publish its own final update.
@@ -351,7 +358,7 @@ class RepairService:
             replica=replica,
             watermarks=self.peer_service.watermarks[keyspace],
             membership=self._membership,
-            transport=self._transport,
+            transport=self.transport,
             leases=self.peer_service,
             executor=self._executor,
             throttle=self.throttle.acquire,
@@ -408,18 +415,15 @@ class RepairService:
             raise UnknownKeyspaceError(f"unknown keyspace {keyspace!r}; this node serves: {known_keyspaces}")
         return replica
 
-    def _get_purgeable_ranges(self, keyspace: str) -> Sequence[RepairedRange] | None:
-        """Return the repaired ranges of ``keyspace``, or None if a running repair prevents purging."""
-        has_open_session = bool(self.peer_service.session_count) or any(
+    def _is_repairing(self, keyspace: str) -> bool:
+        return bool(self.peer_service.session_count) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
-        return None if has_open_session else self._history.ranges(keyspace)
 
 
 def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
     """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
+    all_ranges = sorted(selection.token_range for selection in (*repair.context.ranges, *ranges))
     return repair.context.keyspace == keyspace and any(
-        selection.token_range.intersection(other.token_range) is not None
-        for selection in repair.context.ranges
-        for other in ranges
+        following.first <= preceding.last for preceding, following in pairwise(all_ranges)
     )

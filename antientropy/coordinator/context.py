@@ -11,12 +11,14 @@ from random import Random
 from typing import TypeVar, TypeVarTuple
 
 from antientropy.config import RepairConfig
+from antientropy.coordinator.progress import RepairProgress
+from antientropy.core.tokens import TokenRange
 from antientropy.membership import Membership, SelectedRange
 from antientropy.models import RepairOptions
 from antientropy.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.rpc.client import ThrottleFunction
+from antientropy.rpc.client import PeerClient, ThrottleFunction
 from antientropy.rpc.transport import PeerTransport
 
 Arguments = TypeVarTuple("Arguments")
@@ -60,6 +62,26 @@ class RepairContext:
         """The average size in bytes of a row in the local store, or 1 if the store is empty."""
         store = self.replica.store
         return max(1, store.stored_bytes // max(1, store.row_count))
+
+    def create_client(
+        self, endpoint: str, token_range: TokenRange, session_id: int, progress: RepairProgress
+    ) -> PeerClient:
+        """Return a client for one peer whose traffic is counted in ``progress``."""
+        return PeerClient(
+            endpoint,
+            self.transport.connect(endpoint),
+            keyspace=self.keyspace,
+            token_range=token_range,
+            session=session_id,
+            owner=self.local_endpoint,
+            config=self.config,
+            statistics=progress.traffic,
+            random=self.random,
+            is_alive=lambda: self.membership.is_alive(endpoint),
+            throttle=self.throttle,
+            trace=progress.report_call,
+            executor=self.executor,
+        )
 
     async def run_in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
         """Run a blocking or CPU-bound function in the executor and return its result."""

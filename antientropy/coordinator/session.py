@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -20,9 +20,10 @@ from numpy.typing import NDArray
 from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.index_build import rebuild_index
 from antientropy.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.coordinator.streaming import SyncTask, run_concurrently
+from antientropy.coordinator.streaming import SkipReport, SyncTask, run_concurrently
 from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
+from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.modes import RepairMode
 from antientropy.core.repair import (
@@ -38,6 +39,7 @@ from antientropy.core.repair import (
     Wait,
 )
 from antientropy.core.rows import RowSums
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError
@@ -45,6 +47,7 @@ from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.models import RepairState
 from antientropy.participant.sessions import new_session_id
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
+from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import check_not_stale
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
@@ -59,23 +62,6 @@ _SALT_BITS: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class SessionWatermarks:
-    """The tombstone watermarks that a session sends to its peers (see :mod:`antientropy.core.tombstones`).
-
-    All fields are empty if the session does not count as a repair of all replicas.
-    """
-
-    repaired_version: int = 0
-    """The version up to which the range counts as repaired if this session completes."""
-    confirmed_session: int = 0
-    """The ID of an earlier, completed session for this range."""
-    purge_version: int = 0
-    """The repaired watermark that every replica has recorded. Older tombstones may be purged."""
-    replicas: tuple[str, ...] = ()
-    """The sorted endpoints of all replicas. A peer that sees a different set rejects the session."""
-
-
-@dataclass(frozen=True, slots=True)
 class SessionResult:
     """The outcome of one repair session."""
 
@@ -83,14 +69,14 @@ class SessionResult:
     peers: tuple[str, ...]
     """The peers that participated until the end."""
     failures: Mapping[str, str]
-    session_id: int
-    """The ID of the session."""
+    unresponsive_peers: frozenset[str]
+    """The failed peers that could not be reached or stalled. Any other failure may concern only this range."""
     differences: int
     """The number of differing rows that were found."""
-    acknowledged_version: int
-    """The repaired watermark that every replica has recorded."""
     purge_watermarks: NDArray[np.uint64] | None
     """The highest purge watermarks of all participants, or None for a forced repair, which ignores them."""
+    skipped_rows: tuple[str, ...] = ()
+    """A description of each of the first rows that could not be repaired, and the number of the others."""
 
 
 @dataclass(slots=True)
@@ -110,7 +96,6 @@ class RepairSession:
         progress: The progress of the repair, which this session updates.
         token_range: The range to repair.
         peers: The endpoints of the participating peers.
-        watermarks: The tombstone watermarks to send to the peers.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
     """
 
@@ -121,17 +106,17 @@ class RepairSession:
         token_range: TokenRange,
         peers: Iterable[str],
         *,
-        watermarks: SessionWatermarks,
         fraction_span: tuple[float, float],
     ) -> None:
         config = context.config
         self._context = context
         self._progress = progress
         self._range = token_range
-        self._watermarks = watermarks
         self._fraction_span = fraction_span
         self._session_id = new_session_id(context.clock(), context.random)
-        self._clients = {endpoint: self._create_client(endpoint) for endpoint in peers}
+        self._clients = {
+            endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
+        }
         self._state_machine = SessionStateMachine(
             token_range,
             tuple(self._clients),
@@ -144,8 +129,8 @@ class RepairSession:
             progress.broken_links,
         )
         self._purge_watermarks: NDArray[np.uint64] | None = None
-        self._is_fenced = False
-        self._acknowledged_versions: dict[str, int] = {}
+        self._stalled_peers: set[str] = set()
+        self._skip_report = SkipReport(context.local_endpoint, self._state_machine)
         self._root = EMPTY_ROOT
         self._epoch = 0
         self._compare_results: dict[str, CompareResult] = {}
@@ -154,24 +139,6 @@ class RepairSession:
         """Ensures that only one thread uses the snapshot at a time."""
         self._readiness_wait = _ReadinessWait()
 
-    def _create_client(self, endpoint: str) -> PeerClient:
-        context = self._context
-        return PeerClient(
-            endpoint,
-            context.transport.connect(endpoint),
-            keyspace=context.keyspace,
-            token_range=self._range,
-            session=self._session_id,
-            owner=context.local_endpoint,
-            config=context.config,
-            statistics=self._progress.traffic,
-            random=context.random,
-            is_alive=lambda: context.membership.is_alive(endpoint),
-            throttle=context.throttle,
-            trace=self._progress.report_call,
-            executor=context.executor,
-        )
-
     async def run(self) -> SessionResult:
         """Repair the range.
 
@@ -179,7 +146,7 @@ class RepairSession:
             The outcome of the session, including the peers that failed.
 
         Raises:
-            RangeLeasedError: Another repair holds an overlapping range. No rows have been changed.
+            RangeLeasedError: Another repair holds an overlapping range. Rows that were already applied are kept.
             StaleReplicaError: The local replica is stale and must not participate.
             StoreError: The local store failed. Rows that were already applied are kept.
         """
@@ -218,7 +185,8 @@ class RepairSession:
             if not isinstance(step, Finish):
                 await self._execute_step(step)
             elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure_transfers(step.remaining):
-                return await self._build_result(step)
+                # A preview finds the rows that would be skipped only while it measures them.
+                return self._build_result(replace(step, complete=False) if self._state_machine.rows_skipped else step)
 
     async def _execute_step(self, step: Step) -> None:
         if not isinstance(step, Locate):
@@ -234,9 +202,9 @@ class RepairSession:
                 await asyncio.sleep(seconds)
             case Rebuild(reason):
                 self._progress.report(f"{reason}: rebuilding the index with a new hash seed")
-                await rebuild_index(self._context.replica, self._context.replica.epoch + 1, self._progress)
+                await rebuild_index(self._context.replica, next_epoch(self._context.replica.epoch), self._progress)
 
-    async def _build_result(self, final_step: Finish) -> SessionResult:
+    def _build_result(self, final_step: Finish) -> SessionResult:
         state_machine = self._state_machine
         self._progress.add_session_totals(
             pairs_compared=len(state_machine.active_peers),
@@ -248,39 +216,42 @@ class RepairSession:
             final_step=final_step,
             peers=tuple(state_machine.active_peers),
             failures=state_machine.failures,
-            session_id=self._session_id,
+            unresponsive_peers=frozenset(
+                endpoint
+                for endpoint in state_machine.failures
+                if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
+            ),
             differences=state_machine.rows_differing,
-            acknowledged_version=await self._get_acknowledged_version(),
+            skipped_rows=self._skip_report.describe(),
             purge_watermarks=self._purge_watermarks,
         )
-
-    async def _get_acknowledged_version(self) -> int:
-        """Return the repaired watermark that all replicas have recorded, or 0 if a peer has not reported one."""
-        if not self._watermarks.repaired_version or set(self._acknowledged_versions) < set(self._clients):
-            return 0
-        local_version = await self._context.run_in_thread(self._context.watermarks.read_repaired_version, self._range)
-        return min([local_version, *self._acknowledged_versions.values()])
 
     # --- validation ---
 
     async def _compare(self, peers: tuple[str, ...]) -> None:
         context = self._context
         self._progress.set_state(RepairState.COMPARING)
-        if not self._is_fenced:
-            await context.run_in_thread(self._raise_write_fence)
-            self._is_fenced = True
-        self._root = await context.run_in_thread(context.replica.root, self._range, self._purge_watermarks)
-        self._epoch = context.replica.epoch
+        if self._purge_watermarks is None and not context.options.force:
+            stored = (await context.run_in_thread(context.watermarks.read)).purge_watermarks
+            self._purge_watermarks = np.where(tombstones.overlapping_buckets(self._range), stored, np.uint64(0))
+        # A peer whose root is equal is assumed to have the rows of the snapshot, so the root must come from it.
+        open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
+        self._snapshot = await open_in_thread(context.executor, open_snapshot)
+        self._root, self._epoch = self._snapshot.root, self._snapshot.epoch
         self._compare_results.clear()
         await self._run_for_each_peer(peers, self._compare_with_peer)
         newer_epochs = {
-            endpoint: result.epoch for endpoint, result in self._compare_results.items() if result.epoch > self._epoch
+            endpoint: result.epoch
+            for endpoint, result in self._compare_results.items()
+            if is_newer_epoch(result.epoch, self._epoch)
         }
         if newer_epochs:
             for endpoint in newer_epochs:
                 self._state_machine.retry_peer(endpoint, "keeps requesting a newer hash epoch")
-            self._progress.report(f"Rebuilding the index for hash epoch {max(newer_epochs.values())} to match a peer")
-            await rebuild_index(context.replica, max(newer_epochs.values()), self._progress)
+            epoch = max(newer_epochs.values(), key=lambda epoch: (epoch - self._epoch) & EPOCH_MAX)
+            self._progress.report(f"Rebuilding the index for hash epoch {epoch} to match a peer")
+            await self._close_snapshot()
+            await rebuild_index(context.replica, epoch, self._progress)
         elif not (await self._wait_for_unready_peers() or await self._adopt_peer_watermarks()):
             for endpoint, result in self._compare_results.items():
                 self._state_machine.record_comparison(endpoint, equal=result.equal)
@@ -295,34 +266,13 @@ class RepairSession:
             self._purge_watermarks,
             epoch=self._epoch,
             open_session=OpenSession.IF_UNEQUAL,
-            repaired_version=self._watermarks.repaired_version,
-            confirmed_session=self._watermarks.confirmed_session,
-            purge_version=self._watermarks.purge_version,
-            replicas=self._watermarks.replicas,
             forced=self._context.options.force,
         )
         rejection = result.rejection
-        if rejection is not None and rejection.kind is RejectionKind.LEASED:
-            raise RangeLeasedError(
-                f"an overlapping range on {client.endpoint} is held by a repair that "
-                f"{rejection.holder or 'another node'} coordinates",
-                client.endpoint,
-            )
+        _check_not_leased(client.endpoint, result)
         if rejection is not None and rejection.kind not in (RejectionKind.BUSY, RejectionKind.NOT_READY):
             raise PeerError(client.endpoint, f"cannot participate: {rejection.detail}")
-        if result.repaired_version:
-            self._acknowledged_versions[client.endpoint] = result.repaired_version
         self._compare_results[client.endpoint] = result
-
-    def _raise_write_fence(self) -> None:
-        """Raise the local write fence and load the purge watermarks. This must happen before any rows are read."""
-        watermark_store = self._context.watermarks
-        if self._watermarks.repaired_version:
-            watermark_store.raise_fence(self._session_id, self._range, self._watermarks.repaired_version)
-        if not self._context.options.force:
-            self._purge_watermarks = np.where(
-                tombstones.overlapping_buckets(self._range), watermark_store.read().purge_watermarks, np.uint64(0)
-            )
 
     async def _wait_for_unready_peers(self) -> bool:
         """Sleep briefly and return True if any peer is not ready. Mark peers as failed if they stall for too long."""
@@ -342,6 +292,7 @@ class RepairSession:
                 readiness_wait.reported_at = now
                 self._progress.report(f"Waiting: {'; '.join(reasons.values())}")
         if now - readiness_wait.changed_at > self._context.config.not_ready_wait_seconds:
+            self._stalled_peers.update(reasons)
             for endpoint, reason in reasons.items():
                 self._state_machine.mark_failed(endpoint, f"cannot participate: {reason}")
         await asyncio.sleep(_NOT_READY_POLL_SECONDS)
@@ -350,7 +301,7 @@ class RepairSession:
     def _get_not_ready_reason(self, endpoint: str, result: CompareResult) -> str:
         if result.rejection is not None:
             return result.rejection.detail
-        is_epoch_behind = result.epoch < self._epoch
+        is_epoch_behind = result.epoch != self._epoch
         return f"{endpoint} has not finished rebuilding its index" if is_epoch_behind else ""
 
     async def _adopt_peer_watermarks(self) -> bool:
@@ -393,24 +344,18 @@ class RepairSession:
     # --- finding differences ---
 
     async def _find_differences(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
-        context = self._context
-        if self._snapshot is None:
-            open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
-            self._snapshot = await open_in_thread(context.executor, open_snapshot)
-            if self._snapshot.epoch != self._epoch:
-                # The index was rebuilt in the meantime, so its hashes are not comparable with the peers' snapshots.
-                self._state_machine.restart()
-                return
-            if self._purge_watermarks is not None:
-                await context.run_in_thread(
-                    check_not_stale,
-                    context.watermarks,
-                    self._snapshot,
-                    self._purge_watermarks,
-                    context.local_endpoint,
-                    context.config,
-                )
-        snapshot = self._snapshot
+        context, snapshot = self._context, self._snapshot
+        if snapshot is None:
+            raise RuntimeError("the roots must be compared before the search for differences")
+        if self._purge_watermarks is not None:
+            await context.run_in_thread(
+                check_not_stale,
+                context.watermarks,
+                self._range,
+                self._purge_watermarks,
+                context.local_endpoint,
+                context.config,
+            )
 
         async def locate(client: PeerClient) -> None:
             try:
@@ -446,7 +391,6 @@ class RepairSession:
                 request = await context.run_in_thread(locator.next_request)
             if request is None:
                 break
-            with_digests |= any(part is not None and part.with_digests for part in (request.hashes, request.rows))
             response = await client.locate(request)
             async with self._snapshot_lock:
                 await context.run_in_thread(locator.feed, response)
@@ -454,13 +398,11 @@ class RepairSession:
             difference = await context.run_in_thread(lambda: locator.difference)
         self._progress.add_strategies(locator.rows_by_strategy)
         is_search_complete = locator.complete_to == TOKEN_MAX
-        # A write between the root comparison and the snapshot may have brought the replicas in sync.
-        is_root_unchanged = snapshot.root == self._root
         return DiffResult(
             difference,
             complete_to=locator.complete_to,
-            with_digests=with_digests,
-            has_inconsistent_hashes=is_search_complete and is_root_unchanged and not len(difference),
+            with_digests=locator.has_compared_digests,
+            has_inconsistent_hashes=is_search_complete and not len(difference),
         )
 
     @property
@@ -468,38 +410,44 @@ class RepairSession:
         """The maximum number of differing rows to find in one pass.
 
         A normal repair is also limited by ``pass_bytes_max``. Previews and pulls use ``DIFFERENCE_ROWS_MAX`` instead,
-        because they leave differences in place and a second pass would find the same rows again.
+        because they leave differences in place and a second pass would find the same rows again. Skipped rows are
+        found again too, so they do not count toward the limit.
         """
         config = self._context.config
         if self._context.options.mode is not RepairMode.REPAIR:
             return DIFFERENCE_ROWS_MAX
-        return max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
+        rows_max = max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
+        return rows_max + min(2 * self._state_machine.rows_skipped, DIFFERENCE_ROWS_MAX)
 
     async def _measure_transfers(self, plan: RepairPlan | None) -> bool:
         """Add the size of each transfer to the preview. Return False if a peer failed and validation must restart."""
         context = self._context
-        if plan is None or self._snapshot is None:
+        await self._close_snapshot()
+        if plan is None:
             return True
-        snapshot = self._snapshot
+        store, row_bytes_max = context.replica.store, context.config.row_bytes_max
         live_peers = self._state_machine.active_peers
         sums_by_flow: dict[tuple[str, str], RowSums] = {}
         try:
             for transfer in plan.transfers:
-                sums = RowSums()
+                source = self._clients[live_peers[transfer.source - 1]] if transfer.source else None
+                sums, skipped = RowSums(), SkippedRows()
                 for start in range(0, len(transfer.tokens), ROWS_PER_MEASURE_MAX):
                     page = transfer.tokens[start : start + ROWS_PER_MEASURE_MAX]
-                    if transfer.source:
-                        sums = sums.plus(await self._clients[live_peers[transfer.source - 1]].measure(page))
+                    if source is not None:
+                        sums = sums.plus(await source.measure(page, skipped))
                     else:
-                        sums = sums.plus(await context.run_in_thread(_measure_local_rows, snapshot, page))
+                        rows = read_rows(store, page.tolist(), skipped, self._purge_watermarks, row_bytes_max)
+                        sums = sums.plus(await context.run_in_thread(RowSums.from_rows, rows))
+                self._skip_report.add(source, skipped, is_source=True)
                 endpoints = [context.local_endpoint, *live_peers]
                 sums_by_flow[endpoints[transfer.source], endpoints[transfer.target]] = sums
         except PeerError as error:
             self._state_machine.mark_failed(error.endpoint, error.detail)
             self._state_machine.restart()
             return False
-        for (source, target), sums in sums_by_flow.items():
-            self._progress.add_preview(source, target, sums)
+        for flow, sums in sums_by_flow.items():
+            self._progress.add_preview(*flow, sums)
         return True
 
     # --- streaming ---
@@ -515,7 +463,15 @@ class RepairSession:
             start_fraction + (end_fraction - start_fraction) * _STREAMING_PROGRESS_FRACTION * range_fraction,
         )
         clients = [self._clients[endpoint] for endpoint in self._state_machine.active_peers]
-        sync_task = SyncTask(self._context, self._progress, self._state_machine, clients, self._open_session)
+        sync_task = SyncTask(
+            self._context,
+            self._progress,
+            self._state_machine,
+            clients,
+            self._open_session,
+            skip_report=self._skip_report,
+            purge_watermarks=self._purge_watermarks,
+        )
         self._state_machine.record_streamed(all_delivered=await sync_task.run(plan))
 
     async def _open_session(self, client: PeerClient) -> None:
@@ -527,6 +483,7 @@ class RepairSession:
             open_session=OpenSession.ALWAYS,
             forced=self._context.options.force,
         )
+        _check_not_leased(client.endpoint, result)
         if result.rejection is not None:
             raise PeerError(client.endpoint, f"cannot participate: {result.rejection.detail}")
 
@@ -583,8 +540,13 @@ class RepairSession:
         await run_concurrently(close(client) for client in self._clients.values())
 
 
-def _measure_local_rows(snapshot: ReplicaSnapshot, tokens: NDArray[np.uint64]) -> RowSums:
-    return RowSums.from_rows(snapshot.rows_at(tokens.tolist()))
+def _check_not_leased(endpoint: str, result: CompareResult) -> None:
+    """Abort the session if another repair holds the range on ``endpoint``, so that the coordinator retries it later."""
+    if result.rejection is not None and result.rejection.kind is RejectionKind.LEASED:
+        holder = result.rejection.holder or "another node"
+        raise RangeLeasedError(
+            f"an overlapping range on {endpoint} is held by a repair that {holder} coordinates", endpoint
+        )
 
 
 async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:

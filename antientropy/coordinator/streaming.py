@@ -1,14 +1,15 @@
 """Streams the rows of a repair plan between replicas.
 
 This node fetches the rows that it lacks, and every other replica receives its missing rows from a replica that has
-them. All transfers of a plan run concurrently. Each is split into pages, so that a lost connection wastes little work.
-When a page finishes, its rows are durable on the receiver.
+them. All transfers of a plan run concurrently, except that rows which this node relays are sent last. Each transfer is
+split into pages, so that a lost connection wastes little work. When a page finishes, its rows are durable on the
+receiver, except for those that were reported as skipped.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, TypeVar
@@ -19,17 +20,53 @@ from numpy.typing import NDArray
 from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.progress import RepairProgress
 from antientropy.core.modes import RepairMode
-from antientropy.core.repair import SessionStateMachine
+from antientropy.core.repair import LOCAL, SessionStateMachine
 from antientropy.core.rows import Row
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan, Transfer
-from antientropy.errors import PeerError, RowRejectedError, SessionLostError
-from antientropy.limits import CHUNK_ROWS_SENT_MAX, PUSH_BYTES_MAX, ROWS_PER_COMMIT, ROWS_PER_PUSH_MAX
-from antientropy.replica.indexed import close_in_thread, read_intact_rows
+from antientropy.errors import PeerError, SessionLostError
+from antientropy.limits import (
+    CHUNK_ROWS_SENT_MAX,
+    PUSH_BYTES_MAX,
+    ROWS_PER_COMMIT,
+    ROWS_PER_PUSH_MAX,
+    SKIPPED_ROWS_LISTED_MAX,
+)
+from antientropy.replica.row_io import apply_rows, read_rows
 from antientropy.rpc.client import PeerClient
-from antientropy.stores.base import RowReader
+from antientropy.rpc.codec import TransferResult
 
 Tokens = NDArray[np.uint64]
 Result = TypeVar("Result")
+
+
+class SkipReport:
+    """Collects the rows that replicas skip during one session, and notifies the state machine of them.
+
+    Args:
+        local_endpoint: The endpoint of this node.
+        state_machine: The state machine of the session.
+    """
+
+    def __init__(self, local_endpoint: str, state_machine: SessionStateMachine) -> None:
+        self._local_endpoint = local_endpoint
+        self._state_machine = state_machine
+        self._tokens_by_description: dict[str, int] = {}
+
+    def add(self, client: PeerClient | None, skipped: SkippedRows, *, is_source: bool) -> None:
+        """Record the rows that a peer, or this node if ``client`` is None, could not send or store."""
+        self._state_machine.record_skipped(client.endpoint if client else LOCAL, skipped.tokens, is_source=is_source)
+        for row in skipped.listed:
+            if len(self._tokens_by_description) < SKIPPED_ROWS_LISTED_MAX:
+                self._tokens_by_description[row.describe(client.endpoint if client else self._local_endpoint)] = (
+                    row.token
+                )
+
+    def describe(self) -> tuple[str, ...]:
+        """Return a clause for each of the first skipped rows, and one that counts the others."""
+        count = self._state_machine.rows_skipped - len(set(self._tokens_by_description.values()))
+        others = [f"{count:,} more row{' was' if count == 1 else 's were'} skipped"] if count else []
+        return (*self._tokens_by_description, *others)
 
 
 class SyncTask:
@@ -42,6 +79,8 @@ class SyncTask:
         clients: The clients for replicas 1, 2, ... of the plan. Replica 0 is this node.
         open_session: A function that opens a session on a peer. A peer that is in sync with this node has no session
             yet, and needs one to receive rows from a third replica.
+        skip_report: The report that receives the rows that cannot be sent or stored.
+        purge_watermarks: The purge watermarks of the session. Older tombstones are not sent.
     """
 
     def __init__(
@@ -51,7 +90,12 @@ class SyncTask:
         state_machine: SessionStateMachine,
         clients: list[PeerClient],
         open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
+        *,
+        skip_report: SkipReport,
+        purge_watermarks: NDArray[np.uint64] | None,
     ) -> None:
+        self._skip_report = skip_report
+        self._purge_watermarks = purge_watermarks
         self._context = context
         self._progress = progress
         self._state_machine = state_machine
@@ -63,12 +107,13 @@ class SyncTask:
         """Run all transfers of ``plan`` and wait for them to finish.
 
         Returns:
-            True if all rows were delivered.
+            True if every row was either delivered or reported as skipped.
 
         Raises:
             StoreError: The local store failed. Rows that were already applied are kept.
         """
-        peer_indexes = {index for transfer in plan.transfers for index in (transfer.source, transfer.target)} - {0}
+        transfers = plan.transfers
+        peer_indexes = {index for transfer in transfers for index in (transfer.source, transfer.target)} - {0}
         if len(plan.colliding_tokens):
             peer_indexes = set(range(1, len(self._clients) + 1))
         clients_without_session = [
@@ -77,7 +122,8 @@ class SyncTask:
             if index in peer_indexes and not client.is_session_open
         ]
         await run_concurrently(self._try_step(client, self._open_session(client)) for client in clients_without_session)
-        successes = await run_concurrently(map(self._run_transfer, plan.transfers))
+        successes = await run_concurrently(self._run_transfer(part) for part in transfers if not part.is_relay)
+        successes += await run_concurrently(self._run_transfer(part) for part in transfers if part.is_relay)
         if len(plan.colliding_tokens):
             successes.append(await self._sync_colliding_tokens(plan))
         return all(successes)
@@ -116,56 +162,41 @@ class SyncTask:
 
     async def _fetch(self, source: PeerClient, tokens: Tokens) -> None:
         batch: list[Row] = []
-        async with aclosing(source.fetch(tokens)) as chunks:
+        unsent = SkippedRows()
+        async with aclosing(source.fetch(tokens, unsent)) as chunks:
             async for rows in chunks:
                 batch += rows
                 # A short chunk may contain large rows, so apply it now instead of accumulating them in memory.
                 if len(batch) >= ROWS_PER_COMMIT or len(rows) < CHUNK_ROWS_SENT_MAX:
-                    await self._apply(source, batch)
+                    await self._apply(batch)
                     batch = []
         if batch:
-            await self._apply(source, batch)
+            await self._apply(batch)
+        self._skip_report.add(source, unsent, is_source=True)
 
-    async def _apply(self, source: PeerClient, rows: Sequence[Row]) -> None:
-        apply = partial(self._context.replica.store.apply, from_repair=True)
-        try:
-            rows_applied = await self._context.run_in_thread(apply, rows)
-        except RowRejectedError as error:
-            raise PeerError(source.endpoint, f"sent rows that the local store rejected: {error}") from None
-        self._progress.add_rows_applied(rows_applied)
-        self._progress.add_rows_streamed(len(rows))
+    async def _apply(self, rows: Sequence[Row]) -> None:
+        context, unstored = self._context, SkippedRows()
+        self._progress.add_rows_applied(
+            await context.run_in_thread(apply_rows, context.replica.store, rows, unstored, context.config.row_bytes_max)
+        )
+        self._progress.add_rows_streamed(len(rows) - len(unstored.tokens))
+        self._skip_report.add(None, unstored, is_source=False)
 
     async def _push(self, target: PeerClient, tokens: Tokens) -> None:
-        readers: list[RowReader] = []
-        store = self._context.replica.store
-
-        def make_rows() -> Iterator[Row]:
-            # This runs on the event loop once per attempt. The reader opens lazily, in a worker thread.
-            def read_rows() -> Iterator[Row]:
-                reader = store.read()
-                readers.append(reader)
-                try:
-                    yield from read_intact_rows(store, reader, tokens.tolist())
-                finally:
-                    # If the task was cancelled while the reader was opening, the cleanup below has missed it.
-                    reader.close()
-
-            return read_rows()
-
-        try:
-            with _InFlightCounter(self._progress) as counter:
-                result = await target.push(make_rows, counter.set_rows_sent)
-                counter.acknowledge(result.rows_sent, result.rows_applied)
-        finally:
-            for reader in readers:
-                await close_in_thread(self._context.executor, reader.close)
+        store, row_bytes_max, unsent = self._context.replica.store, self._context.config.row_bytes_max, SkippedRows()
+        make_rows = partial(read_rows, store, tokens.tolist(), unsent, self._purge_watermarks, row_bytes_max)
+        with _InFlightCounter(self._progress) as counter:
+            result = await target.push(make_rows, counter.set_rows_sent)
+            counter.acknowledge(result)
+        self._skip_report.add(None, unsent, is_source=True)
+        self._skip_report.add(target, result.unstored, is_source=False)
 
     async def _send_between_peers(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
         """Ask ``source`` to stream rows directly to ``target``, and return whether that succeeded."""
         try:
             with _InFlightCounter(self._progress) as counter:
                 result = await source.send_rows(target.endpoint, tokens, counter.set_rows_sent)
-                counter.acknowledge(result.rows_sent, result.rows_applied)
+                counter.acknowledge(result)
         except SessionLostError as error:
             self._state_machine.retry_peer(source.endpoint, error.detail)
         except PeerError as error:
@@ -176,6 +207,8 @@ class SyncTask:
                 "the rows will be sent by another route"
             )
         else:
+            self._skip_report.add(source, result.unsent, is_source=True)
+            self._skip_report.add(target, result.unstored, is_source=False)
             return True
         return False
 
@@ -226,10 +259,10 @@ class _InFlightCounter:
         self._progress.add_rows_streamed(row_count - self._rows_sent)
         self._rows_sent = row_count
 
-    def acknowledge(self, row_count: int, rows_applied: int) -> None:
+    def acknowledge(self, result: TransferResult) -> None:
         """Record how many rows the receiver acknowledged, and how many of those changed its store."""
-        self._progress.add_rows_applied(rows_applied)
-        self._rows_acknowledged = row_count
+        self._progress.add_rows_applied(result.rows_applied)
+        self._rows_acknowledged = max(0, result.rows_sent - len(result.unstored.tokens))
 
     def __exit__(self, *_error: object) -> None:
         self.set_rows_sent(self._rows_acknowledged)

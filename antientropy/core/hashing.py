@@ -32,8 +32,23 @@ _FULL_MASK: Final = (2**64 - 1, 2**64 - 1)
 _BLOCK_ROWS: Final = 16_384
 #: The masks for the high and low halves of an epoch digest. Tests narrow them to force collisions.
 EPOCH_DIGEST_MASK: tuple[int, int] = (2**64 - 1, 2**64 - 1)
-#: The highest hash epoch. Epochs are kept small because they are sent with root comparisons.
-EPOCH_MAX: Final = 2**32 - 1
+#: The highest hash epoch. It shares 32 bits on the wire with the hash version, and is followed by epoch 0.
+EPOCH_MAX: Final = 2**28 - 1
+
+
+def next_epoch(epoch: int) -> int:
+    """Return the hash epoch that follows `epoch`."""
+    return (epoch + 1) & EPOCH_MAX
+
+
+def is_newer_epoch(epoch: int, other: int) -> bool:
+    """Return True if a replica in epoch `other` must adopt `epoch`.
+
+    Epochs are compared on a circle, like serial numbers (RFC 1982). Of two different epochs, exactly one is newer, and
+    every epoch has a newer one. No epoch, however it came about, can therefore keep two replicas from being compared.
+    """
+    lead, lag = (epoch - other) & EPOCH_MAX, (other - epoch) & EPOCH_MAX
+    return (lead, other) < (lag, epoch)
 
 
 def token_of(key: bytes) -> int:

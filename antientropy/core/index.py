@@ -65,7 +65,7 @@ class Index:
 
     def copy_range(self, token_range: TokenRange) -> Index:
         """Return a copy of the nodes that overlap a range. The caller must then call :meth:`trim` on the copy."""
-        return Index(self.tree.copy_range(token_range), self.bank.copy())
+        return Index(self.tree.copy_range(token_range), self.bank.copy_range(token_range))
 
     def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
         """Remove the rows outside `token_range` from the result of :meth:`copy_range`, in place.
@@ -74,7 +74,8 @@ class Index:
         """
         if not token_range.is_full:
             self.tree.trim(token_range, _filter_rows(edge_rows, self.tree.edges(token_range)))
-            self.bank = self.bank.restrict_to(token_range, _filter_rows(edge_rows, self.bank.edges(token_range)))
+            if edges := self.bank.edges(token_range):
+                self.bank = self.bank.restrict_to(token_range, _filter_rows(edge_rows, edges))
 
     def equals(self, other: Index) -> bool:
         """Return True if `other` has the same epoch, tree nodes and symbols."""

@@ -7,10 +7,27 @@ reports the outcome, and repeats. The steps are:
 * ``Compare``: compare the roots. If all are equal, the session finishes after one round trip per peer.
 * ``Locate``: find the differing rows with each peer whose root differs.
 * ``Stream``: send the newest version of each row to the replicas that lack it, and then compare again.
-* ``Wait``: pause if the differing rows were written just before the repair, because they may still be in flight.
+* ``Wait``: pause, once per session, if the differing rows are recent, because they may still be in flight.
 * ``Rebuild``: rebuild the local index, because the hashes contradict the rows. This is tried once, and the peer is
   marked as failed if the contradiction remains.
 * ``Finish``: stop.
+
+Completeness
+------------
+
+A session is *complete* if every participating replica has, for every key, a row at least as new as any row that any
+participant had when the session started. In pull mode, this is promised only for the local replica, and only for keys
+that have a token to themselves. The decision depends on no clock, and does not require the replicas to become equal:
+
+* The first passes search without digests, which is cheap, and stream most rows. They prove nothing, because they miss
+  rows with equal versions and different content. If the roots still differ afterward, all searches compare digests.
+* The first search with digests that covers a token is its *baseline*. Rows are only ever replaced by newer ones, so the
+  baseline is at least as new as the start of the session. Every token that differs in its baseline is *owed*.
+* A token is owed until a later search finds it equal on all replicas, or confirms that the winner that was streamed has
+  arrived. A token that several keys share is owed until all of its rows have been exchanged.
+* A difference that appears after the baseline is a concurrent write, and is not owed.
+* The session is complete if all roots are equal, or if every token has a baseline and none is owed. It is never
+  complete after a replica has skipped a row.
 
 Invariants:
 
@@ -18,15 +35,16 @@ Invariants:
 2. A peer that fails is skipped for the rest of the session, and the others continue. A peer that has merely lost its
    session, because it restarted or this node stalled, is compared again a limited number of times.
 3. Passes, waits and rebuilds are bounded, so the session finishes regardless of the replies and the write rate.
-4. A row that was written less than ``in_flight_seconds`` before the comparison is not streamed, because the original
-   write will deliver it.
+4. Clocks only save traffic. A row whose version is less than ``in_flight_seconds`` old is not streamed at first,
+   because the original write will probably deliver it. If it is still owed after the wait, it is streamed.
 5. Differences are found in token order. If there are too many for one pass, the next pass finds the rest.
+6. A row that a replica cannot send or store is not requested from it or sent to it again, and affects no other row.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -40,19 +58,21 @@ from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
 
 #: The number of times that a peer may be retried in one session before it is marked as failed.
 PEER_RETRIES_MAX: Final = 3
+#: The name of this node in :meth:`SessionStateMachine.record_skipped`.
+LOCAL: Final = ""
 _NO_DIFFERENCE: Final = Difference.concatenate([])
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A step that compares the current local root with the roots of the given peers."""
+    """A step that takes a local snapshot and compares its root with the roots of the given peers."""
 
     peers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Locate:
-    """A step that diffs one local snapshot against each of the given peers."""
+    """A step that diffs the local snapshot of the last comparison against each of the given peers."""
 
     peers: tuple[str, ...]
     with_digests: bool
@@ -89,11 +109,14 @@ class Finish:
     remaining: RepairPlan | None = None
     """The rows that still differ, or None. Outside a preview, these are usually recent writes."""
     complete: bool = True
-    """False if rows that were written before the repair started may still differ."""
+    """Whether every participant has, for every key, a row at least as new as any participant had at the start.
+
+    In a preview, it means that the whole range was searched and that no row would be skipped.
+    """
 
     def is_settled(self, version: int) -> bool:
         """Return True if all writes older than `version` have reached every replica or been superseded there."""
-        return self.remaining is None or (self.complete and version > 0 and self.remaining.is_settled(version))
+        return self.complete and (self.remaining is None or self.remaining.is_settled(version))
 
 
 Step = Compare | Locate | Stream | Wait | Rebuild | Finish
@@ -117,6 +140,7 @@ class DiffResult:
     complete_to: int = TOKEN_MAX
     """The last token up to which the difference is complete."""
     with_digests: bool = False
+    """Whether digests were compared everywhere, so that the difference includes all conflicts."""
     has_inconsistent_hashes: bool = False
     """Whether the roots differ although all rows are equal."""
 
@@ -158,13 +182,24 @@ class SessionStateMachine:
     """The number of differing rows for which two replicas had the same version but different content."""
 
     _states: dict[str, _PeerState] = field(init=False)
-    _started_at: float = math.inf
     _compared_at: float = math.inf
     _passes: int = 0
     _previous_complete_to: int = -1
     """The last token that the previous pass covered."""
     _counted_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
     """The tokens that the previous pass counted, so that a row that is found again is not counted twice."""
+    _needs_digests: bool = False
+    """Whether the cheap passes are over, so that every search compares digests."""
+    _baseline_to: int = -1
+    """The last token that has a baseline."""
+    _owed_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
+    _last_stream: Stream | None = None
+    """The last streaming step, unless some of its rows were not delivered or the session has restarted since."""
+    _broken_link_count: int = 0
+    """The number of broken links that were known when the last pass started."""
+    _unsendable: dict[str, set[int]] = field(default_factory=dict)
+    _unstorable: dict[str, set[int]] = field(default_factory=dict)
+    _skipped_tokens: set[int] = field(default_factory=set)
     _has_waited: bool = False
     _has_rebuilt: bool = False
     _peers_to_retry: set[str] = field(default_factory=set)
@@ -172,6 +207,7 @@ class SessionStateMachine:
 
     def __post_init__(self) -> None:
         self._states = {endpoint: _PeerState() for endpoint in self.peers}
+        self._needs_digests = self.mode is RepairMode.PREVIEW
 
     @property
     def active_peers(self) -> list[str]:
@@ -188,6 +224,11 @@ class SessionStateMachine:
         """The number of active peers that had no differences other than in-flight writes."""
         return sum(not peer.failure and not peer.has_differed for peer in self._states.values())
 
+    @property
+    def rows_skipped(self) -> int:
+        """The number of rows that a replica could not send or store."""
+        return len(self._skipped_tokens)
+
     # --- outcomes of steps ---
 
     def record_comparison(self, endpoint: str, *, equal: bool) -> None:
@@ -200,10 +241,22 @@ class SessionStateMachine:
         self._states[endpoint].diff = diff
 
     def record_streamed(self, *, all_delivered: bool) -> None:
-        """Record that the plan was executed. `all_delivered` is False if some rows could not be streamed."""
+        """Record that the plan was executed. `all_delivered` is True if every row was either stored or skipped."""
         self._clear_comparisons()
+        if len(self.broken_links) > self._broken_link_count:
+            # Finding a broken link is progress, and there are only so many links.
+            self._passes = max(0, self._passes - 1)
         if not all_delivered:
             self._clear_streamed()
+        if self._last_stream is not None:
+            self._needs_digests |= self._last_stream.complete_to >= self.token_range.last
+            self._owed_tokens = np.setdiff1d(self._owed_tokens, self._last_stream.plan.colliding_tokens)
+
+    def record_skipped(self, endpoint: str, tokens: Iterable[int], *, is_source: bool) -> None:
+        """Record that a peer, or ``LOCAL``, cannot send (if `is_source`) or cannot store the rows at `tokens`."""
+        tokens = set(tokens)
+        (self._unsendable if is_source else self._unstorable).setdefault(endpoint, set()).update(tokens)
+        self._skipped_tokens |= tokens
 
     def mark_failed(self, endpoint: str, reason: str) -> None:
         """Mark a peer as failed, so that it is skipped for the rest of the session."""
@@ -234,6 +287,7 @@ class SessionStateMachine:
             peer.equal, peer.diff = None, None
 
     def _clear_streamed(self) -> None:
+        self._last_stream = None
         for peer in self._states.values():
             peer.streamed = None
 
@@ -241,15 +295,15 @@ class SessionStateMachine:
 
     def next_step(self, now: float) -> Step:
         """Return the next step, given the current Unix time in seconds."""
-        self._started_at = min(self._started_at, now)
         for endpoint in self._peers_to_retry:
             self._states[endpoint].retries += 1
         self._peers_to_retry.clear()
         active_peers = self.active_peers
-        uncompared_peers = tuple(endpoint for endpoint in active_peers if self._states[endpoint].equal is None)
-        if uncompared_peers:
+        if any(self._states[endpoint].equal is None for endpoint in active_peers):
+            # All results must refer to the same local snapshot.
+            self._clear_comparisons()
             self._compared_at = now
-            return Compare(uncompared_peers)
+            return Compare(tuple(active_peers))
         diffs_by_peer: dict[str, DiffResult] = {}
         undiffed_peers: list[str] = []
         for endpoint in active_peers:
@@ -259,43 +313,92 @@ class SessionStateMachine:
             elif not peer.equal:
                 undiffed_peers.append(endpoint)
         if undiffed_peers:
-            return Locate(tuple(undiffed_peers), with_digests=self.mode is RepairMode.PREVIEW)
-        return self._choose_step_after_diff(active_peers, diffs_by_peer) if diffs_by_peer else Finish()
+            return Locate(tuple(undiffed_peers), with_digests=self._needs_digests)
+        if not diffs_by_peer:
+            return Finish(complete=not self._skipped_tokens)
+        return self._choose_step_after_diff(active_peers, diffs_by_peer)
 
     def _choose_step_after_diff(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult]) -> Step:
         """Choose the next step once the differences with all peers are known."""
-        if contradictions := {
-            endpoint: reason for endpoint in diffs_by_peer if (reason := self._find_contradiction(endpoint))
-        }:
-            return self._handle_contradictions(contradictions)
         complete_to = min(diff.complete_to for diff in diffs_by_peer.values())
         plan = self._make_plan(active_peers, diffs_by_peer, complete_to)
-        written_before, in_flight = self._classify_by_age(plan)
+        if self._last_stream is not None and len(self._last_stream.plan.lacks) != len(plan.lacks):
+            # A peer has failed since, and the replicas have new numbers.
+            self._clear_streamed()
+        if contradictions := self._find_contradictions(diffs_by_peer, plan):
+            return self._handle_contradictions(contradictions)
+        in_flight = self._find_in_flight(plan)
+        if self.mode is RepairMode.PREVIEW:
+            return self._finish_preview(plan, in_flight, complete_to)
+        # Rows that are left in place could fill every later pass, and keep the search from reaching the other tokens.
+        in_flight &= complete_to >= self.token_range.last
+        peers_without_digests = tuple(endpoint for endpoint, diff in diffs_by_peer.items() if not diff.with_digests)
+        if not peers_without_digests:
+            self._update_owed_tokens(plan, complete_to)
+            return self._choose_step_for_owed_rows(plan, in_flight, complete_to)
         due_plan = plan.select(~in_flight)
-        for endpoint, diff in diffs_by_peer.items():
-            difference = diff.difference
-            has_difference = len(difference.colliding) > 0 or bool(np.isin(difference.tokens, due_plan.tokens).any())
-            self._states[endpoint].has_differed |= has_difference
-        is_preview = self.mode is RepairMode.PREVIEW
-        if not self._has_waited and (is_preview or due_plan.is_idle) and (written_before & in_flight).any():
-            self._has_waited = True
-            self._clear_comparisons()
-            return Wait(self.limits.in_flight_seconds)
-        if not (is_preview or due_plan.is_idle or self._passes >= self.limits.passes_max):
-            return self._start_streaming(active_peers, due_plan, complete_to)
-        # The remaining differences may mask rows with equal versions and different content.
-        if peers_without_digests := tuple(
-            endpoint for endpoint, diff in diffs_by_peer.items() if not diff.with_digests
-        ):
-            return Locate(peers_without_digests, with_digests=True)
-        is_complete = complete_to >= self.token_range.last
-        if is_preview:
-            self._count_rows(due_plan)
-            return Finish(due_plan, complete=is_complete)
-        return Finish(plan, complete=is_complete and not (written_before & ~in_flight & plan.transfer_mask).any())
+        self._note_differing_peers(due_plan)
+        if not due_plan.is_idle and self._passes < self.limits.passes_max:
+            return self._start_streaming(due_plan, complete_to)
+        self._needs_digests = True
+        return Locate(peers_without_digests, with_digests=True)
+
+    def _update_owed_tokens(self, plan: RepairPlan, complete_to: int) -> None:
+        """Update the owed tokens from a plan for which digests were compared up to `complete_to`."""
+        targets = slice(1 if self.mode is RepairMode.PULL else None)
+        differing = np.union1d(plan.tokens[np.logical_or.reduce(plan.lacks[targets])], plan.colliding_tokens)
+        owed = self._owed_tokens
+        owed = owed[(owed > np.uint64(complete_to)) | np.isin(owed, differing)]
+        if self._last_stream is not None:
+            owed = np.setdiff1d(owed, self._last_stream.plan.find_delivered(plan, targets))
+        has_no_baseline = differing > np.uint64(self._baseline_to) if self._baseline_to >= 0 else slice(None)
+        self._owed_tokens = np.union1d(owed, differing[has_no_baseline])
+        self._baseline_to = max(self._baseline_to, complete_to)
+        self._needs_digests = True
+
+    def _choose_step_for_owed_rows(self, plan: RepairPlan, in_flight: NDArray[np.bool_], complete_to: int) -> Step:
+        is_owed = np.isin(plan.tokens, self._owed_tokens) & plan.transfer_mask
+        is_deferred = in_flight & ~(is_owed & self._has_waited)
+        due_plan = plan.select(~is_deferred)
+        self._note_differing_peers(due_plan)
+        is_covered = self._baseline_to >= self.token_range.last
+        has_work = (
+            not is_covered
+            or bool((self._owed_tokens > np.uint64(complete_to)).any())
+            or bool(np.isin(due_plan.transfer_tokens, self._owed_tokens).any())
+        )
+        if not self._has_waited and (is_owed & is_deferred).any():
+            # Wait before streaming, so that one pass suffices for all owed rows.
+            return self._wait()
+        if has_work and not due_plan.is_idle and self._passes < self.limits.passes_max:
+            return self._start_streaming(due_plan, complete_to)
+        return Finish(plan, complete=is_covered and not len(self._owed_tokens) and not self._skipped_tokens)
+
+    def _finish_preview(self, plan: RepairPlan, in_flight: NDArray[np.bool_], complete_to: int) -> Step:
+        """Report the rows that a repair would stream, after waiting once for those that may be in flight."""
+        if not self._has_waited and in_flight.any():
+            self._owed_tokens = plan.tokens
+            return self._wait()
+        due_plan = plan.select(~in_flight | np.isin(plan.tokens, self._owed_tokens))
+        self._note_differing_peers(due_plan)
+        self._count_rows(due_plan)
+        return Finish(due_plan, complete=complete_to >= self.token_range.last and not self._skipped_tokens)
+
+    def _wait(self) -> Wait:
+        self._has_waited = True
+        self._clear_comparisons()
+        return Wait(self.limits.in_flight_seconds)
+
+    def _note_differing_peers(self, due_plan: RepairPlan) -> None:
+        for peer in self._states.values():
+            if peer.diff is not None:
+                difference = peer.diff.difference
+                peer.has_differed |= len(difference.colliding) > 0 or bool(
+                    np.isin(difference.tokens, due_plan.tokens).any()
+                )
 
     def _make_plan(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult], complete_to: int) -> RepairPlan:
-        replica_numbers = {endpoint: number for number, endpoint in enumerate(active_peers, start=1)}
+        replica_numbers = {endpoint: number for number, endpoint in enumerate([LOCAL, *active_peers])}
         return plan_repair(
             [
                 diffs_by_peer[endpoint].difference.up_to(complete_to) if endpoint in diffs_by_peer else _NO_DIFFERENCE
@@ -305,37 +408,39 @@ class SessionStateMachine:
                 replica_numbers[endpoint] - 1 for endpoint, diff in diffs_by_peer.items() if not diff.with_digests
             ],
             pull=self.mode is RepairMode.PULL,
-            # An equal peer cannot be a source, because it has no open snapshot. This node has the same rows.
+            # An equal peer is not used as a source, because it has no open session. This node has the same rows.
             broken_links=[
                 (replica_numbers[source], replica_numbers[target])
                 for source in active_peers
                 for target in active_peers
                 if source not in diffs_by_peer or (source, target) in self.broken_links
             ],
+            unsendable={number: self._unsendable.get(endpoint, ()) for endpoint, number in replica_numbers.items()},
+            unstorable={number: self._unstorable.get(endpoint, ()) for endpoint, number in replica_numbers.items()},
         )
 
-    def _classify_by_age(self, plan: RepairPlan) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-        """Return two masks: the rows written before the repair started, and the rows that may still be in flight."""
+    def _find_in_flight(self, plan: RepairPlan) -> NDArray[np.bool_]:
+        """Return a mask of the rows whose versions suggest that the original write is still in flight."""
         versions, version_at = plan.winners.versions, self.limits.version_at
-        if version_at is None:
-            return np.zeros(len(versions), np.bool_), np.zeros(len(versions), np.bool_)
-        written_before = versions < np.uint64(version_at(self._started_at))
+        if version_at is None or not self.limits.in_flight_seconds:
+            return np.zeros(len(versions), np.bool_)
         is_recent = versions >= np.uint64(version_at(self._compared_at - self.limits.in_flight_seconds))
-        # A version far in the future comes from a wrong clock. Treating it as in flight would block it indefinitely.
-        is_plausible = versions <= np.uint64(version_at(self._compared_at + CLOCK_AHEAD_SECONDS_MAX))
-        return written_before, is_recent & is_plausible & (self.limits.in_flight_seconds > 0)
+        # A version far in the future comes from a wrong clock, so waiting for it is pointless.
+        return is_recent & (versions <= np.uint64(version_at(self._compared_at + CLOCK_AHEAD_SECONDS_MAX)))
 
-    def _start_streaming(self, active_peers: list[str], plan: RepairPlan, complete_to: int) -> Stream:
+    def _start_streaming(self, plan: RepairPlan, complete_to: int) -> Stream:
         # When the difference spans several passes, only the passes that make no progress count toward the limit.
         if complete_to >= self.token_range.last or complete_to <= self._previous_complete_to:
             self._passes += 1
         self._previous_complete_to = complete_to
         self._count_rows(plan)
-        for number, endpoint in enumerate(active_peers, start=1):
+        for number, endpoint in enumerate(self.active_peers, start=1):
             peer = self._states[endpoint]
             streamed_tokens = plan.tokens[(plan.sources[number] >= 0) | (plan.sources[0] >= 0)]
             peer.streamed = None if peer.diff is None else peer.diff.difference.at(streamed_tokens)
-        return Stream(plan, complete_to)
+        self._broken_link_count = len(self.broken_links)
+        self._last_stream = Stream(plan, complete_to)
+        return self._last_stream
 
     def _count_rows(self, plan: RepairPlan) -> None:
         tokens = plan.transfer_tokens
@@ -344,14 +449,20 @@ class SessionStateMachine:
         self.rows_conflicting += int(np.isin(plan.tokens[plan.conflicting], new_tokens).sum())
         self._counted_tokens = tokens
 
-    def _find_contradiction(self, endpoint: str) -> str:
-        """Describe how the diff with `endpoint` contradicts the hashes or the last pass, or return "" if it doesn't."""
-        peer = self._states[endpoint]
-        if peer.diff is None:
-            return ""
-        if peer.streamed is not None and len(peer.streamed.unchanged_in(peer.diff.difference)):
-            return "rows that were streamed still differ"
-        return "the hashes differ although all rows are equal" if peer.diff.has_inconsistent_hashes else ""
+    def _find_contradictions(self, diffs_by_peer: dict[str, DiffResult], plan: RepairPlan) -> dict[str, str]:
+        """Return a description for each peer whose diff contradicts the hashes or the last pass."""
+        excused_tokens = np.fromiter(self._skipped_tokens, np.uint64)
+        if self._last_stream is not None:
+            # The source may have quarantined the winner instead of sending it.
+            excused_tokens = np.union1d(excused_tokens, self._last_stream.plan.find_lost(plan))
+        contradictions = {}
+        for endpoint, diff in diffs_by_peer.items():
+            streamed = self._states[endpoint].streamed
+            if streamed is not None and len(streamed.without(excused_tokens).unchanged_in(diff.difference)):
+                contradictions[endpoint] = "rows that were streamed still differ"
+            elif diff.has_inconsistent_hashes:
+                contradictions[endpoint] = "the hashes differ although all rows are equal"
+        return contradictions
 
     def _handle_contradictions(self, contradictions: dict[str, str]) -> Step:
         if not self._has_rebuilt:

@@ -351,6 +351,15 @@ class SketchBank:
         """Return an independent copy, for use in a snapshot."""
         return SketchBank(self.epoch, self.copy_buckets(0, BUCKETS - 1))
 
+    def copy_range(self, token_range: TokenRange) -> SketchBank:
+        """Return a copy in which the buckets that `token_range` does not overlap are empty."""
+        shift = TOKEN_BITS - BUCKET_BITS
+        first, last = token_range.first >> shift, token_range.last >> shift
+        cells = slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS)
+        symbols = Symbols.zero(BUCKETS * PRECOMPUTED_SYMBOLS)
+        symbols.put(cells, self._symbols.take(cells))
+        return SketchBank(self.epoch, symbols)
+
     def copy_buckets(self, first: int, last: int) -> Symbols:
         """Return a copy of the symbols of buckets `first` to `last`, inclusive."""
         symbols = self._symbols.take(slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS))

@@ -16,7 +16,7 @@ equal.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -117,8 +117,8 @@ class Difference:
         common_tokens, earlier_indices, later_indices = np.intersect1d(
             self.tokens, later.tokens, assume_unique=True, return_indices=True
         )
-        is_unchanged = self.local.take(earlier_indices).matches(later.local.take(later_indices))
-        is_unchanged &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
+        is_unchanged = _matches(self.local.take(earlier_indices), later.local.take(later_indices))
+        is_unchanged &= _matches(self.remote.take(earlier_indices), later.remote.take(later_indices))
         return common_tokens[is_unchanged]
 
     @classmethod
@@ -178,6 +178,8 @@ class Transfer:
     source: int
     target: int
     tokens: NDArray[np.uint64]
+    is_relay: bool = False
+    """Whether the coordinator forwards rows that it receives in the same pass. Relays run after all other transfers."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -240,14 +242,35 @@ class RepairPlan:
 
     @property
     def transfers(self) -> list[Transfer]:
-        """The non-empty transfers, one per (source, target) pair. Transfers to the coordinator come first."""
+        """The non-empty transfers. Transfers to the coordinator come first, and relays come last."""
         count = len(self.lacks)
+        is_relayed = (self.sources == 0) & self.lacks[0]
         transfers = [
-            Transfer(source, target, self.tokens[self.sources[target] == source])
+            Transfer(source, target, self.tokens[(self.sources[target] == source) & ~is_relayed[target]])
             for target in range(count)
             for source in range(count)
         ]
+        transfers += [Transfer(0, target, self.tokens[is_relayed[target]], is_relay=True) for target in range(count)]
         return [transfer for transfer in transfers if len(transfer.tokens)]
+
+    def find_delivered(self, later: RepairPlan, targets: slice) -> NDArray[np.uint64]:
+        """Return the tokens of the `later` plan at which the replicas `targets` have this plan's winner or a newer row.
+
+        Call this only if all transfers of this plan succeeded. A newer version alone proves nothing, because it may
+        belong to another key with the same token. Only a replica that was sent the winner reveals such a collision.
+        """
+        tokens, own, other = np.intersect1d(self.tokens, later.tokens, assume_unique=True, return_indices=True)
+        is_delivered = np.logical_and.reduce((~self.lacks | (self.sources >= 0))[targets][:, own])
+        winners = self.winners.take(own)
+        for states in later.replica_rows[targets]:
+            is_delivered &= ~_wins(winners, states.take(other))
+        delivered_tokens: NDArray[np.uint64] = tokens[is_delivered]
+        return delivered_tokens
+
+    def find_lost(self, later: RepairPlan) -> NDArray[np.uint64]:
+        """Return the tokens of the `later` plan at which no replica has this plan's winner any longer."""
+        tokens, own, other = np.intersect1d(self.tokens, later.tokens, assume_unique=True, return_indices=True)
+        return tokens[_wins(self.winners.take(own), later.winners.take(other))]
 
     def is_settled(self, as_of: int) -> bool:
         """Return True if all writes older than version `as_of` have reached every replica or been superseded there.
@@ -286,6 +309,8 @@ def plan_repair(
     without_digests: Collection[int] = (),
     pull: bool = False,
     broken_links: Collection[tuple[int, int]] = (),
+    unsendable: Mapping[int, Collection[int]] | None = None,
+    unstorable: Mapping[int, Collection[int]] | None = None,
 ) -> RepairPlan:
     """Plan the transfers that make all replicas equal.
 
@@ -295,7 +320,9 @@ def plan_repair(
             equal versions and different content.
         pull: Whether to stream rows to the coordinator only.
         broken_links: The (source, target) pairs of replicas that cannot stream directly. If a row is available only
-            over a broken link, it is sent to the coordinator now and forwarded in the next pass.
+            over a broken link, the coordinator relays it.
+        unsendable: For each replica, the tokens whose rows it cannot send.
+        unstorable: For each replica, the tokens whose winning rows it does not accept.
 
     Returns:
         The plan for one pass.
@@ -328,7 +355,11 @@ def plan_repair(
             is_listed = np.zeros(len(tokens), np.bool_)
             is_listed[where] = True
             is_uncertain[number] |= conflicts & ~is_listed
-    sources = _choose_sources(lacks, is_uncertain, broken_links)
+    sources = _choose_sources(
+        ~lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unsendable),
+        lacks & ~is_uncertain & ~_mask_tokens(tokens, len(replicas), unstorable),
+        broken_links,
+    )
     if pull:
         sources[1:] = -1
     # A token that collides for one peer is treated as colliding for every peer that differs there.
@@ -346,25 +377,34 @@ def plan_repair(
     )
 
 
-def _choose_sources(
-    lacks: NDArray[np.bool_], uncertain: NDArray[np.bool_], broken_links: Collection[tuple[int, int]]
-) -> NDArray[np.int64]:
-    """Return the source of the winning row for each replica and token, rotating among the replicas that have it.
+def _mask_tokens(
+    tokens: NDArray[np.uint64], replicas: int, tokens_by_replica: Mapping[int, Collection[int]] | None
+) -> NDArray[np.bool_]:
+    """Return a mask of shape (replicas, m) that marks the given tokens of each replica."""
+    mask = np.zeros((replicas, len(tokens)), np.bool_)
+    for replica, marked_tokens in (tokens_by_replica or {}).items():
+        mask[replica] = np.isin(tokens, np.fromiter(marked_tokens, np.uint64))
+    return mask
 
-    A replica whose row is marked in `uncertain` is neither a source nor a target for that token.
-    """
-    replicas, count = lacks.shape
+
+def _choose_sources(
+    can_send: NDArray[np.bool_], needs: NDArray[np.bool_], broken_links: Collection[tuple[int, int]]
+) -> NDArray[np.int64]:
+    """Return the source of the winning row for each replica and token, rotating among the replicas that have it."""
+    replicas, count = needs.shape
     rotation = np.arange(count)
-    sources = np.full(lacks.shape, -1, np.int64)
+    sources = np.full(needs.shape, -1, np.int64)
     for target in range(replicas):
         is_reachable = np.array([(source, target) not in broken_links for source in range(replicas)])
-        is_candidate = ~lacks & ~uncertain & is_reachable[:, None]
+        is_candidate = can_send & is_reachable[:, None]
         rank = np.cumsum(is_candidate, axis=0)
         candidate_counts = rank[-1]
         chosen_sources = np.argmax(is_candidate & (rank == rotation % np.maximum(candidate_counts, 1) + 1), axis=0)
-        sources[target] = np.where(lacks[target] & ~uncertain[target] & (candidate_counts > 0), chosen_sources, -1)
+        # Relay within the same pass. By the next pass, a frequently written key would have a new winner.
+        relays = np.where(sources[0] >= 0, 0, -1)
+        sources[target] = np.where(needs[target], np.where(candidate_counts > 0, chosen_sources, relays), -1)
         # Rotate, so that the next target of the same token uses a different source.
-        rotation = rotation + lacks[target]
+        rotation = rotation + needs[target]
     return sources
 
 

@@ -29,25 +29,27 @@ restored from a backup has the watermarks of that backup.
 Protocol
 --------
 
-A session with *all* replicas of a range runs as of F, the version of its start time minus the propagation delay:
+A repair with *all* replicas of a range runs as of F, the version of its start time minus the propagation delay:
 
-1. Every replica durably raises its write fence to F, and to the purge watermarks that it receives. Only then does it
-   open the snapshot to compare. It reads its purge watermarks after opening the snapshot, so they cover everything that
-   has been purged from the snapshot.
-2. A replica is *stale* if it has rows in a bucket where its repaired watermark is below another replica's purge
-   watermark. It may have rows whose tombstones are gone, so it is rejected. An empty bucket is never stale, regardless
-   of its watermarks.
+1. Every replica checks that it sees the same replica set as the coordinator, durably raises its write fence to F, and
+   reports its repaired watermark. Only then does it compare its rows. It reads its purge watermarks after opening a
+   snapshot, so they cover everything that has been purged from the snapshot.
+2. A replica is *stale* if it has a row below another replica's purge watermark, in a bucket where its own repaired
+   watermark is below that purge watermark too. The tombstone for such a row may be gone, so the replica is rejected.
+   A replica that has no such row raises its write fence, so that it can only receive one from a replica that is not
+   stale.
 3. Tombstones below the highest purge watermark of all participants are *expired*, and are excluded from all snapshots.
    Otherwise, replicas that have purged would differ from those that have not, and would get the tombstones back.
 4. The differences are located, and each winner is applied wherever it is missing. The range is *settled* when, for each
    key that still differs, every replica has either the newest row below F or a row at or above F
    (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`). A recent winner alone is not enough, because it does not
    show which older rows the other replicas lack.
-5. Once the range is settled with every peer, the coordinator raises its repaired watermark to F, and confirms the
-   session to the peers in its next request. A replica that has participated in *that* session since it last started
-   raises its repaired watermark to F, and adopts the highest purge watermarks of all participants.
-6. Once all replicas have confirmed, a later request from the coordinator permits purging below F. Each replica records
-   min(F, its own repaired watermark) as its purge watermark, and then purges in the background.
+5. Once the range is settled with every peer, the coordinator confirms it to all replicas. A replica that has joined
+   *that* repair since it last started raises its repaired watermark to F, and adopts the highest purge watermarks of
+   all participants.
+6. The confirmation permits purging below the lowest repaired watermark that was reported in step 1, which an earlier
+   repair has therefore confirmed on every replica. Each replica records it as its purge watermark, and then purges in
+   the background.
 
 Proof of (*)
 ------------
@@ -56,7 +58,7 @@ After step 1, the rows below F in the replica set form a closed set. They can on
 repair, or be replaced by newer rows. After step 4, every replica has, for each key, the winner among the rows below F
 in all snapshots, or a newer row. In particular, it has every tombstone below F that exists anywhere, or a newer row for
 that key. No older row with such a key remains, and the write fence prevents one from being accepted. Step 6 purges only
-below F, so (*) holds for every tombstone that it purges.
+below such an F, so (*) holds for every tombstone that it purges.
 
 Step 5 is necessary because, with three replicas, being equal to the coordinator is not enough: B may equal A while C
 has a tombstone that A receives afterward. Step 6 ensures that a current replica is never rejected as stale, because
@@ -90,7 +92,7 @@ Failure scenarios
   leases prevent a second session from running concurrently.
 * The replica set changes. A session counts only for the set that both sides agree on, which step 1 checks. A replica
   that leaves and returns with its data has missed sessions, so its repaired watermark stays below the purge watermarks
-  of the others.
+  of the others. :mod:`antientropy.core.roster` extends this proof to partitions that change hands.
 * A repair of a stale replica is forced. This may resurrect deleted rows, which is its documented risk. No tombstone is
   expired in such a repair, so every tombstone that remains still wins.
 
@@ -131,7 +133,7 @@ from antientropy.core.tokens import (
     bucket_of,
     node_span,
 )
-from antientropy.limits import VERSION_MAX
+from antientropy.limits import RANGES_PER_REPAIR_MAX, VERSION_MAX
 
 Versions = NDArray[np.uint64]
 """An array with one version per bucket. Shape (256,)."""
@@ -144,9 +146,9 @@ REPAIRED_WATERMARK_KEY: Final = "repaired"
 PURGE_WATERMARK_KEY: Final = "floors"
 WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMARK_KEY)
 
-#: The maximum number of sessions that await confirmation. Coordinators confirm in their next request, so a few per
-#: range are enough. Beyond the limit, the oldest session is dropped and can no longer be confirmed.
-PENDING_SESSIONS_MAX: Final = 4_096
+#: The maximum number of joined repairs that a replica remembers. Each node coordinates one or two at a time. Beyond the
+#: limit, the oldest repair can no longer be confirmed.
+JOINED_REPAIRS_MAX: Final = 512
 _BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
@@ -295,6 +297,20 @@ class Watermarks:
             self, repaired=repaired, purge_watermarks=merge_versions(self.purge_watermarks, adopted_watermarks)
         )
 
+    def with_inherited(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> Watermarks:
+        """Return a copy in which the empty `buckets` have the highest watermarks of the replicas in `sponsors`.
+
+        The local repaired watermark is replaced, because it comes from this node's clock and describes no rows.
+        """
+        purge_watermarks = merge_versions(self.purge_watermarks, *(other.purge_watermarks for other in sponsors))
+        repaired = merge_versions(purge_watermarks, *(other.repaired for other in sponsors))
+        fence = merge_versions(repaired, *(other.fence for other in sponsors))
+        return Watermarks(
+            np.where(buckets, fence, self.fence),
+            np.where(buckets, repaired, self.repaired),
+            np.where(buckets, purge_watermarks, self.purge_watermarks),
+        )
+
     def with_purge(self, permitted: Versions, mode: PurgeMode) -> Watermarks:
         """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
 
@@ -313,7 +329,7 @@ class Watermarks:
         Such a fence was set by a clock that ran ahead, and would block all writes until real time catches up. It is
         lowered to the repaired or purge watermark, whichever is higher. This is safe regardless of the current clock,
         because only confirmed sessions rely on the fence, provided that no pending session is confirmed afterward (see
-        :class:`SessionLedger`). The repaired watermark is kept, because a replica that loses it must be wiped once the
+        :class:`RepairLedger`). The repaired watermark is kept, because a replica that loses it must be wiped once the
         others have purged.
         """
         fence = np.where(
@@ -322,15 +338,18 @@ class Watermarks:
         return replace(self, fence=fence)
 
 
-def find_stale_buckets(repaired: Versions, empty: Buckets, purge_watermarks: Versions) -> Buckets:
-    """Return a mask of the buckets in which a replica may have rows whose tombstones were purged elsewhere.
+def find_stale_buckets(rows: RowDigests, repaired: Versions, purge_watermarks: Versions) -> Buckets:
+    """Return a mask of the buckets in which `rows` include one whose tombstone may have been purged elsewhere.
 
     Args:
+        rows: Rows of the replica, which must have been read after raising its write fence to `purge_watermarks`.
         repaired: The replica's repaired watermarks.
-        empty: The buckets that have no rows in its snapshot, which must have been opened after raising the fence.
-        purge_watermarks: The highest purge watermarks of all *other* participants.
+        purge_watermarks: The highest purge watermarks of all participants.
     """
-    return (repaired < purge_watermarks) & ~empty
+    has_old_rows = np.zeros(BUCKETS, np.bool_)
+    is_old = find_rows_below(rows.tokens, rows.versions, purge_watermarks) & ~rows.tombstones
+    has_old_rows[bucket_of(rows.tokens[is_old])] = True
+    return has_old_rows & (repaired < purge_watermarks)
 
 
 def describe_stale_replica(
@@ -360,7 +379,6 @@ def describe_stale_replica(
         " repair with --force and accept that risk. If the other replicas are also stale, keep all stores, remove the"
         f" dead replicas, and repair once with --force. It has {repair_status},"
         f" but tombstones older than {format_version(int(purge_watermarks[oldest_bucket]))} were purged"
-        f" ({int(buckets.sum())} of {BUCKETS} buckets)"
     )
 
 
@@ -425,49 +443,63 @@ def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: S
     return np.where(np.logical_or.reduceat(is_local, firsts), lowest_versions, np.uint64(0))
 
 
-class SessionLedger:
-    """An in-memory record of the sessions that this replica has joined and that are awaiting confirmation.
+@dataclass(frozen=True, slots=True, eq=False)
+class Confirmation:
+    """The statement that a range was repaired with all of its replicas (steps 5 and 6)."""
 
-    The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a session from before the
+    token_range: TokenRange
+    purge_version: int
+    """The repaired watermark that every replica had recorded before the repair. Older tombstones may be purged."""
+    purge_watermarks: Versions
+    """The highest purge watermarks of all replicas, with 0 outside the range. Shape (256,)."""
+
+
+class RangeVersions:
+    """The highest version that has been recorded for each of a bounded number of possibly overlapping ranges."""
+
+    def __init__(self) -> None:
+        self._versions: dict[TokenRange, int] = {}
+
+    def record(self, token_range: TokenRange, version: int) -> None:
+        """Record `version` for a range. Beyond the limit, the range that was recorded longest ago is forgotten."""
+        self._versions[token_range] = max(version, self._versions.pop(token_range, 0))
+        if len(self._versions) > RANGES_PER_REPAIR_MAX:
+            del self._versions[next(iter(self._versions))]
+
+    def by_bucket(self, local_ranges: Sequence[TokenRange]) -> Versions:
+        """Return the version that applies to all tokens of `local_ranges` in each bucket. Shape (256,)."""
+        return bucket_versions(list(self._versions.items()), local_ranges)
+
+
+class RepairLedger:
+    """An in-memory record of the repairs that this replica has joined, and of the ranges that they have confirmed.
+
+    The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a repair from before the
     restore can never be confirmed.
     """
 
     def __init__(self) -> None:
-        self._pending_sessions: dict[int, tuple[TokenRange, int]] = {}
-        self._completed_sessions: list[tuple[TokenRange, int]] = []
+        self._joined: dict[int, tuple[frozenset[TokenRange], int]] = {}
+        self.repaired: Final = RangeVersions()
+        """The version up to which each range has been repaired."""
+        self.purgeable: Final = RangeVersions()
+        """The version below which the tombstones of each range may be purged."""
 
-    def record_participation(self, session: int, token_range: TokenRange, as_of: int) -> None:
-        """Record that this replica joined `session`, having raised its write fence to `as_of`."""
-        self._pending_sessions.pop(session, None)
-        self._pending_sessions[session] = (token_range, as_of)
-        while len(self._pending_sessions) > PENDING_SESSIONS_MAX:
-            del self._pending_sessions[next(iter(self._pending_sessions))]
+    def join(self, repair: int, ranges: Collection[TokenRange], as_of: int) -> None:
+        """Record that this replica joined `repair` for `ranges`, having raised its write fence to `as_of`."""
+        self._joined.pop(repair, None)
+        self._joined[repair] = (frozenset(ranges), as_of)
+        if len(self._joined) > JOINED_REPAIRS_MAX:
+            del self._joined[next(iter(self._joined))]
 
-    def discard(self, session: int) -> None:
-        """Forget a pending session, so that it can no longer be confirmed."""
-        self._pending_sessions.pop(session, None)
-
-    def covered_buckets(self, session: int, local_ranges: Sequence[TokenRange]) -> Buckets:
-        """Return a mask of the buckets in which the pending `session` covers every locally replicated token."""
-        pending = self._pending_sessions.get(session)
-        versions = zero_versions() if pending is None else bucket_versions([(pending[0], 1)], local_ranges)
-        return versions.astype(np.bool_)
-
-    def confirm(self, session: int, local_ranges: Sequence[TokenRange]) -> Versions | None:
-        """Confirm a session and return the repaired version of each bucket, or None if the session is unknown."""
-        confirmed_session = self._pending_sessions.pop(session, None)
-        if confirmed_session is None:
-            return None
-        self._completed_sessions = [
-            older for older in self._completed_sessions if not _supersedes(confirmed_session, older)
-        ]
-        self._completed_sessions.append(confirmed_session)
-        return bucket_versions(self._completed_sessions, local_ranges)
-
-
-def _supersedes(newer: tuple[TokenRange, int], older: tuple[TokenRange, int]) -> bool:
-    """Return True if the complete session `newer` makes `older` redundant."""
-    return newer[0].first <= older[0].first and older[0].last <= newer[0].last and older[1] <= newer[1]
+    def confirm(self, repair: int, confirmations: Sequence[Confirmation]) -> list[Confirmation]:
+        """Record and return those `confirmations` for whose range this replica joined `repair`."""
+        joined_ranges, as_of = self._joined.get(repair, (frozenset(), 0))
+        accepted = [confirmation for confirmation in confirmations if confirmation.token_range in joined_ranges]
+        for confirmation in accepted:
+            self.repaired.record(confirmation.token_range, as_of)
+            self.purgeable.record(confirmation.token_range, min(confirmation.purge_version, as_of))
+        return accepted
 
 
 def compute_time_based_watermarks(

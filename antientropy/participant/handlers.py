@@ -3,6 +3,8 @@
 ===========  =====================================================  =========================================
 Request      Purpose                                                Handler
 ===========  =====================================================  =========================================
+Validate     compare the roots of all ranges of a repair            :mod:`antientropy.participant.batches`
+Confirm      record that ranges were repaired                       :mod:`antientropy.participant.batches`
 Compare      check whether the roots of a range are equal           :mod:`antientropy.participant.validation`
 Locate       get sketch symbols, tree hashes or row digests         :class:`RowHandlers`
 Measure      count rows for a preview                               :class:`RowHandlers`
@@ -18,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
 from functools import partial
@@ -31,12 +33,15 @@ from google.protobuf.message import Message
 from antientropy.config import RepairConfig
 from antientropy.core.diff import locator
 from antientropy.core.diff.messages import LocateRequest
-from antientropy.core.rows import RowSums
+from antientropy.core.rows import Row, RowSums
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
 from antientropy.history import RepairedRange, build_history_response
+from antientropy.limits import TOKENS_PER_REQUEST_MAX
 from antientropy.membership import Membership
 from antientropy.models import RepairStatistics
+from antientropy.participant import batches
 from antientropy.participant.sessions import (
     Lease,
     LeaseTable,
@@ -47,6 +52,7 @@ from antientropy.participant.sessions import (
 )
 from antientropy.participant.validation import Validator
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
+from antientropy.replica.row_io import apply_rows, read_rows
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient, ThrottleFunction, no_throttle
@@ -59,7 +65,11 @@ _PROGRESS_INTERVAL_SECONDS: Final = 1.0
 
 
 class RowHandlers:
-    """Handles Locate, Fetch, Measure, Push and Send requests."""
+    """Handles Locate, Fetch, Measure, Push and Send requests.
+
+    Only Locate uses the session's snapshot. The first request that streams rows shows that the search is over, and
+    releases it.
+    """
 
     def __init__(self, registry: SessionRegistry) -> None:
         self._registry = registry
@@ -73,21 +83,28 @@ class RowHandlers:
         return pb.LocateResponse(body=body)
 
     async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
-        """Yield the rows at the requested tokens from the session's snapshot."""
+        """Yield the current rows at the requested tokens, followed by a report of those that cannot be sent."""
         session = self._registry.get(request.session)
-        tokens = codec.decode_tokens(request.tokens, session.token_range)
-        chunks = codec.encode_rows(session.get_snapshot().rows_at(tokens.tolist()))
+        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        await self._registry.close_snapshot(session)
+        chunks = codec.encode_rows(self._read_rows(session, tokens, skipped))
         while (chunk := await self._registry.run_in_thread(next, chunks, None)) is not None:
             await self._wait_for_throttle(session, chunk.message.ByteSize())
             yield chunk.message
+        if skipped.tokens:
+            yield pb.RowColumns(skipped=codec.encode_skipped(skipped))
 
     async def measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
-        """Return the count and size of the rows at the requested tokens."""
+        """Return the count and size of the current rows at the requested tokens."""
         session = self._registry.get(request.session)
-        tokens = codec.decode_tokens(request.tokens, session.token_range)
-        return codec.encode_sums(
-            await self._registry.run_in_thread(RowSums.from_rows, session.get_snapshot().rows_at(tokens.tolist()))
-        )
+        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        sums = await self._registry.run_in_thread(RowSums.from_rows, self._read_rows(session, tokens, skipped))
+        return codec.encode_sums(sums, skipped)
+
+    def _read_rows(self, session: ParticipantSession, tokens: list[int], skipped: SkippedRows) -> Iterator[Row]:
+        """Return a lazy iterator over the rows at ``tokens``. Consume it in worker threads."""
+        store = self._registry.replicas[session.keyspace].store
+        return read_rows(store, tokens, skipped, session.purge_watermarks, self._registry.config.row_bytes_max)
 
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
         """Apply a stream of rows to the store.
@@ -96,14 +113,15 @@ class RowHandlers:
         durable before the next chunk is read. A duplicate chunk has no effect.
 
         Returns:
-            The numbers of rows received and applied.
+            The numbers of rows received and applied, and the rows that could not be stored.
 
         Raises:
-            PeerMessageError: A chunk is invalid, or the stream names more than one session.
+            PeerMessageError: A chunk is invalid, or the stream names more than one session or has too many bad rows.
             TypeError: The transport delivered a message of the wrong type.
         """
         session: ParticipantSession | None = None
-        response = pb.PushResponse()
+        rows_received = rows_applied = 0
+        skipped = SkippedRows()
         async for request in requests:
             if not isinstance(request, pb.PushRequest):
                 raise TypeError(f"expected a PushRequest from the transport, got {type(request).__name__}")
@@ -113,11 +131,16 @@ class RowHandlers:
                 )
             session = self._registry.get(request.session if session is None else session.session_id)
             rows = await self._registry.run_in_thread(codec.decode_rows, request.rows, session.token_range)
+            await self._registry.close_snapshot(session)
             await self._wait_for_throttle(session, request.ByteSize())
-            apply = partial(self._registry.replicas[session.keyspace].store.apply, rows, from_repair=True)
-            response.rows_applied += await self._registry.run_in_thread(apply)
-            response.rows_received += len(rows)
-        return response
+            store, row_bytes_max = self._registry.replicas[session.keyspace].store, self._registry.config.row_bytes_max
+            rows_applied += await self._registry.run_in_thread(apply_rows, store, rows, skipped, row_bytes_max)
+            rows_received += len(rows)
+            if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
+                raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")
+        return pb.PushResponse(
+            rows_received=rows_received, rows_applied=rows_applied, skipped=codec.encode_skipped(skipped)
+        )
 
     async def _wait_for_throttle(self, session: ParticipantSession, size_bytes: int) -> None:
         """Wait for the throttle to admit ``size_bytes`` plus the session's deferred bytes.
@@ -131,7 +154,7 @@ class RowHandlers:
             raise make_session_lost_error()
 
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
-        """Stream rows from the snapshot to another replica, yielding progress reports and finally the result."""
+        """Stream the current rows to another replica, yielding progress reports and finally the result."""
         session = self._registry.get(request.session)
         tokens = codec.decode_tokens(request.tokens, session.token_range).tolist()
         target = codec.check_endpoint(request.target)
@@ -140,7 +163,8 @@ class RowHandlers:
             raise PeerMessageError(
                 f"invalid target {target}: it is not another replica of {session.token_range} in {session.keyspace}"
             )
-        snapshot, statistics, sent_counts = session.get_snapshot(), RepairStatistics(), [0]
+        await self._registry.close_snapshot(session)
+        unsent, statistics, sent_counts = SkippedRows(), RepairStatistics(), [0]
         client = PeerClient(
             target,
             self._registry.transport.connect(target),
@@ -157,7 +181,7 @@ class RowHandlers:
         )
         client.join_session()
         push_task = asyncio.create_task(
-            client.push(lambda: snapshot.rows_at(tokens), sent_counts.append), name="repair send"
+            client.push(partial(self._read_rows, session, tokens, unsent), sent_counts.append), name="repair send"
         )
         try:
             interval_seconds = min(_PROGRESS_INTERVAL_SECONDS, self._registry.config.rpc_timeout_seconds / 4)
@@ -165,12 +189,16 @@ class RowHandlers:
                 if session.is_closed:
                     raise make_session_lost_error()
                 yield pb.SendResponse(rows_sent=sent_counts[-1])
-            response = pb.SendResponse()
             try:
                 result = push_task.result()
-                response.rows_sent, response.rows_applied = result.rows_sent, result.rows_applied
+                response = pb.SendResponse(
+                    rows_sent=result.rows_sent,
+                    rows_applied=result.rows_applied,
+                    unsent=codec.encode_skipped(unsent),
+                    unstored=codec.encode_skipped(result.unstored),
+                )
             except PeerError as error:
-                response.target_failure = error.detail
+                response = pb.SendResponse(target_failure=error.detail)
             response.row_bytes, response.other_bytes = statistics.move_bytes, statistics.find_bytes
             yield response
         finally:
@@ -236,6 +264,8 @@ class PeerService:
         self._validator = Validator(self._registry)
         self._row_handlers = RowHandlers(self._registry)
         self._log_limiter = LogLimiter()
+        self.exchange_roster: Callable[[pb.ExchangeRosterRequest], Awaitable[Message]] | None = None
+        """The handler for ExchangeRoster requests, which only the members of a sharded cluster have."""
 
     @property
     def session_count(self) -> int:
@@ -247,16 +277,16 @@ class PeerService:
         """The number of snapshots that are held open for coordinators."""
         return self._registry.snapshot_count
 
-    def get_purge_permissions(self, keyspace: str) -> list[tuple[TokenRange, int]]:
-        """Return the (token range, purge version) pairs that coordinators have authorized for ``keyspace``."""
-        return list(self._registry.purge_permissions.get(keyspace, {}).items())
-
     # --- leases for sessions that this node coordinates ---
 
     def acquire_lease(self, keyspace: str, token_range: TokenRange, session_id: int) -> Lease | None:
         """Acquire or renew the coordinator's lease on a range. Return the conflicting lease, or None on success."""
         now, owner = asyncio.get_running_loop().time(), self._registry.membership.local_endpoint
         return self._registry.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=now)
+
+    def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
+        """Return whether a session, coordinated by any node, is working on a part of ``token_range``."""
+        return self._registry.is_leased(keyspace, token_range)
 
     def renew_lease(self, session_id: int) -> bool:
         """Renew the coordinator's lease. Return False if it has expired or was taken over."""
@@ -284,6 +314,12 @@ class PeerService:
         """Dispatch a unary request to its handler and return the response."""
         with self._translate_errors(caller):
             match request:
+                case pb.ValidateRequest():
+                    return await batches.validate(self._registry, request)
+                case pb.ConfirmRequest():
+                    return await batches.confirm(self._registry, request)
+                case pb.ExchangeRosterRequest() if self.exchange_roster is not None:
+                    return await self.exchange_roster(request)
                 case pb.CompareRequest():
                     return await self._validator.compare(request)
                 case pb.LocateRequest():

@@ -17,11 +17,14 @@ from random import Random
 from typing import Final, TypeVar, TypeVarTuple
 
 import grpc
+import numpy as np
+from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig
-from antientropy.core.tokens import TokenRange, subtract
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import PeerMessageError
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
-from antientropy.membership import Membership
+from antientropy.membership import Membership, find_overlapping, is_covered
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.rpc.client import ThrottleFunction
@@ -120,6 +123,13 @@ class LeaseTable:
         """Release the lease of a session, if it has one."""
         self._leases.pop(session_id, None)
 
+    def is_leased(self, keyspace: str, token_range: TokenRange, now: float) -> bool:
+        """Return whether any session has an unexpired lease on a part of ``token_range``."""
+        return any(
+            lease.keyspace == keyspace and lease.expires_at > now and lease.token_range.intersection(token_range)
+            for lease in self._leases.values()
+        )
+
     def is_held(self, session_id: int, now: float) -> bool:
         """Return whether the session has an unexpired lease."""
         lease = self._leases.get(session_id)
@@ -142,6 +152,8 @@ class ParticipantSession:
     owner: str
     """The endpoint of the coordinator."""
     snapshot: ReplicaSnapshot | None = None
+    purge_watermarks: NDArray[np.uint64] | None = None
+    """The purge watermarks of the last comparison. Older tombstones are not sent."""
     last_sequence: int = -1
     """The sequence number of the last handled Compare request. A duplicate request receives ``last_response``."""
     last_response: pb.CompareResponse | None = None
@@ -182,8 +194,6 @@ class SessionRegistry:
     """The open sessions, by ID."""
     closed_sessions: OrderedDict[int, ParticipantSession] = field(default_factory=OrderedDict)
     """The most recently closed sessions, by ID. They are kept so that a delayed message cannot reopen them."""
-    purge_permissions: dict[str, dict[TokenRange, int]] = field(default_factory=dict)
-    """The repaired watermark that all replicas have recorded, by keyspace and range."""
     is_stopped: bool = False
 
     async def run_in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
@@ -203,10 +213,27 @@ class SessionRegistry:
         """Return whether all of ``token_range`` is replicated by this node and by ``endpoint``, if one is given."""
         local_ranges = [
             local_range
-            for local_range in self.membership.ranges(keyspace)
+            for local_range in find_overlapping(self.membership.ranges(keyspace), token_range)
             if not endpoint or endpoint in local_range.replicas
         ]
-        return not subtract(token_range, [local_range.token_range for local_range in local_ranges])
+        return is_covered(token_range, local_ranges)
+
+    def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
+        """Return whether a session, coordinated by any node, is working on a part of ``token_range``."""
+        return self.leases.is_leased(keyspace, token_range, _now())
+
+    def check_not_in_future(self, version: int) -> None:
+        """Check a watermark from a peer, because a write fence in the future would block new writes.
+
+        Raises:
+            PeerMessageError: The version is ahead of the local clock, or versions are not timestamps on this node.
+        """
+        if not version:
+            return
+        if self.config.version_at is None:
+            raise PeerMessageError("cannot record watermarks because version_at is not set; set it on every node")
+        if version > self.config.version_at(self.clock()):
+            raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
 
     # --- sessions ---
 

@@ -1,8 +1,7 @@
 """Handles Compare requests, which compare root hashes and also open, renew and close sessions.
 
-A request is processed in this order: acquire the lease, update the tombstone watermarks (the write fence is raised
-before any rows are read), compare the roots, and open a snapshot only if they differ. If the replicas are in sync,
-nothing stays open and no rows are read.
+A request is processed in this order: acquire the lease, compare the roots, and open a snapshot only if they differ. If
+the replicas are in sync, nothing stays open and no rows are read.
 """
 
 from __future__ import annotations
@@ -134,7 +133,8 @@ class Validator:
         if not request.keyspace:
             raise make_session_lost_error()
         keyspace, token_range = self._resolve_range(request)
-        owner = self._resolve_owner(request, keyspace, token_range)
+        owner = codec.check_endpoint(request.owner)
+        self._check_ring(keyspace, token_range, owner)
         if len(self._registry.sessions) >= OPEN_SESSIONS_MAX:
             raise _RequestRejected(
                 pb.Rejection.KIND_BUSY,
@@ -150,24 +150,6 @@ class Validator:
             )
         return session
 
-    def _resolve_owner(self, request: pb.CompareRequest, keyspace: str, token_range: TokenRange) -> str:
-        """Return the coordinator's endpoint, which is sent either in full or as a position in the replica list."""
-        if not request.owner_position:
-            return codec.check_endpoint(request.owner)
-        if not request.replicas_hash:
-            raise PeerMessageError("the request has an owner position but no replica set hash")
-        self._check_ring(keyspace, token_range, request.replicas_hash)
-        replicas = next(
-            local_range.replicas
-            for local_range in self._registry.membership.ranges(keyspace)
-            if local_range.token_range.intersection(token_range) is not None
-        )
-        if request.owner_position > len(replicas):
-            raise PeerMessageError(
-                f"invalid owner position {request.owner_position}: the range has {len(replicas)} replicas"
-            )
-        return sorted(replicas)[request.owner_position - 1]
-
     def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
         """Return the keyspace and token range of a request, after checking that this node replicates them."""
         keyspace, token_range = codec.check_keyspace(request.keyspace), codec.read_range(request)
@@ -176,34 +158,29 @@ class Validator:
         self._check_ring(keyspace, token_range)
         return keyspace, token_range
 
-    def _check_ring(self, keyspace: str, token_range: TokenRange, replicas_hash: int = 0) -> None:
-        """Reject the request if this node does not hold ``token_range`` or disagrees about its replicas."""
+    def _check_ring(self, keyspace: str, token_range: TokenRange, coordinator: str = "") -> None:
+        """Reject the request unless this node holds ``token_range``, and so does ``coordinator`` if it is given."""
         registry = self._registry
         if not registry.holds_range(keyspace, token_range):
-            detail = f"{registry.membership.local_endpoint} does not hold all of {token_range} in {keyspace}"
-        elif replicas_hash and any(
-            codec.hash_replicas(local_range.replicas) != replicas_hash
-            for local_range in registry.membership.ranges(keyspace)
-            if local_range.token_range.intersection(token_range) is not None
-        ):
-            detail = f"{registry.membership.local_endpoint} sees different replicas for {token_range} in {keyspace}"
+            detail = f"{registry.membership.local_endpoint} does not hold these tokens of {keyspace}"
+        elif coordinator and not registry.holds_range(keyspace, token_range, coordinator):
+            detail = f"{registry.membership.local_endpoint} does not know {coordinator} as a replica of these tokens"
         else:
             return
         detail += ": the ring has changed; run the repair again when the ring is stable"
         raise _RequestRejected(pb.Rejection.KIND_NOT_A_REPLICA, detail)
 
     async def _compare_in_session(self, session: ParticipantSession, request: pb.CompareRequest) -> pb.CompareResponse:
-        """Update the watermarks, compare the roots, and open a new snapshot for the session if they differ."""
+        """Compare the roots, and open a new snapshot for the session if they differ."""
         registry, keyspace, token_range = self._registry, session.keyspace, session.token_range
-        self._check_ring(keyspace, token_range, request.replicas_hash)
+        self._check_ring(keyspace, token_range, session.owner)
         remote_root = self._validate_request(session, request)
-        repaired_version = await self._update_watermarks(session, request)
         await registry.close_snapshot(session)
         session.hash_scheme = request.hash_scheme or session.hash_scheme
         purge_watermarks = await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request)
+        session.purge_watermarks = purge_watermarks
         replica = registry.replicas[keyspace]
         response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
-        response.repaired_version = repaired_version
         if response.hash_scheme or response.equal or request.open == pb.CompareRequest.OPEN_NONE:
             return response
         snapshot = await self._open_snapshot(session, replica, purge_watermarks)
@@ -224,7 +201,7 @@ class Validator:
                 await registry.run_in_thread(
                     check_not_stale,
                     registry.watermarks[keyspace],
-                    snapshot,
+                    token_range,
                     purge_watermarks,
                     local_endpoint,
                     registry.config,
@@ -237,54 +214,8 @@ class Validator:
     def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
         """Validate all fields of a request before any state changes, and return the coordinator's root."""
         purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
-        if request.repaired_version:
-            self._check_not_in_future(int(purge_watermarks.max()))
-        _, epoch = codec.decode_hash_scheme(request.hash_scheme or session.hash_scheme)
-        codec.check_epoch(epoch, self._registry.replicas[session.keyspace].epoch)
-        for version in (request.repaired_version, request.purge_version):
-            if version:
-                self._decode_past_version(version)
+        self._registry.check_not_in_future(int(purge_watermarks.max()))
         return codec.decode_root(request.root_digest, request.row_count)
-
-    async def _update_watermarks(self, session: ParticipantSession, request: pb.CompareRequest) -> bytes:
-        """Record the purge version, write fence and confirmed session that a request carries.
-
-        Returns:
-            The encoded repaired watermark if the request confirms a session, and empty bytes otherwise.
-        """
-        watermark_store = self._registry.watermarks[session.keyspace]
-        if request.purge_version:
-            permissions = self._registry.purge_permissions.setdefault(session.keyspace, {})
-            permissions[session.token_range] = self._decode_past_version(request.purge_version)
-        if request.repaired_version:
-            fence_version = self._decode_past_version(request.repaired_version)
-            remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
-            await self._registry.run_in_thread(
-                watermark_store.raise_fence, session.session_id, session.token_range, fence_version, remote_watermarks
-            )
-        if not request.confirmed_session:
-            return b""
-        local_ranges = [local_range.token_range for local_range in self._registry.membership.ranges(session.keyspace)]
-        purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
-        await self._registry.run_in_thread(
-            watermark_store.confirm, request.confirmed_session, local_ranges, purge_watermarks
-        )
-        return codec.encode_version(
-            await self._registry.run_in_thread(watermark_store.read_repaired_version, session.token_range)
-        )
-
-    def _decode_past_version(self, data: bytes) -> int:
-        """Decode a version and reject it if it is in the future, where a write fence would block new writes."""
-        version = codec.decode_version(data)
-        self._check_not_in_future(version)
-        return version
-
-    def _check_not_in_future(self, version: int) -> None:
-        version_at = self._registry.config.version_at
-        if version_at is None:
-            raise PeerMessageError("cannot record watermarks because version_at is not set; set it on every node")
-        if version > version_at(self._registry.clock()):
-            raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
 
     def _merge_purge_watermarks(
         self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest
@@ -332,9 +263,8 @@ class Validator:
 
     def _adopt_epoch(self, replica: Replica, epoch: int, local_epoch: int) -> None:
         """Start rebuilding the index if the peer's hash epoch is newer. The peer will retry its comparison."""
-        codec.check_epoch(epoch, local_epoch)
         previous_rebuild = self._rebuilds.get(replica)
-        if epoch > local_epoch and (previous_rebuild is None or previous_rebuild.done()):
+        if hashing.is_newer_epoch(epoch, local_epoch) and (previous_rebuild is None or previous_rebuild.done()):
             logger.info("rebuilding the index for hash epoch %d to match a peer (was %d)", epoch, local_epoch)
             self._rebuilds[replica] = replica.rebuild(epoch)
 

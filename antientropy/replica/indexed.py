@@ -9,8 +9,8 @@ lock, and ``_log_lock`` (which protects the logs). The listener runs under the s
 ``_index_lock``.
 
 An open reader pins old pages of the store, so LMDB allocates new pages for every concurrent write, about 11 KiB for a
-single row. A :class:`ReplicaSnapshot` must therefore be closed promptly, even if its caller is cancelled. For the same
-reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
+single row. A :class:`ReplicaSnapshot` therefore keeps no reader open (see :mod:`antientropy.replica.undo_log`). For the
+same reason, :func:`index_all_rows` scans the token range in chunks, with a short-lived reader for each chunk.
 """
 
 from __future__ import annotations
@@ -31,30 +31,31 @@ from antientropy.core import hashing
 from antientropy.core.index import Index
 from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
-from antientropy.core.rows import Changes, Row, RowDigests
+from antientropy.core.rows import Changes, RowDigests
 from antientropy.core.sketch import SketchBank
 from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRange, clip_ranges, node_range
-from antientropy.core.tombstones import find_expired, is_row_expired, zero_versions
-from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
+from antientropy.core.tombstones import find_expired, zero_versions
+from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import PENDING_CHANGES_MAX
-from antientropy.stores.base import RowReader, RowStore, as_quarantining_store, as_scrubbing_reader
+from antientropy.replica.undo_log import UndoLog
+from antientropy.stores.base import RowReader, RowStore
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-Item = TypeVar("Item")
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
 
 
 class ReplicaSnapshot:
-    """A point-in-time view of the rows and the index of one token range, returned by :meth:`Replica.snapshot`.
+    """A point-in-time view of the digests and the index of one token range, returned by :meth:`Replica.snapshot`.
 
-    Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it pins pages of the store.
+    Later writes do not affect a snapshot. It is thread-safe. Close it promptly, because it records those writes.
 
     Args:
-        store: The store in which corrupt rows are quarantined.
-        reader: An open reader of the store. The snapshot takes ownership of it.
+        store: The store.
+        reader: An open reader of the store. It is closed before the constructor returns.
+        undo_log: A log that receives all changes since ``reader`` opened. The snapshot takes ownership of it.
         index: A copy of the index that matches ``reader`` and covers at least ``token_range``. The snapshot takes
             ownership of it.
         token_range: The token range that the snapshot covers.
@@ -62,24 +63,24 @@ class ReplicaSnapshot:
             if they had been purged.
 
     Raises:
-        StoreError: The rows cannot be read. The reader is closed in that case.
+        StoreError: The rows cannot be read.
     """
 
     def __init__(
         self,
         store: RowStore,
         reader: RowReader,
+        undo_log: UndoLog,
         index: Index,
         token_range: TokenRange,
+        *,
         purge_watermarks: NDArray[np.uint64] | None = None,
     ) -> None:
         self.token_range: Final = token_range
         self.purge_watermarks: Final = zero_versions() if purge_watermarks is None else purge_watermarks
         self.index: Final = index
         self._store = store
-        self._reader = reader
-        self._lock = threading.Lock()
-        self._closed = False
+        self._undo_log = undo_log
         try:
             edge_rows = RowDigests.concatenate([*reader.digests(index.edges(token_range))])
             index.trim(token_range, edge_rows)
@@ -88,9 +89,8 @@ class ReplicaSnapshot:
                     find_expired(part, self.purge_watermarks) & token_range.contains_each(part.tokens)
                 )
                 index.apply_changes(Changes.from_removed(expired_rows))
-        except BaseException:
+        finally:
             reader.close()
-            raise
 
     def __enter__(self) -> ReplicaSnapshot:
         return self
@@ -133,97 +133,14 @@ class ReplicaSnapshot:
             StoreClosedError: The snapshot or the store has been closed.
             StoreCorruptError: The token, version or digest of a row is unreadable.
         """
-        for part in self._iterate_locked(self._reader.digests(clip_ranges(ranges, self.token_range))):
+        for part in self._undo_log.read_digests(self._store, clip_ranges(ranges, self.token_range)):
             live_rows = part.take(~find_expired(part, self.purge_watermarks))
             if len(live_rows):
                 yield live_rows
 
-    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """Read the snapshot's rows at the given tokens. Corrupt rows are quarantined and skipped.
-
-        Args:
-            tokens: The tokens in ascending order. Tokens outside the snapshot's range are ignored.
-
-        Yields:
-            The rows in token order, without expired tombstones.
-
-        Raises:
-            StoreClosedError: The snapshot or the store has been closed.
-            StoreCorruptError: A row is corrupt and the store cannot quarantine it.
-        """
-        purge_watermarks = self.purge_watermarks.tolist()
-        tokens_in_range = [token for token in tokens if self.token_range.contains(token)]
-        for row in self._iterate_locked(read_intact_rows(self._store, self._reader, tokens_in_range)):
-            if not is_row_expired(row, purge_watermarks):
-                yield row
-
-    def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
-        """Yield ``items``, advancing the iterator under the lock so that only one thread reads at a time.
-
-        Raises:
-            StoreClosedError: The snapshot has been closed.
-        """
-        while True:
-            with self._lock:
-                if self._closed:
-                    raise StoreClosedError("the snapshot of this repair session has been closed")
-                item = next(items, None)
-            if item is None:
-                return
-            yield item
-
     def close(self) -> None:
-        """Release the store's pages, after waiting for any read in progress. This method is idempotent."""
-        with self._lock:
-            self._closed = True
-            self._reader.close()
-
-
-def read_intact_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> Iterator[Row]:
-    """Yield the rows at the ascending ``tokens``, quarantining and skipping corrupt rows where possible.
-
-    This keeps one corrupt row from blocking the repair of the others. The next comparison finds that the row is
-    missing and restores it from another replica.
-
-    Raises:
-        StoreCorruptError: A row is corrupt and could not be quarantined.
-    """
-    remaining_tokens = list(tokens)
-    while remaining_tokens:
-        last_token = -1
-        try:
-            for row in reader.rows_at(remaining_tokens):
-                last_token = row.token
-                yield row
-        except StoreCorruptError:
-            corrupt_tokens = _quarantine_corrupt_rows(
-                store, reader, [token for token in remaining_tokens if token >= last_token]
-            )
-            if not corrupt_tokens:
-                raise
-            remaining_tokens = [
-                token for token in remaining_tokens if token > last_token and token not in corrupt_tokens
-            ]
-        else:
-            return
-
-
-def _quarantine_corrupt_rows(store: RowStore, reader: RowReader, tokens: Sequence[int]) -> set[int]:
-    """Quarantine the corrupt rows at ``tokens`` and return their tokens."""
-    quarantining_store, scrubbing_reader = as_quarantining_store(store), as_scrubbing_reader(reader)
-    if quarantining_store is None or scrubbing_reader is None:
-        return set()
-    corrupt_by_token = {
-        token: [row_id for batch in scrubbing_reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
-        for token in tokens
-    }
-    quarantined_count = quarantining_store.quarantine(
-        [row_id for row_ids in corrupt_by_token.values() for row_id in row_ids]
-    )
-    logger.warning(
-        "quarantined %d damaged rows; the next repair restores them if another replica has them", quarantined_count
-    )
-    return {token for token, row_ids in corrupt_by_token.items() if row_ids}
+        """Stop recording changes. This method is idempotent."""
+        self._undo_log.close()
 
 
 async def in_thread(
@@ -370,6 +287,8 @@ class Replica:
         self._index: LiveIndex | None = None
         self._log_lock = threading.Lock()
         self._log: list[Changes] = []
+        self._undo_logs: list[UndoLog] = []
+        """The logs of the open snapshots. Closed logs are removed when the next snapshot opens."""
         self._build_log: list[Changes] | None = None
         """The changes made during an index build, or None if no build is running."""
         self._pending_count = 0
@@ -405,7 +324,7 @@ class Replica:
                 return
             epoch = self._configured_epoch
             if epoch is None:
-                epoch = int.from_bytes(self.store.read_metadata(EPOCH_KEY) or b"", "big")
+                epoch = int.from_bytes(self.store.read_metadata(EPOCH_KEY) or b"", "big") & hashing.EPOCH_MAX
             self.store.subscribe(self._record_changes)
             try:
                 self._build_index(epoch, self._configured_depth)
@@ -417,6 +336,8 @@ class Replica:
         """Stop the worker thread and unsubscribe from the store, which stays open. This method is idempotent."""
         self._closed = True
         self._worker.shutdown(cancel_futures=True)
+        for undo_log in self._undo_logs:
+            undo_log.close()
         with self._open_lock:
             self.store.subscribe(None)
 
@@ -510,20 +431,32 @@ class Replica:
             StoreError: The store cannot be read, or the replica has been closed.
         """
         self._ensure_open()
-        with self._index_lock:
-            reader = self._open_reader()
-            try:
-                index = self._get_index().copy_range(token_range)
-            except BaseException:
-                reader.close()
-                raise
-        return ReplicaSnapshot(self.store, reader, index, token_range, purge_watermarks)
+        undo_log = UndoLog(token_range)
+        try:
+            with self._index_lock:
+                reader = self._open_reader(undo_log)
+                try:
+                    index = self._get_index().copy_range(token_range)
+                except BaseException:
+                    reader.close()
+                    raise
+            return ReplicaSnapshot(self.store, reader, undo_log, index, token_range, purge_watermarks=purge_watermarks)
+        except BaseException:
+            undo_log.close()
+            raise
 
-    def _open_reader(self) -> RowReader:
+    def _open_reader(self, undo_log: UndoLog | None = None) -> RowReader:
         """Open a reader and update the index to match it. The caller must hold ``_index_lock``."""
         log: list[Changes] = []
-        # Drain the log exactly when the reader opens, but apply it outside the store's lock.
-        reader = self.store.read(lambda: log.extend(self._drain_log()))
+
+        def on_open() -> None:
+            # Drain the log exactly when the reader opens, but apply it outside the store's lock.
+            log.extend(self._drain_log())
+            if undo_log is not None:
+                with self._log_lock:
+                    self._undo_logs = [*(other for other in self._undo_logs if not other.is_closed), undo_log]
+
+        reader = self.store.read(on_open)
         try:
             self._apply_log(self._get_index(), log)
         except BaseException:
@@ -592,6 +525,8 @@ class Replica:
         """Log ``changes`` and flush the log if it is full. The store calls this listener under its write lock."""
         with self._log_lock:
             self._log.append(changes)
+            for undo_log in self._undo_logs:
+                undo_log.record(changes)
             self._pending_count += len(changes)
             if self._build_log is not None:
                 self._build_log.append(changes)

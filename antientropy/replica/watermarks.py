@@ -16,13 +16,17 @@ from antientropy.core.tokens import (
     BUCKETS,
     TokenRange,
     bucket_of,
+    clip_ranges,
+    node_range,
     ranges_for_nodes,
     subtract,
 )
 from antientropy.errors import StaleReplicaError, StoreCorruptError
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
-from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.stores.base import RowStore
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
 
 
 class WatermarkStore:
@@ -35,7 +39,10 @@ class WatermarkStore:
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self._lock = threading.Lock()
-        self._ledger = tombstones.SessionLedger()
+        self._ledger = tombstones.RepairLedger()
+        self._verified = tombstones.RangeVersions()
+        """The purge watermark below which each range was found to have no rows except from repair."""
+        self._has_logged_unowned_rows = False
 
     def read(self) -> tombstones.Watermarks:
         """Return the watermarks that are currently stored.
@@ -81,65 +88,95 @@ class WatermarkStore:
             after = before.without_future_fence(version_max)
             if np.array_equal(before.fence, after.fence):
                 return False
-            # Sessions in progress relied on the old fence, so they must not be confirmed.
-            self._ledger = tombstones.SessionLedger()
+            # Repairs in progress relied on the old fence, so they must not be confirmed.
+            self._ledger, self._verified = tombstones.RepairLedger(), tombstones.RangeVersions()
             self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
             return True
 
-    def raise_fence(
-        self, session: int, token_range: TokenRange, as_of: int, purge_watermarks: NDArray[np.uint64] | None = None
-    ) -> None:
-        """Raise the write fence of a range and join a session. Call this before reading the rows of the range.
+    def join(self, repair: int, ranges: Sequence[TokenRange], as_of: int) -> tombstones.Watermarks:
+        """Raise the write fence of ``ranges`` and join a repair. Call this before reading the rows of the ranges.
 
         Args:
-            session: The session ID.
-            token_range: The token range of the session.
-            as_of: The version up to which the session repairs the range. The fence is raised to this version.
-            purge_watermarks: The peer's purge watermarks. The fence is also raised to these.
+            repair: The ID under which the ranges will be confirmed.
+            ranges: The ranges that the repair covers with all of their replicas.
+            as_of: The version up to which the repair covers the ranges, or 0 if versions are not timestamps.
+
+        Returns:
+            The watermarks after the change.
         """
         with self._lock:
             before = self.read()
-            fence = before.with_fence(as_of, tombstones.overlapping_buckets(token_range)).fence
-            self._write(
-                tombstones.WRITE_FENCE_KEY,
-                before.fence,
-                fence if purge_watermarks is None else tombstones.merge_versions(fence, purge_watermarks),
-            )
-            self._ledger.record_participation(session, token_range, as_of)
-
-    def record_failure(self, session: int) -> None:
-        """Prevent ``session`` from being confirmed, because this replica failed to store rows that it received."""
-        with self._lock:
-            self._ledger.discard(session)
+            if not (ranges and as_of):
+                return before
+            after = before.with_fence(as_of, np.any([tombstones.overlapping_buckets(part) for part in ranges], axis=0))
+            self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
+            self._ledger.join(repair, ranges, as_of)
+            return after
 
     def confirm(
-        self, session: int, local_ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None = None
+        self, repair: int, confirmations: Sequence[tombstones.Confirmation], local_ranges: Sequence[TokenRange]
     ) -> None:
-        """Raise the repaired watermarks for a completed session, if this replica joined it since its last restart.
+        """Raise the repaired watermarks of ranges, if this replica joined their repair since its last restart.
 
         Args:
-            session: The session ID.
+            repair: The ID of the repair.
+            confirmations: The ranges that were repaired with all of their replicas.
             local_ranges: The token ranges that this node currently replicates.
-            purge_watermarks: The highest purge watermarks of all participants, or None to keep the local ones.
         """
         with self._lock:
-            fully_repaired_buckets = self._ledger.covered_buckets(session, local_ranges)
-            versions = self._ledger.confirm(session, local_ranges)
-            if versions is None:
+            accepted = self._ledger.confirm(repair, confirmations)
+            if not accepted:
                 return
+            versions = self._ledger.repaired.by_bucket(local_ranges)
             versions[self._find_buckets_with_unowned_rows(versions, local_ranges)] = 0
-            before = self.read()
             # Adopt purge watermarks only for fully repaired buckets. Replicas of a bucket's other tokens may not have
-            # been repaired, and must not be rejected as stale because of this session.
-            adopted_watermarks = (
-                before.purge_watermarks
-                if purge_watermarks is None
-                else np.where(fully_repaired_buckets, purge_watermarks, np.uint64(0))
-            )
-            after = before.with_confirmed_repair(versions, adopted_watermarks)
-            self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
-            if not np.array_equal(before.purge_watermarks, after.purge_watermarks):
-                self._store.purge(after.purge_watermarks, 0)
+            # been repaired, and must not be rejected as stale because of this repair.
+            is_covered = tombstones.bucket_versions([(entry.token_range, 1) for entry in accepted], local_ranges) > 0
+            reported = tombstones.merge_versions(*(entry.purge_watermarks for entry in accepted))
+            before = self.read()
+            after = before.with_confirmed_repair(versions, np.where(is_covered, reported, np.uint64(0)))
+            self._write_all(before, after)
+
+    def get_purge_limits(self, local_ranges: Sequence[TokenRange]) -> tombstones.Versions:
+        """Return the version of each bucket below which repairs have permitted purging. Shape (256,)."""
+        with self._lock:
+            return self._ledger.purgeable.by_bucket(local_ranges)
+
+    def inherit(self, sponsors: Sequence[tombstones.Watermarks], buckets: tombstones.Buckets) -> None:
+        """Give the empty, closed ``buckets`` the highest watermarks of the replicas that already hold them."""
+        with self._lock:
+            # Nothing that is known about an earlier tenure applies to the rows that will arrive now.
+            self._verified = tombstones.RangeVersions()
+            before = self.read()
+            self._write_all(before, before.with_inherited(sponsors, buckets))
+
+    def find_stale_buckets(self, token_range: TokenRange, purge_watermarks: tombstones.Versions) -> tombstones.Buckets:
+        """Return a mask of the buckets in which rows of ``token_range`` may have been deleted and purged elsewhere.
+
+        Rows are read only where the repaired watermark is below ``purge_watermarks``. Shape (256,).
+        """
+        with self._lock:
+            before = self.read()
+            repaired = tombstones.merge_versions(before.repaired, self._verified.by_bucket([token_range]))
+            is_suspect = (repaired < purge_watermarks) & tombstones.overlapping_buckets(token_range)
+            is_stale = np.zeros(BUCKETS, np.bool_)
+            if not is_suspect.any():
+                return is_stale
+            fence = tombstones.merge_versions(before.fence, np.where(is_suspect, purge_watermarks, np.uint64(0)))
+            self._write(tombstones.WRITE_FENCE_KEY, before.fence, fence)
+            reader = self._store.read()
+            try:
+                for rows in reader.digests(ranges_for_nodes(BUCKET_BITS, np.flatnonzero(is_suspect), token_range)):
+                    is_stale |= tombstones.find_stale_buckets(rows, repaired, purge_watermarks)
+                    if is_stale.any():
+                        return is_stale
+            finally:
+                reader.close()
+            # The old rows that repair is about to deliver must not make this replica look stale in the next pass.
+            for bucket in np.flatnonzero(is_suspect).tolist():
+                for part in clip_ranges([node_range(BUCKET_LEVEL, bucket)], token_range):
+                    self._verified.record(part, int(purge_watermarks[bucket]))
+            return is_stale
 
     def _find_buckets_with_unowned_rows(
         self, versions: NDArray[np.uint64], local_ranges: Sequence[TokenRange]
@@ -158,13 +195,23 @@ class WatermarkStore:
             return np.empty(0, np.int64)
         reader = self._store.read()
         try:
-            return np.concatenate([np.empty(0, np.int64), *(bucket_of(rows.tokens) for rows in reader.digests(gaps))])
+            parts = [np.unique(bucket_of(rows.tokens)) for rows in reader.digests(gaps)]
         finally:
             reader.close()
+        if parts and not self._has_logged_unowned_rows:
+            logger.warning(
+                "the store has rows in ranges that this node no longer replicates, which prevents purging tombstones "
+                "next to them; once the new replicas have been repaired, remove the rows with drop_range()"
+            )
+        self._has_logged_unowned_rows |= bool(parts)
+        return np.concatenate([np.empty(0, np.int64), *parts])
 
-    def read_repaired_version(self, token_range: TokenRange) -> int:
-        """Return the lowest repaired watermark of the buckets that overlap ``token_range``."""
-        return int(self.read().repaired[tombstones.overlapping_buckets(token_range)].min())
+    def _write_all(self, before: tombstones.Watermarks, after: tombstones.Watermarks) -> None:
+        """Store the watermarks in an order that keeps purge watermark <= repaired watermark <= write fence."""
+        self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
+        self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
+        if not np.array_equal(before.purge_watermarks, after.purge_watermarks):
+            self._store.purge(after.purge_watermarks, 0)
 
     def _write(self, name: str, before: NDArray[np.uint64], after: NDArray[np.uint64]) -> None:
         if not np.array_equal(before, after):
@@ -173,7 +220,7 @@ class WatermarkStore:
 
 def check_not_stale(
     watermark_store: WatermarkStore,
-    snapshot: ReplicaSnapshot,
+    token_range: TokenRange,
     purge_watermarks: NDArray[np.uint64],
     local: str,
     config: RepairConfig,
@@ -182,7 +229,7 @@ def check_not_stale(
 
     Args:
         watermark_store: The watermarks of this replica.
-        snapshot: This replica's snapshot of the range that is being repaired.
+        token_range: The range that is being repaired.
         purge_watermarks: The highest purge watermarks of all participants.
         local: This node's endpoint, for the error message.
         config: The repair configuration, which is used to format versions as times.
@@ -190,13 +237,9 @@ def check_not_stale(
     Raises:
         StaleReplicaError: This replica is stale and may hold such rows.
     """
-    repaired = watermark_store.read().repaired
-    level = snapshot.tree.levels[min(BUCKET_LEVEL, snapshot.tree.depth)]
-    is_empty = np.repeat(level.counts == 0, BUCKETS // len(level.counts))
-    stale_buckets = tombstones.find_stale_buckets(
-        repaired, is_empty, purge_watermarks
-    ) & tombstones.overlapping_buckets(snapshot.token_range)
+    stale_buckets = watermark_store.find_stale_buckets(token_range, purge_watermarks)
     if stale_buckets.any():
+        repaired = watermark_store.read().repaired
         raise StaleReplicaError(
             tombstones.describe_stale_replica(
                 local, stale_buckets, repaired, purge_watermarks, make_version_formatter(config.version_time)

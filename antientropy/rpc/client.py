@@ -9,7 +9,7 @@ of each delay is random, so there is always a minimum delay. Every failure of a 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
@@ -26,6 +26,7 @@ from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.models import RepairStatistics
@@ -120,6 +121,8 @@ class PeerClient:
         self.session: Final = session
         self.request_count = 0
         """The number of requests sent to this peer. They are sequential, so this is also the number of round trips."""
+        self.is_unresponsive = False
+        """Whether a call has been given up because the peer could not be reached or did not respond."""
         self._connection = connection
         self._keyspace = keyspace
         self._range = token_range
@@ -144,6 +147,22 @@ class PeerClient:
         """Whether the session is open on the peer."""
         return self._is_open
 
+    async def validate(self, request: pb.ValidateRequest) -> pb.ValidateResponse:
+        """Compare the roots of many ranges in one round trip.
+
+        Raises:
+            PeerError: The peer failed.
+        """
+        return await self._call_unary("Validate", request, pb.ValidateResponse)
+
+    async def confirm(self, request: pb.ConfirmRequest) -> None:
+        """Notify the peer that ranges were repaired with all of their replicas.
+
+        Raises:
+            PeerError: The peer failed.
+        """
+        await self._call_unary("Confirm", request, pb.ConfirmResponse)
+
     async def compare(
         self,
         root: Root,
@@ -151,33 +170,18 @@ class PeerClient:
         *,
         epoch: int = 0,
         open_session: OpenSession = OpenSession.IF_UNEQUAL,
-        repaired_version: int = 0,
-        confirmed_session: int = 0,
-        purge_version: int = 0,
         forced: bool = False,
-        replicas: Sequence[str] = (),
     ) -> CompareResult:
         """Compare the local root with the peer's in one round trip, and open, renew or close the session on the peer.
 
-        This call also verifies a repair: if the session is open, the peer compares its current rows. The arguments
-        ``repaired_version``, ``confirmed_session``, ``purge_version`` and ``replicas`` are sent only while the session
-        is not open. :mod:`antientropy.core.tombstones` explains their rules.
+        This call also verifies a repair: if the session is open, the peer compares its current rows.
 
         Args:
             root: The local root of the range, excluding tombstones older than ``purge_watermarks``.
             purge_watermarks: The purge watermark of each bucket, with shape (256,). None means all zeros.
             epoch: The hash epoch of ``root``.
             open_session: The condition under which the peer opens the session or keeps it open.
-            repaired_version: The version up to which the range counts as repaired if the session completes. Before the
-                peer reads its rows, it durably raises its write fence to this version and records that it joined the
-                session.
-            confirmed_session: The ID of an earlier session for this range that completed. The peer durably records it
-                as repaired if it participated in that session and has not restarted since.
-            purge_version: The repaired watermark that every replica has recorded.
             forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
-            replicas: The endpoints of all replicas of the range, including this node. They are sent along with
-                ``repaired_version``, and a peer that sees a different ring rejects the request with NOT_A_REPLICA. If
-                empty, the ring is not checked.
 
         Returns:
             The result of the comparison. A rejection is part of the result and is not raised as an error.
@@ -198,13 +202,6 @@ class PeerClient:
         if not self._is_open:
             request.keyspace, request.owner = self._keyspace, self._owner
             codec.write_range(request, self._range)
-            request.repaired_version = codec.encode_version(repaired_version)
-            request.confirmed_session = confirmed_session
-            request.purge_version = codec.encode_version(purge_version)
-            if repaired_version and replicas:
-                request.replicas_hash = codec.hash_replicas(replicas)
-                if self._owner in replicas:
-                    request.owner, request.owner_position = "", 1 + sorted(replicas).index(self._owner)
         if self._is_open or open_session is not OpenSession.NEVER:
             request.session, request.sequence = self.session, self._sequence
             self._sequence += 1
@@ -226,23 +223,21 @@ class PeerClient:
             return CompareResult(
                 False, 0, purge_watermarks, epoch, rejection=Rejection.from_message(response.rejection)
             )
-        repaired_version = codec.decode_version(response.repaired_version)
         merged_watermarks = np.maximum(
             purge_watermarks, codec.decode_purge_watermarks(response.purge_watermarks, self._range)
         )
         if response.equal:
-            return CompareResult(True, root.count, merged_watermarks, epoch, repaired_version)
+            return CompareResult(True, root.count, merged_watermarks, epoch)
         if response.hash_scheme:
             peer_epoch = codec.decode_hash_scheme(response.hash_scheme)[1]
-            codec.check_epoch(peer_epoch, epoch)
             if peer_epoch == epoch:
                 # The peer has closed the session, so this response must not be mistaken for one that leaves it open.
                 raise PeerMessageError(f"the response reports a hash epoch mismatch, but both epochs are {epoch}")
-            return CompareResult(False, 0, merged_watermarks, peer_epoch, repaired_version)
+            return CompareResult(False, 0, merged_watermarks, peer_epoch)
         count = root.count + response.row_count_delta
         if count < 0:
             raise PeerMessageError(f"invalid row count: expected at least 0, got {count}")
-        return CompareResult(False, count, merged_watermarks, epoch, repaired_version)
+        return CompareResult(False, count, merged_watermarks, epoch)
 
     async def locate(self, request: LocateRequest) -> LocateReply:
         """Run one step of the search for differences against the peer's snapshot.
@@ -262,10 +257,13 @@ class PeerClient:
         with self._translate_errors():
             return LocateReply.decode(body, request)
 
-    async def fetch(self, tokens: NDArray[np.uint64]) -> AsyncGenerator[list[Row], None]:
+    async def fetch(
+        self, tokens: NDArray[np.uint64], skipped: SkippedRows | None = None
+    ) -> AsyncGenerator[list[Row], None]:
         """Fetch the rows at ``tokens``, which must be strictly ascending.
 
-        If the stream is interrupted, only the missing rows are requested again. No row is yielded twice.
+        If the stream is interrupted, only the missing rows are requested again. No row is yielded twice. The rows
+        that the peer cannot send are added to ``skipped``.
 
         Yields:
             Chunks of rows, each verified against its digest.
@@ -282,9 +280,12 @@ class PeerClient:
             try:
                 async with aclosing(self._stream_responses("Fetch", request, attempt)) as messages:
                     async for message in messages:
-                        chunk_rows = await in_thread(
-                            self._executor, self._decode_chunk, _expect_type(message, pb.RowColumns), requested_tokens
-                        )
+                        chunk = _expect_type(message, pb.RowColumns)
+                        if chunk.HasField("skipped"):
+                            with self._translate_errors():
+                                (skipped or SkippedRows()).update(codec.decode_skipped(chunk.skipped, requested_tokens))
+                            return
+                        chunk_rows = await in_thread(self._executor, self._decode_chunk, chunk, requested_tokens)
                         rows = [row for row in chunk_rows if row.key not in seen_keys]
                         if not rows:
                             continue
@@ -307,8 +308,10 @@ class PeerClient:
                 raise PeerMessageError("the response contains rows that were not requested")
             return rows
 
-    async def measure(self, tokens: NDArray[np.uint64]) -> RowSums:
+    async def measure(self, tokens: NDArray[np.uint64], skipped: SkippedRows | None = None) -> RowSums:
         """Return the count and size of the peer's rows at ``tokens`` (strictly ascending), without fetching them.
+
+        The rows that the peer could not send are added to ``skipped`` instead.
 
         Raises:
             PeerError: The peer failed or violated the protocol.
@@ -316,7 +319,9 @@ class PeerClient:
         request = pb.MeasureRequest(session=self.session, tokens=codec.encode_tokens(tokens))
         response = await self._call_throttled("Measure", request, pb.MeasureResponse)
         with self._translate_errors():
-            return codec.decode_sums(response)
+            sums = codec.decode_sums(response)
+            (skipped or SkippedRows()).update(codec.decode_skipped(response.skipped, tokens.tolist()))
+            return sums
 
     async def push(
         self, make_rows: Callable[[], Iterator[Row]], on_progress: ProgressCallback = _ignore_progress
@@ -353,6 +358,7 @@ class PeerClient:
         chunks = codec.encode_rows(make_rows())
         started_at = asyncio.get_running_loop().time()
         rows_sent = row_bytes = find_bytes = 0
+        sent_tokens: list[int] = []
         chunk = await in_thread(self._executor, next, chunks, None)
         if chunk is None:
             return TransferResult(0, 0)
@@ -364,6 +370,7 @@ class PeerClient:
                 await self._wait_for_throttle(request.ByteSize())
                 yield request
                 rows_sent += chunk.row_count
+                sent_tokens.extend(chunk.tokens)
                 row_bytes += chunk.row_bytes
                 find_bytes += request.ByteSize() - chunk.row_bytes
                 self._record_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
@@ -385,9 +392,10 @@ class PeerClient:
                         f"invalid acknowledgment: {rows_sent} rows were sent, but the peer reports "
                         f"{response.rows_received} received and {response.rows_applied} applied"
                     )
+                unstored = codec.decode_skipped(response.skipped, sent_tokens)
         finally:
             self._record_request("Push", started_at, find_bytes, row_bytes, attempt)
-        return TransferResult(rows_sent, response.rows_applied, row_bytes)
+        return TransferResult(rows_sent, response.rows_applied, row_bytes, unstored)
 
     async def send_rows(
         self, target: str, tokens: NDArray[np.uint64], on_progress: ProgressCallback = _ignore_progress
@@ -424,7 +432,11 @@ class PeerClient:
         self._statistics.move_bytes += response.row_bytes
         if response.target_failure:
             raise PeerError(target, f"did not accept rows from {self.endpoint}: {response.target_failure}")
-        return TransferResult(response.rows_sent, response.rows_applied, response.row_bytes)
+        with self._translate_errors():
+            unstored, unsent = (
+                codec.decode_skipped(part, tokens.tolist()) for part in (response.unstored, response.unsent)
+            )
+        return TransferResult(response.rows_sent, response.rows_applied, response.row_bytes, unstored, unsent)
 
     async def heartbeat(self) -> None:
         """Renew the lease on the peer if the session is open.
@@ -553,6 +565,7 @@ class PeerClient:
             PeerError: No attempts are left, or the peer is down.
         """
         if attempt + 1 >= self._retry.attempts_max or not self._is_alive():
+            self.is_unresponsive = True
             raise PeerError(self.endpoint, error.detail) from error
         await asyncio.sleep(self._retry.compute_delay(attempt, self._random))
         return attempt + 1

@@ -5,9 +5,10 @@ A message is either accepted in full or rejected with :class:`~antientropy.error
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -18,25 +19,27 @@ from antientropy.core.diff.messages import varint
 from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.sketch import encode_column
+from antientropy.core.skipped_rows import SkippedRow, SkippedRows
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_span
 from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
     CHUNK_ROWS_MAX,
     CHUNK_ROWS_SENT_MAX,
-    EPOCH_LEAD_MAX,
     KEY_BYTES_MAX,
     KEYSPACE_BYTES_MAX,
     PREVIEW_KEYS_MAX,
+    RANGES_PER_REPAIR_MAX,
+    SKIP_REASON_CHARACTERS_MAX,
+    SKIPPED_ROWS_LISTED_MAX,
     TOKENS_PER_REQUEST_MAX,
+    VALUE_BYTES_CEILING,
 )
 from antientropy.stores.base import check_row
 from antientropy.v1 import repair_pb2 as pb
 
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
 _UNIFORM_VERSION_MARKER: Final = 255
-#: The mask for the hash of a replica set. 21 bits fit into a three-byte varint.
-_REPLICAS_HASH_MASK: Final = 2**21 - 1
 #: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
 _TOMBSTONE_MODE_ALL: Final = 1
 _TOMBSTONE_MODE_SOME: Final = 2
@@ -53,6 +56,8 @@ ENDPOINT_BYTES_MAX: Final = 260
 _ROW_OVERHEAD_BYTES: Final = 4 + 4 + 8 + 1
 #: The space reserved for the column and field headers of a chunk and for the message that encloses it.
 _CHUNK_OVERHEAD_BYTES: Final = 512
+
+RangeMessage = pb.CompareRequest | pb.RepairedRange | pb.ValidateRequest.Range | pb.ConfirmRequest.Range
 
 # --- packed columns ---
 
@@ -118,17 +123,27 @@ def check_endpoint(endpoint: str) -> str:
     return endpoint
 
 
-def write_range(request: pb.CompareRequest | pb.RepairedRange, token_range: TokenRange) -> None:
+def write_range(request: RangeMessage, token_range: TokenRange) -> None:
     """Write the inclusive bounds of a range into a message. The full range takes no space on the wire."""
     request.first_token, request.tokens_after = token_range.first, TOKEN_MAX - token_range.last
 
 
-def read_range(request: pb.CompareRequest | pb.RepairedRange) -> TokenRange:
+def read_range(request: RangeMessage) -> TokenRange:
     """Decode and validate the token range in a message."""
     first, last = request.first_token, TOKEN_MAX - request.tokens_after
     if first > last:
         raise PeerMessageError(f"empty token range: first token {first} is greater than last token {last}")
     return TokenRange(first, last)
+
+
+def read_ranges(messages: Sequence[RangeMessage]) -> list[TokenRange]:
+    """Decode and validate the ranges of a batched request, which must be disjoint and in ascending order."""
+    if len(messages) > RANGES_PER_REPAIR_MAX:
+        raise PeerMessageError(f"too many ranges: expected at most {RANGES_PER_REPAIR_MAX}, got {len(messages)}")
+    ranges = [read_range(message) for message in messages]
+    if any(following.first <= preceding.last for preceding, following in pairwise(ranges)):
+        raise PeerMessageError("the ranges overlap or are not in ascending order")
+    return ranges
 
 
 def decode_root(digest: bytes, count: int) -> Root:
@@ -190,21 +205,9 @@ def decode_hash_scheme(hash_scheme: int) -> tuple[int, int]:
     return hash_scheme % _HASH_VERSION_COUNT, hash_scheme // _HASH_VERSION_COUNT
 
 
-def check_epoch(peer_epoch: int, local_epoch: int) -> None:
-    """Check that a peer's hash epoch is plausible, because adopting it requires a scan of all rows.
-
-    Raises:
-        PeerMessageError: The peer's epoch is too far ahead of the local one.
-    """
-    if peer_epoch > local_epoch + EPOCH_LEAD_MAX:
-        raise PeerMessageError(
-            f"hash epoch {peer_epoch} is more than {EPOCH_LEAD_MAX} ahead of the local epoch {local_epoch}"
-        )
-
-
 def hash_replicas(endpoints: Iterable[str]) -> int:
-    """Return a nonzero 21-bit hash of a set of replicas."""
-    return (hashing.token_of(",".join(sorted(endpoints)).encode()) & _REPLICAS_HASH_MASK) or 1
+    """Return a nonzero 64-bit hash of a set of replicas."""
+    return hashing.token_of(",".join(sorted(endpoints)).encode()) or 1
 
 
 # --- requests ---
@@ -234,16 +237,17 @@ def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
 
 @dataclass(frozen=True, slots=True)
 class EncodedChunk:
-    """An encoded chunk of rows, with its row count and payload size."""
+    """An encoded chunk of rows, with its tokens, row count and payload size."""
 
     message: pb.RowColumns
+    tokens: list[int]
     row_count: int
     row_bytes: int
     """The total size of the keys and values."""
 
 
 def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
-    """Encode rows as a sequence of messages, each smaller than 1 MiB."""
+    """Encode rows as a sequence of messages, each of which is smaller than 1 MiB or contains a single row."""
     batch: list[Row] = []
     chunk_bytes = _CHUNK_OVERHEAD_BYTES
     for row in rows:
@@ -271,7 +275,8 @@ def _encode_chunk(rows: list[Row]) -> EncodedChunk:
         _xor_digests([row.digest for row in rows]),
     )
     content = b"".join([row.key for row in rows]) + b"".join([row.value for row in rows])
-    return EncodedChunk(pb.RowColumns(columns=b"".join(columns), content=content), len(rows), len(content))
+    message = pb.RowColumns(columns=b"".join(columns), content=content)
+    return EncodedChunk(message, [row.token for row in rows], len(rows), len(content))
 
 
 def _xor_digests(digests: list[bytes]) -> bytes:
@@ -280,7 +285,7 @@ def _xor_digests(digests: list[bytes]) -> bytes:
 
 
 def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
-    """Decode a chunk of rows, and validate it against its digest, the token range and the limits of a store.
+    """Decode a chunk of rows, and validate it against its digest, the token range and the limits of the protocol.
 
     Returns:
         The rows, in token order.
@@ -291,9 +296,10 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
     data = message.columns
     header, start = _unpack_header(data)
     count, tombstone_mode = header >> 2, header & 3
-    if not 0 < count <= CHUNK_ROWS_MAX or tombstone_mode > _TOMBSTONE_MODE_SOME or message.ByteSize() > CHUNK_BYTES_MAX:
+    bytes_max = VALUE_BYTES_CEILING + KEY_BYTES_MAX + _CHUNK_OVERHEAD_BYTES if count == 1 else CHUNK_BYTES_MAX
+    if not 0 < count <= CHUNK_ROWS_MAX or tombstone_mode > _TOMBSTONE_MODE_SOME or message.ByteSize() > bytes_max:
         raise PeerMessageError(
-            f"invalid chunk: expected 1 to {CHUNK_ROWS_MAX} rows in at most {CHUNK_BYTES_MAX} bytes and a known "
+            f"invalid chunk: expected 1 to {CHUNK_ROWS_MAX} rows in at most {bytes_max} bytes and a known "
             f"tombstone mode, got {count} rows in {message.ByteSize()} bytes and mode {tombstone_mode}"
         )
     key_lengths, end = unpack_column(data, count, start)
@@ -318,10 +324,45 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
     return rows
 
 
-def encode_sums(sums: RowSums) -> pb.MeasureResponse:
+def encode_skipped(skipped: SkippedRows) -> pb.SkippedRows | None:
+    """Encode skipped rows, or return None if there are none, so that the field takes no space."""
+    if not skipped.tokens:
+        return None
+    return pb.SkippedRows(
+        tokens=encode_tokens(np.array(sorted(skipped.tokens), np.uint64)),
+        listed=[pb.SkippedRows.Row(token=row.token, key=row.key, reason=row.reason) for row in skipped.listed],
+    )
+
+
+def decode_skipped(message: pb.SkippedRows, transfer_tokens: Collection[int]) -> SkippedRows:
+    """Decode and validate the rows that a peer skipped in the transfer of ``transfer_tokens``."""
+    if not message.ByteSize():
+        return SkippedRows()
+    tokens = set(decode_tokens(message.tokens, TokenRange.full()).tolist())
+    if not tokens.issubset(transfer_tokens):
+        raise PeerMessageError("the response skips rows that were not part of the transfer")
+    if not 0 < len(message.listed) <= SKIPPED_ROWS_LISTED_MAX or not all(
+        row.token in tokens
+        and len(row.key) <= KEY_BYTES_MAX
+        and 0 < len(row.reason) <= SKIP_REASON_CHARACTERS_MAX
+        and row.reason.isprintable()
+        for row in message.listed
+    ):
+        raise PeerMessageError(
+            f"invalid skipped rows: expected 1 to {SKIPPED_ROWS_LISTED_MAX} descriptions, each with a skipped token, "
+            f"a valid key and a printable reason of 1 to {SKIP_REASON_CHARACTERS_MAX} characters"
+        )
+    return SkippedRows(tokens, [SkippedRow(row.token, row.key, row.reason) for row in message.listed])
+
+
+def encode_sums(sums: RowSums, skipped: SkippedRows | None = None) -> pb.MeasureResponse:
     """Encode row totals as a Measure response."""
     return pb.MeasureResponse(
-        rows=sums.rows, row_bytes=sums.row_bytes, tombstones=sums.tombstones, first_keys=sums.first_keys
+        rows=sums.rows,
+        row_bytes=sums.row_bytes,
+        tombstones=sums.tombstones,
+        first_keys=sums.first_keys,
+        skipped=None if skipped is None else encode_skipped(skipped),
     )
 
 
@@ -380,7 +421,7 @@ def _check_rows(rows: list[Row], token_range: TokenRange) -> None:
     previous_token = token_range.first
     try:
         for row in rows:
-            check_row(row)
+            check_row(row, VALUE_BYTES_CEILING)
             token = row.token
             if not previous_token <= token <= token_range.last:
                 raise PeerMessageError(f"the row at token {token} is out of order or outside the range {token_range}")
@@ -416,7 +457,7 @@ class RejectionKind(Enum):
     NOT_READY = pb.Rejection.KIND_NOT_READY
     """The replica is still building its index."""
     NOT_A_REPLICA = pb.Rejection.KIND_NOT_A_REPLICA
-    """The peer does not hold the whole range or sees different replicas, because the ring has changed."""
+    """The peer does not hold the whole range or does not know the coordinator, because the ring has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -448,17 +489,15 @@ class CompareResult:
     """The result of comparing the coordinator's root with a peer's."""
 
     equal: bool
-    """Whether the roots are equal. If the request had a repaired version, the peer has durably recorded it."""
+    """Whether the roots are equal."""
     root_count: int
     """The number of rows that the peer has in the range."""
     purge_watermarks: NDArray[np.uint64]
     """The element-wise maximum of both sides' purge watermarks, with shape (256,). The peer's root and snapshot are
     based on them. If they exceed those in the request, the coordinator must adopt them for its own snapshot."""
     epoch: int
-    """The peer's hash epoch. If it differs from the local one, nothing was compared. The side with the lower epoch
+    """The peer's hash epoch. If it differs from the local one, nothing was compared. The side with the older epoch
     must rebuild its index before the next comparison. If that is the peer, it has already started."""
-    repaired_version: int = 0
-    """The peer's lowest repaired watermark in the range, or 0 if the request had no ``confirmed_session``."""
     rejection: Rejection | None = None
     """The peer's rejection, if any. In that case, nothing was compared and no session is open."""
 
@@ -472,6 +511,10 @@ class TransferResult:
     """The number of rows that superseded what the receiver had stored."""
     row_bytes: int = 0
     """The total size of the keys and values."""
+    unstored: SkippedRows = field(default_factory=SkippedRows)
+    """The rows that were sent, but that the receiver could not store."""
+    unsent: SkippedRows = field(default_factory=SkippedRows)
+    """The rows that a peer could not send to another peer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,8 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
     {
         method.name: method
         for method in (
+            Method("Validate", MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
+            Method("Confirm", MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
             Method("Compare", MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
             Method("Locate", MethodKind.UNARY, pb.LocateRequest, pb.LocateResponse),
             Method("Fetch", MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
@@ -68,6 +70,7 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
             Method("Recall", MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
             Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
             Method("Close", MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
+            Method("ExchangeRoster", MethodKind.UNARY, pb.ExchangeRosterRequest, pb.ExchangeRosterResponse),
         )
     }
 )

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import cached_property
+from typing import Final
 
 from antientropy.core import hashing
 from antientropy.core.rows import Row
@@ -14,6 +14,12 @@ from antientropy.core.tokens import TokenRange
 from antientropy.limits import ROWS_PER_READ_MAX, VALUE_BYTES_MAX
 from antientropy.stores.base import EnforcedWatermarks
 from antientropy.stores.template import BaseRowReader, BaseRowStore, RowHeader
+
+#: The number of edits up to which updating a sorted list of headers is cheaper than sorting them again.
+_EDITS_MAX: Final = 1_024
+
+#: A header that was removed and a header that was added. Either may be None.
+_Edit = tuple[RowHeader | None, RowHeader | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,18 +40,33 @@ def _list_tombstones(rows: dict[bytes, _StoredRow], after: RowHeader | None) -> 
 
 
 class _View:
-    """A snapshot of the rows that several readers can share. The rows are sorted on first use."""
+    """A snapshot of the rows that several readers can share. The rows are sorted on first use.
 
-    def __init__(self, rows: dict[bytes, _StoredRow]) -> None:
+    A repair opens many short-lived readers between writes. Their order is derived from that of the previous snapshot.
+    """
+
+    def __init__(
+        self,
+        rows: dict[bytes, _StoredRow],
+        previous_headers: list[RowHeader] | None = None,
+        edits: Sequence[_Edit] = (),
+    ) -> None:
         self.rows = rows
-
-    @cached_property
-    def _sorted_headers(self) -> list[RowHeader]:
-        return sorted(stored_row.header for stored_row in self.rows.values())
+        self.headers: list[RowHeader] | None = None
+        """The sorted headers, or None if they have not been needed yet."""
+        if previous_headers is not None:
+            self.headers = previous_headers.copy()
+            for removed, added in edits:
+                if removed is not None:
+                    del self.headers[bisect_left(self.headers, removed)]
+                if added is not None:
+                    insort(self.headers, added)
 
     def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
         """Return the headers of the rows in a token range, sorted by token and key."""
-        headers = self._sorted_headers
+        if self.headers is None:
+            self.headers = sorted(stored_row.header for stored_row in self.rows.values())
+        headers = self.headers
         first, end = bisect_left(headers, (token_range.first,)), bisect_left(headers, (token_range.last + 1,))
         return map(headers.__getitem__, range(first, end))
 
@@ -82,16 +103,23 @@ class _Table:
         self.metadata: dict[str, bytes] = {}
         self.tombstone_count = self.stored_bytes = self.version_max = 0
         self._view: _View | None = None
+        self._previous_headers: list[RowHeader] | None = None
+        self._edits: list[_Edit] = []
+        """The edits since the snapshot that had ``_previous_headers``."""
 
     def share(self) -> _View:
         """Return a snapshot of the rows."""
-        self._view = self._view or _View(self.rows)
+        self._view = self._view or _View(self.rows, self._previous_headers, self._edits)
         return self._view
 
-    def _unshare(self) -> dict[bytes, _StoredRow]:
+    def _unshare(self, edit: _Edit) -> dict[bytes, _StoredRow]:
         """Return the dictionary for modification, copying it first if a snapshot shares it."""
         if self._view is not None:
+            self._previous_headers, self._edits = self._view.headers, []
             self.rows, self._view = dict(self.rows), None
+        self._edits.append(edit)
+        if len(self._edits) > _EDITS_MAX:
+            self._previous_headers, self._edits = None, []
         return self.rows
 
     def get_header(self, token: int, key: bytes) -> RowHeader | None:  # noqa: ARG002 - the key is sufficient
@@ -108,12 +136,12 @@ class _Table:
     def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
         if previous is not None:
             self._count(self.rows[row.key].row, -1)
-        self._unshare()[row.key] = _StoredRow(header, row)
+        self._unshare((previous, header))[row.key] = _StoredRow(header, row)
         self._count(row, 1)
         self.version_max = max(self.version_max, row.version)
 
     def delete(self, header: RowHeader) -> None:
-        self._count(self._unshare().pop(header.key).row, -1)
+        self._count(self._unshare((header, None)).pop(header.key).row, -1)
 
     def put_metadata(self, name: str, value: bytes) -> None:
         self.metadata[name] = value

@@ -491,7 +491,7 @@ class BaseRowReader(ABC):
         for header, row in self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens)):
             if row.digest != header.digest:
                 raise StoreCorruptError(
-                    f"the row at token {header.token} does not match its digest; scrub this replica"
+                    f"the row {header.key!r} at token {header.token} does not match its digest; scrub this replica"
                 )
             yield row
 

@@ -29,6 +29,395 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class ValidateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Range(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FIRST_TOKEN_FIELD_NUMBER: _builtins.int
+        TOKENS_AFTER_FIELD_NUMBER: _builtins.int
+        ROOT_DIGEST_FIELD_NUMBER: _builtins.int
+        ROW_COUNT_FIELD_NUMBER: _builtins.int
+        PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+        REPLICAS_HASH_FIELD_NUMBER: _builtins.int
+        first_token: _builtins.int
+        """The bounds, the root and the purge watermarks are encoded as in CompareRequest."""
+        tokens_after: _builtins.int
+        root_digest: _builtins.bytes
+        row_count: _builtins.int
+        purge_watermarks: _builtins.bytes
+        replicas_hash: _builtins.int
+        """The xxh3_64 hash of the sorted, comma-separated endpoints of all replicas, because a repair counts only for a set
+        of replicas that all of them agree on. It is 0 if the repair does not include all replicas of the range.
+        """
+        def __init__(
+            self,
+            *,
+            first_token: _builtins.int = ...,
+            tokens_after: _builtins.int = ...,
+            root_digest: _builtins.bytes = ...,
+            row_count: _builtins.int = ...,
+            purge_watermarks: _builtins.bytes = ...,
+            replicas_hash: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "purge_watermarks", b"purge_watermarks", "replicas_hash", b"replicas_hash", "root_digest", b"root_digest", "row_count", b"row_count", "tokens_after", b"tokens_after"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    COORDINATOR_FIELD_NUMBER: _builtins.int
+    HASH_SCHEME_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
+    REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    FORCED_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    coordinator: _builtins.str
+    """The endpoint of the coordinator, which must be a replica of each range."""
+    hash_scheme: _builtins.int
+    """The hash scheme of the roots, as in CompareRequest."""
+    repair: _builtins.int
+    """The ID under which the ranges will be confirmed."""
+    repaired_version: _builtins.bytes
+    """The version up to which the ranges with a `replicas_hash` count as repaired if the repair completes. From now on,
+    the participant accepts older rows only from repair. Versions are encoded as 8 big-endian bytes without trailing
+    zeros, so 0 is empty.
+    """
+    forced: _builtins.bool
+    """Whether the participant's purge watermarks are ignored, as in CompareRequest."""
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateRequest.Range]:
+        """At most 4,096 disjoint ranges in ascending order."""
+
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        coordinator: _builtins.str = ...,
+        hash_scheme: _builtins.int = ...,
+        repair: _builtins.int = ...,
+        repaired_version: _builtins.bytes = ...,
+        ranges: _abc.Iterable[Global___ValidateRequest.Range] | None = ...,
+        forced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinator", b"coordinator", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair", "repaired_version", b"repaired_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValidateRequest: _TypeAlias = ValidateRequest  # noqa: Y015
+
+@_typing.final
+class ValidateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Outcome:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ValidateResponse._Outcome.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        OUTCOME_EQUAL: ValidateResponse._Outcome.ValueType  # 0
+        OUTCOME_UNEQUAL: ValidateResponse._Outcome.ValueType  # 1
+        """The range needs a session: the roots differ or cannot be compared yet, or another session is open."""
+        OUTCOME_NOT_HELD: ValidateResponse._Outcome.ValueType  # 2
+        """The participant does not hold the whole range."""
+        OUTCOME_DISPUTED: ValidateResponse._Outcome.ValueType  # 3
+        """The participant sees different replicas."""
+
+    class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
+    OUTCOME_EQUAL: ValidateResponse.Outcome.ValueType  # 0
+    OUTCOME_UNEQUAL: ValidateResponse.Outcome.ValueType  # 1
+    """The range needs a session: the roots differ or cannot be compared yet, or another session is open."""
+    OUTCOME_NOT_HELD: ValidateResponse.Outcome.ValueType  # 2
+    """The participant does not hold the whole range."""
+    OUTCOME_DISPUTED: ValidateResponse.Outcome.ValueType  # 3
+    """The participant sees different replicas."""
+
+    @_typing.final
+    class Range(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        OUTCOME_FIELD_NUMBER: _builtins.int
+        REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
+        PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+        outcome: Global___ValidateResponse.Outcome.ValueType
+        repaired_version: _builtins.bytes
+        """The participant's lowest repaired watermark in the range."""
+        purge_watermarks: _builtins.bytes
+        """The higher of both sides' purge watermarks. If empty, those of the request apply."""
+        def __init__(
+            self,
+            *,
+            outcome: Global___ValidateResponse.Outcome.ValueType = ...,
+            repaired_version: _builtins.bytes = ...,
+            purge_watermarks: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "purge_watermarks", b"purge_watermarks", "repaired_version", b"repaired_version"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateResponse.Range]:
+        """One entry for each range of the request."""
+
+    def __init__(
+        self,
+        *,
+        ranges: _abc.Iterable[Global___ValidateResponse.Range] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValidateResponse: _TypeAlias = ValidateResponse  # noqa: Y015
+
+@_typing.final
+class ConfirmRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Range(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FIRST_TOKEN_FIELD_NUMBER: _builtins.int
+        TOKENS_AFTER_FIELD_NUMBER: _builtins.int
+        PURGE_VERSION_FIELD_NUMBER: _builtins.int
+        PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+        first_token: _builtins.int
+        tokens_after: _builtins.int
+        purge_version: _builtins.bytes
+        """The repaired watermark that every replica had recorded before this repair. Older tombstones may be purged."""
+        purge_watermarks: _builtins.bytes
+        """The highest purge watermarks of all replicas."""
+        def __init__(
+            self,
+            *,
+            first_token: _builtins.int = ...,
+            tokens_after: _builtins.int = ...,
+            purge_version: _builtins.bytes = ...,
+            purge_watermarks: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "purge_version", b"purge_version", "purge_watermarks", b"purge_watermarks", "tokens_after", b"tokens_after"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    repair: _builtins.int
+    """The ID from ValidateRequest. A participant that has restarted since then ignores the confirmation."""
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfirmRequest.Range]: ...
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        repair: _builtins.int = ...,
+        ranges: _abc.Iterable[Global___ConfirmRequest.Range] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "ranges", b"ranges", "repair", b"repair"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmRequest: _TypeAlias = ConfirmRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmResponse: _TypeAlias = ConfirmResponse  # noqa: Y015
+
+@_typing.final
+class Roster(_message.Message):
+    """The members of a sharded cluster and the partitions that they hold. Each member also stores it in this format."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Member(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        HOST_ID_FIELD_NUMBER: _builtins.int
+        ENDPOINT_FIELD_NUMBER: _builtins.int
+        DATACENTER_FIELD_NUMBER: _builtins.int
+        RACK_FIELD_NUMBER: _builtins.int
+        PLACEMENT_KEY_FIELD_NUMBER: _builtins.int
+        REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+        IS_LEAVING_FIELD_NUMBER: _builtins.int
+        JOINED_FIELD_NUMBER: _builtins.int
+        GENERATION_FIELD_NUMBER: _builtins.int
+        SEQUENCE_FIELD_NUMBER: _builtins.int
+        PARTITIONS_FIELD_NUMBER: _builtins.int
+        host_id: _builtins.str
+        endpoint: _builtins.str
+        datacenter: _builtins.str
+        rack: _builtins.str
+        placement_key: _builtins.str
+        """The key that ranks the member for each partition, if it is not `host_id`."""
+        replication_factor: _builtins.int
+        is_leaving: _builtins.bool
+        joined: _builtins.int
+        """The gossip generation in which the member's store joined the cluster."""
+        generation: _builtins.int
+        """The member's current gossip generation."""
+        sequence: _builtins.int
+        """The number of changes to this entry."""
+        partitions: _builtins.bytes
+        """The state of each of the 256 partitions, as 4 bits each, with the first partition in the high bits."""
+        def __init__(
+            self,
+            *,
+            host_id: _builtins.str = ...,
+            endpoint: _builtins.str = ...,
+            datacenter: _builtins.str = ...,
+            rack: _builtins.str = ...,
+            placement_key: _builtins.str = ...,
+            replication_factor: _builtins.int = ...,
+            is_leaving: _builtins.bool = ...,
+            joined: _builtins.int = ...,
+            generation: _builtins.int = ...,
+            sequence: _builtins.int = ...,
+            partitions: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenter", b"datacenter", "endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "is_leaving", b"is_leaving", "joined", b"joined", "partitions", b"partitions", "placement_key", b"placement_key", "rack", b"rack", "replication_factor", b"replication_factor", "sequence", b"sequence"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class RemovedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    created_at: _builtins.int
+    """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Roster.Member]: ...
+    @_builtins.property
+    def removed(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The highest removed generation of each removed host ID."""
+
+    def __init__(
+        self,
+        *,
+        created_at: _builtins.int = ...,
+        members: _abc.Iterable[Global___Roster.Member] | None = ...,
+        removed: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "members", b"members", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Roster: _TypeAlias = Roster  # noqa: Y015
+
+@_typing.final
+class ExchangeRosterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    ROSTER_FIELD_NUMBER: _builtins.int
+    WITH_WATERMARKS_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    host_id: _builtins.str
+    """The host ID that the caller expects at this endpoint."""
+    with_watermarks: _builtins.bool
+    """Whether the caller is enrolling, and needs the watermarks."""
+    caller: _builtins.str
+    """The host ID of the caller."""
+    @_builtins.property
+    def roster(self) -> Global___Roster: ...
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        host_id: _builtins.str = ...,
+        roster: Global___Roster | None = ...,
+        with_watermarks: _builtins.bool = ...,
+        caller: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "host_id", b"host_id", "keyspace", b"keyspace", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExchangeRosterRequest: _TypeAlias = ExchangeRosterRequest  # noqa: Y015
+
+@_typing.final
+class ExchangeRosterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROSTER_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def roster(self) -> Global___Roster: ...
+    @_builtins.property
+    def watermarks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The write fence, the repaired watermarks and the purge watermarks, each encoded like purge watermarks."""
+
+    def __init__(
+        self,
+        *,
+        roster: Global___Roster | None = ...,
+        watermarks: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster", "watermarks", b"watermarks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExchangeRosterResponse: _TypeAlias = ExchangeRosterResponse  # noqa: Y015
+
+@_typing.final
 class CompareRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -62,12 +451,7 @@ class CompareRequest(_message.Message):
     FIRST_TOKEN_FIELD_NUMBER: _builtins.int
     TOKENS_AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    OWNER_POSITION_FIELD_NUMBER: _builtins.int
-    REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
-    CONFIRMED_SESSION_FIELD_NUMBER: _builtins.int
-    PURGE_VERSION_FIELD_NUMBER: _builtins.int
     FORCED_FIELD_NUMBER: _builtins.int
-    REPLICAS_HASH_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session ID. The coordinator chooses one that is greater than its earlier ones. It may be 0 only with OPEN_NONE."""
     sequence: _builtins.int
@@ -82,7 +466,7 @@ class CompareRequest(_message.Message):
     row_count: _builtins.int
     purge_watermarks: _builtins.bytes
     """The purge watermark of each bucket in the range. Tombstones with a lower version are excluded. This is a packed
-    column or, if all are equal, the byte 255 followed by one version in the encoding below. If empty, all are 0.
+    column or, if all are equal, the byte 255 followed by one version as in ValidateRequest. If empty, all are 0.
     """
     keyspace: _builtins.str
     """The keyspace. This and the following fields, except `forced`, are omitted once the session is open."""
@@ -94,22 +478,8 @@ class CompareRequest(_message.Message):
     """The endpoint of the coordinator, which holds the lease. It appears in messages, and lets a newer session of the
     same coordinator take over.
     """
-    owner_position: _builtins.int
-    """Replaces `owner` if `replicas_hash` is set: the 1-based position of the coordinator among the sorted endpoints."""
-    repaired_version: _builtins.bytes
-    """The version up to which the range counts as repaired if the session completes. From now on, the participant accepts
-    older rows only from repair. Versions are encoded as 8 big-endian bytes without trailing zeros, so 0 is empty.
-    """
-    confirmed_session: _builtins.int
-    """The ID of an earlier session that completed, which the participant durably records as repaired, or 0 for none."""
-    purge_version: _builtins.bytes
-    """The repaired watermark that every replica has recorded. Older tombstones may be purged."""
     forced: _builtins.bool
     """Whether to include stale replicas. If set, no tombstones are excluded, regardless of the purge watermarks."""
-    replicas_hash: _builtins.int
-    """21 bits of the xxh3_64 hash of the sorted, comma-separated endpoints of all replicas. It is set together with
-    `repaired_version`, because a session counts only for a set of replicas that both sides agree on.
-    """
     def __init__(
         self,
         *,
@@ -124,16 +494,11 @@ class CompareRequest(_message.Message):
         first_token: _builtins.int = ...,
         tokens_after: _builtins.int = ...,
         owner: _builtins.str = ...,
-        owner_position: _builtins.int = ...,
-        repaired_version: _builtins.bytes = ...,
-        confirmed_session: _builtins.int = ...,
-        purge_version: _builtins.bytes = ...,
         forced: _builtins.bool = ...,
-        replicas_hash: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_session", b"confirmed_session", "first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "owner_position", b"owner_position", "purge_version", b"purge_version", "purge_watermarks", b"purge_watermarks", "repaired_version", b"repaired_version", "replicas_hash", b"replicas_hash", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "purge_watermarks", b"purge_watermarks", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -148,7 +513,6 @@ class CompareResponse(_message.Message):
     PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
     HASH_SCHEME_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
-    REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
     equal: _builtins.bool
     row_count_delta: _builtins.int
     """The participant's row count minus the one in the request. It is set only if the roots differ."""
@@ -158,8 +522,6 @@ class CompareResponse(_message.Message):
     """The participant's hash scheme, if it differs from the request's. The side with the lower epoch rebuilds its index,
     and the coordinator then retries.
     """
-    repaired_version: _builtins.bytes
-    """The participant's lowest repaired watermark in the range, in reply to `confirmed_session`."""
     @_builtins.property
     def rejection(self) -> Global___Rejection:
         """If set, nothing was compared and no session is open."""
@@ -172,11 +534,10 @@ class CompareResponse(_message.Message):
         purge_watermarks: _builtins.bytes = ...,
         hash_scheme: _builtins.int = ...,
         rejection: Global___Rejection | None = ...,
-        repaired_version: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "hash_scheme", b"hash_scheme", "purge_watermarks", b"purge_watermarks", "rejection", b"rejection", "repaired_version", b"repaired_version", "row_count_delta", b"row_count_delta"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "hash_scheme", b"hash_scheme", "purge_watermarks", b"purge_watermarks", "rejection", b"rejection", "row_count_delta", b"row_count_delta"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -206,7 +567,7 @@ class Rejection(_message.Message):
         KIND_NOT_READY: Rejection._Kind.ValueType  # 5
         """The participant is still building its index."""
         KIND_NOT_A_REPLICA: Rejection._Kind.ValueType  # 6
-        """The participant does not hold the whole range, or sees a different set of replicas."""
+        """The participant does not hold the whole range, or does not know the coordinator as a replica of it."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Rejection.Kind.ValueType  # 0
@@ -221,7 +582,7 @@ class Rejection(_message.Message):
     KIND_NOT_READY: Rejection.Kind.ValueType  # 5
     """The participant is still building its index."""
     KIND_NOT_A_REPLICA: Rejection.Kind.ValueType  # 6
-    """The participant does not hold the whole range, or sees a different set of replicas."""
+    """The participant does not hold the whole range, or does not know the coordinator as a replica of it."""
 
     KIND_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
@@ -313,13 +674,67 @@ class FetchRequest(_message.Message):
 Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
 
 @_typing.final
+class SkippedRows(_message.Message):
+    """The rows that a replica could not send or store. The rest of the transfer is not affected by them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Row(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TOKEN_FIELD_NUMBER: _builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        REASON_FIELD_NUMBER: _builtins.int
+        token: _builtins.int
+        key: _builtins.bytes
+        """Empty if the row is unreadable."""
+        reason: _builtins.str
+        """A printable predicate of at most 400 characters, such as "was rejected by the store: ..."."""
+        def __init__(
+            self,
+            *,
+            token: _builtins.int = ...,
+            key: _builtins.bytes = ...,
+            reason: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "reason", b"reason", "token", b"token"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TOKENS_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
+    tokens: _builtins.bytes
+    """The tokens of all skipped rows, 8 bytes each, in strictly ascending order."""
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedRows.Row]:
+        """Descriptions of 1 to 10 of these rows."""
+
+    def __init__(
+        self,
+        *,
+        tokens: _builtins.bytes = ...,
+        listed: _abc.Iterable[Global___SkippedRows.Row] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["listed", b"listed", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkippedRows: _TypeAlias = SkippedRows  # noqa: Y015
+
+@_typing.final
 class RowColumns(_message.Message):
-    """A chunk of n rows that is smaller than 1 MiB."""
+    """A chunk of n rows that is smaller than 1 MiB, or a single row whose value has at most 3 MiB."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     COLUMNS_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     columns: _builtins.bytes
     """In this order: the varint 4 * n + mode, packed columns of the key lengths, the value lengths and the versions, the
     tombstone flags, and the 16-byte XOR of the row digests.
@@ -329,15 +744,20 @@ class RowColumns(_message.Message):
     """
     content: _builtins.bytes
     """All keys, followed by all values."""
+    @_builtins.property
+    def skipped(self) -> Global___SkippedRows:
+        """Replaces the other fields in the last message of a Fetch stream, if any rows could not be sent."""
+
     def __init__(
         self,
         *,
         columns: _builtins.bytes = ...,
         content: _builtins.bytes = ...,
+        skipped: Global___SkippedRows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["skipped", b"skipped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "content", b"content"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "content", b"content", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -373,18 +793,24 @@ class PushResponse(_message.Message):
 
     ROWS_RECEIVED_FIELD_NUMBER: _builtins.int
     ROWS_APPLIED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     rows_received: _builtins.int
     rows_applied: _builtins.int
     """The number of rows that superseded what was stored."""
+    @_builtins.property
+    def skipped(self) -> Global___SkippedRows:
+        """The rows that were received but could not be stored."""
+
     def __init__(
         self,
         *,
         rows_received: _builtins.int = ...,
         rows_applied: _builtins.int = ...,
+        skipped: Global___SkippedRows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["skipped", b"skipped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows_applied", b"rows_applied", "rows_received", b"rows_received"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows_applied", b"rows_applied", "rows_received", b"rows_received", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,6 +854,8 @@ class SendResponse(_message.Message):
     ROW_BYTES_FIELD_NUMBER: _builtins.int
     OTHER_BYTES_FIELD_NUMBER: _builtins.int
     TARGET_FAILURE_FIELD_NUMBER: _builtins.int
+    UNSENT_FIELD_NUMBER: _builtins.int
+    UNSTORED_FIELD_NUMBER: _builtins.int
     rows_sent: _builtins.int
     rows_applied: _builtins.int
     row_bytes: _builtins.int
@@ -436,6 +864,12 @@ class SendResponse(_message.Message):
     """All other bytes exchanged with the target."""
     target_failure: _builtins.str
     """The reason why the target failed, if it did. The byte counts include what was sent before the failure."""
+    @_builtins.property
+    def unsent(self) -> Global___SkippedRows:
+        """The rows that this replica could not send, and those that the target could not store."""
+
+    @_builtins.property
+    def unstored(self) -> Global___SkippedRows: ...
     def __init__(
         self,
         *,
@@ -444,10 +878,12 @@ class SendResponse(_message.Message):
         row_bytes: _builtins.int = ...,
         other_bytes: _builtins.int = ...,
         target_failure: _builtins.str = ...,
+        unsent: Global___SkippedRows | None = ...,
+        unstored: Global___SkippedRows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["unsent", b"unsent", "unstored", b"unstored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_bytes", b"other_bytes", "row_bytes", b"row_bytes", "rows_applied", b"rows_applied", "rows_sent", b"rows_sent", "target_failure", b"target_failure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_bytes", b"other_bytes", "row_bytes", b"row_bytes", "rows_applied", b"rows_applied", "rows_sent", b"rows_sent", "target_failure", b"target_failure", "unsent", b"unsent", "unstored", b"unstored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -484,6 +920,7 @@ class MeasureResponse(_message.Message):
     ROW_BYTES_FIELD_NUMBER: _builtins.int
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     FIRST_KEYS_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     rows: _builtins.int
     row_bytes: _builtins.int
     """The total size of the keys and values."""
@@ -492,6 +929,10 @@ class MeasureResponse(_message.Message):
     def first_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The keys of the first 10 rows at most, in token order."""
 
+    @_builtins.property
+    def skipped(self) -> Global___SkippedRows:
+        """The rows that could not be sent. They are not included in the totals."""
+
     def __init__(
         self,
         *,
@@ -499,10 +940,11 @@ class MeasureResponse(_message.Message):
         row_bytes: _builtins.int = ...,
         tombstones: _builtins.int = ...,
         first_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        skipped: Global___SkippedRows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["skipped", b"skipped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "tombstones", b"tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_keys", b"first_keys", "row_bytes", b"row_bytes", "rows", b"rows", "skipped", b"skipped", "tombstones", b"tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -562,7 +1004,7 @@ class RepairedRange(_message.Message):
     """The bounds of the range, encoded as in CompareRequest."""
     tokens_after: _builtins.int
     replicas_hash: _builtins.int
-    """The hash of the participating replicas, as in CompareRequest. The entry is valid only for that set of replicas."""
+    """The hash of the participating replicas, as in ValidateRequest. The entry is valid only for that set of replicas."""
     repaired_at: _builtins.float
     """The start time of the repair, in seconds since the epoch."""
     differences: _builtins.int

@@ -34,6 +34,16 @@ class RepairPeerServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.Validate = channel.unary_unary(
+                '/antientropy.v1.RepairPeerService/Validate',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.ValidateRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.ValidateResponse.FromString,
+                _registered_method=True)
+        self.Confirm = channel.unary_unary(
+                '/antientropy.v1.RepairPeerService/Confirm',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.ConfirmRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.ConfirmResponse.FromString,
+                _registered_method=True)
         self.Compare = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Compare',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.CompareRequest.SerializeToString,
@@ -79,10 +89,29 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.CloseRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.CloseResponse.FromString,
                 _registered_method=True)
+        self.ExchangeRoster = channel.unary_unary(
+                '/antientropy.v1.RepairPeerService/ExchangeRoster',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
+                _registered_method=True)
 
 
 class RepairPeerServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
+
+    def Validate(self, request, context):
+        """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Confirm(self, request, context):
+        """Records that ranges were repaired with all of their replicas, and permits purging their tombstones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Compare(self, request, context):
         """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
@@ -100,7 +129,7 @@ class RepairPeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Returns the rows at the given tokens, in token order.
+        """Returns the current rows at the given tokens, in token order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,9 +177,26 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExchangeRoster(self, request, context):
+        """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RepairPeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Validate': grpc.unary_unary_rpc_method_handler(
+                    servicer.Validate,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ValidateRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.ValidateResponse.SerializeToString,
+            ),
+            'Confirm': grpc.unary_unary_rpc_method_handler(
+                    servicer.Confirm,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ConfirmRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.ConfirmResponse.SerializeToString,
+            ),
             'Compare': grpc.unary_unary_rpc_method_handler(
                     servicer.Compare,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.CompareRequest.FromString,
@@ -196,6 +242,11 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.CloseRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.CloseResponse.SerializeToString,
             ),
+            'ExchangeRoster': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExchangeRoster,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'antientropy.v1.RepairPeerService', rpc_method_handlers)
@@ -206,6 +257,60 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class RepairPeerService(object):
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def Validate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Validate',
+            antientropy_dot_v1_dot_repair__pb2.ValidateRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.ValidateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Confirm(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Confirm',
+            antientropy_dot_v1_dot_repair__pb2.ConfirmRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.ConfirmResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Compare(request,
@@ -440,6 +545,33 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/Close',
             antientropy_dot_v1_dot_repair__pb2.CloseRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.CloseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExchangeRoster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/ExchangeRoster',
+            antientropy_dot_v1_dot_repair__pb2.ExchangeRosterRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.ExchangeRosterResponse.FromString,
             options,
             channel_credentials,
             insecure,

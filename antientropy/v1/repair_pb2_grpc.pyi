@@ -40,6 +40,10 @@ class RepairPeerServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RepairPeerServiceAsyncStub: ...
+    Validate: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ValidateRequest, _repair_pb2.ValidateResponse]
+    """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip."""
+    Confirm: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]
+    """Records that ranges were repaired with all of their replicas, and permits purging their tombstones."""
     Compare: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CompareRequest, _repair_pb2.CompareResponse]
     """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
     the participant. If they are equal, it closes the session.
@@ -47,7 +51,7 @@ class RepairPeerServiceStub:
     Locate: _grpc.UnaryUnaryMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
     Fetch: _grpc.UnaryStreamMultiCallable[_repair_pb2.FetchRequest, _repair_pb2.RowColumns]
-    """Returns the rows at the given tokens, in token order."""
+    """Returns the current rows at the given tokens, in token order."""
     Push: _grpc.StreamUnaryMultiCallable[_repair_pb2.PushRequest, _repair_pb2.PushResponse]
     """Streams rows to the participant, which validates each chunk in full and then applies the rows that win."""
     Send: _grpc.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]
@@ -60,10 +64,16 @@ class RepairPeerServiceStub:
     """Renews the lease of a session."""
     Close: _grpc.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+    ExchangeRoster: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]
+    """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
 
 @_typing.type_check_only
 class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    Validate: _aio.UnaryUnaryMultiCallable[_repair_pb2.ValidateRequest, _repair_pb2.ValidateResponse]  # type: ignore[assignment]
+    """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip."""
+    Confirm: _aio.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]  # type: ignore[assignment]
+    """Records that ranges were repaired with all of their replicas, and permits purging their tombstones."""
     Compare: _aio.UnaryUnaryMultiCallable[_repair_pb2.CompareRequest, _repair_pb2.CompareResponse]  # type: ignore[assignment]
     """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
     the participant. If they are equal, it closes the session.
@@ -71,7 +81,7 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     Locate: _aio.UnaryUnaryMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]  # type: ignore[assignment]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
     Fetch: _aio.UnaryStreamMultiCallable[_repair_pb2.FetchRequest, _repair_pb2.RowColumns]  # type: ignore[assignment]
-    """Returns the rows at the given tokens, in token order."""
+    """Returns the current rows at the given tokens, in token order."""
     Push: _aio.StreamUnaryMultiCallable[_repair_pb2.PushRequest, _repair_pb2.PushResponse]  # type: ignore[assignment]
     """Streams rows to the participant, which validates each chunk in full and then applies the rows that win."""
     Send: _aio.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]  # type: ignore[assignment]
@@ -84,8 +94,26 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Renews the lease of a session."""
     Close: _aio.UnaryUnaryMultiCallable[_repair_pb2.CloseRequest, _repair_pb2.CloseResponse]  # type: ignore[assignment]
     """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+    ExchangeRoster: _aio.UnaryUnaryMultiCallable[_repair_pb2.ExchangeRosterRequest, _repair_pb2.ExchangeRosterResponse]  # type: ignore[assignment]
+    """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
 
 class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def Validate(
+        self,
+        request: _repair_pb2.ValidateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repair_pb2.ValidateResponse, _abc.Awaitable[_repair_pb2.ValidateResponse]]:
+        """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip."""
+
+    @_abc_1.abstractmethod
+    def Confirm(
+        self,
+        request: _repair_pb2.ConfirmRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repair_pb2.ConfirmResponse, _abc.Awaitable[_repair_pb2.ConfirmResponse]]:
+        """Records that ranges were repaired with all of their replicas, and permits purging their tombstones."""
+
     @_abc_1.abstractmethod
     def Compare(
         self,
@@ -110,7 +138,7 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repair_pb2.FetchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_repair_pb2.RowColumns], _abc.AsyncIterator[_repair_pb2.RowColumns]]:
-        """Returns the rows at the given tokens, in token order."""
+        """Returns the current rows at the given tokens, in token order."""
 
     @_abc_1.abstractmethod
     def Push(
@@ -159,5 +187,13 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_repair_pb2.CloseResponse, _abc.Awaitable[_repair_pb2.CloseResponse]]:
         """Releases the snapshot and the lease of a session. An unknown session is not an error."""
+
+    @_abc_1.abstractmethod
+    def ExchangeRoster(
+        self,
+        request: _repair_pb2.ExchangeRosterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repair_pb2.ExchangeRosterResponse, _abc.Awaitable[_repair_pb2.ExchangeRosterResponse]]:
+        """Merges the rosters of two members of a sharded cluster. Each side has saved the result before it acts on it."""
 
 def add_RepairPeerServiceServicer_to_server(servicer: RepairPeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

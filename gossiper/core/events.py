@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gossiper.core.application_states import ApplicationState, parse_status
+from gossiper.core.application_states import ApplicationState, ReplacedNode, parse_replaces, parse_status
 from gossiper.core.messages import Liveness, Query, States, UserEvent, VersionedValue
 
 Where = tuple[tuple[str, str], ...]
@@ -74,6 +74,11 @@ class EndpointView:
     def host_id(self) -> str | None:
         """The stable identity of the node, which survives address changes, or None if it is not known."""
         return self.get(ApplicationState.HOST_ID)
+
+    @property
+    def replaces(self) -> tuple[ReplacedNode, ...]:
+        """The host ID and the generation of the node that this one replaced, followed by those that it replaced."""
+        return parse_replaces(self.get(ApplicationState.REPLACES))
 
     @property
     def serving(self) -> bool:

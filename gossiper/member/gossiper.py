@@ -141,9 +141,10 @@ class AsyncGossiper(GossiperBase):
         metrics = GossipMetrics() if metrics is None else metrics
         own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
-        if own_thread:
-            services = [functools.partial(self._register_service, service) for service in services]
-        runner = ProtocolRunner(config, services=services, transport=transport, clock=clock, metrics=metrics)
+        self._services: list[Callable[[grpc.aio.Server], None]] = list(services)
+        self._accepts_services = True
+        register_services = functools.partial(self._register_services, is_relayed=own_thread)
+        runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
         if own_thread:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         super().__init__(runner, ProtocolLoop(own_thread=own_thread))
@@ -173,6 +174,7 @@ class AsyncGossiper(GossiperBase):
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
         self._application_loop = asyncio.get_running_loop()
+        self._accepts_services = False
         if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
             timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
             self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)
@@ -189,10 +191,28 @@ class AsyncGossiper(GossiperBase):
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
             self._loop.wait(self._runner.stop)
 
-    def _register_service(self, service: Callable[[grpc.aio.Server], None], server: grpc.aio.Server) -> None:
-        from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
+    def add_service(self, register: Callable[[grpc.aio.Server], None]) -> None:
+        """Add a gRPC service to this node's server, like an entry of ``services``.
 
-        service(cast("grpc.aio.Server", ApplicationServer(server, self._application_loop)))
+        Args:
+            register: A function that is called with the server before it starts.
+
+        Raises:
+            LifecycleError: The gossiper has already been started.
+        """
+        if not callable(register):
+            arguments.reject_type("register", register, "a function")
+        if not self._accepts_services:
+            raise LifecycleError("cannot add a service to a gossiper that has been started; pass one that has not")
+        self._services.append(register)
+
+    def _register_services(self, server: grpc.aio.Server, *, is_relayed: bool) -> None:
+        if is_relayed:
+            from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
+
+            server = cast("grpc.aio.Server", ApplicationServer(server, self._application_loop))
+        for register in self._services:
+            register(server)
 
     async def stop(self) -> None:
         """Deliver what is still queued, announce the shutdown to the peers, and release all resources.

@@ -74,6 +74,7 @@ class Locator:
 
     Attributes:
         request_count: The number of requests so far, each of which is one round trip.
+        has_compared_digests: Whether digests are compared throughout the range, so that no conflict is missed.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class Locator:
         self._pending_request: LocateRequest | None = None
         self._has_tried_fallback = False
         self.request_count = 0
+        self.has_compared_digests = with_digests
         root = np.zeros(1, np.int64)
         if strategy is Strategy.DESCENT or with_digests:
             self._tree.descend(0, root, with_digests=with_digests)
@@ -206,6 +208,7 @@ class Locator:
             return
         self._has_tried_fallback = True
         if not self.rows_by_strategy and not self._tree.inconsistent_nodes:
+            self.has_compared_digests = True
             self._tree.descend(0, np.zeros(1, np.int64), with_digests=True)
 
     def _collect_sketch_results(self, sketch: SketchSearch) -> None:

@@ -1,0 +1,85 @@
+"""Converts rosters to and from protobuf. A roster from a peer or from the store is accepted in full or not at all."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from antientropy.core.placement import PARTITIONS
+from antientropy.core.roster import Member, PartitionState, Roster
+from antientropy.errors import PeerMessageError
+from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
+from antientropy.rpc.codec import ENDPOINT_BYTES_MAX
+from antientropy.v1 import repair_pb2 as pb
+
+#: The maximum length of a host ID or a placement key, which are UUIDs.
+_ID_BYTES_MAX: Final = 64
+#: The maximum length of the name of a data center or a rack.
+_NAME_BYTES_MAX: Final = 256
+#: The highest generation or sequence number. It leaves room for the increments of a member that has to exceed one.
+_COUNTER_MAX: Final = 2**63
+_COPIED_FIELDS: Final = (
+    *("host_id", "endpoint", "datacenter", "rack", "placement_key"),
+    *("replication_factor", "is_leaving", "joined", "generation", "sequence"),
+)
+
+
+def encode_roster(roster: Roster) -> pb.Roster:
+    """Encode a roster, with its members in a canonical order."""
+    message = pb.Roster(created_at=roster.created_at, removed=roster.removed)
+    for _, member in sorted(roster.members.items()):
+        states = member.partitions
+        packed_states = bytes(high << 4 | low for high, low in zip(states[::2], states[1::2], strict=True))
+        message.members.add(partitions=packed_states, **{name: getattr(member, name) for name in _COPIED_FIELDS})
+    return message
+
+
+def decode_roster(message: pb.Roster) -> Roster:
+    """Return the roster that a message describes, after validating it.
+
+    Raises:
+        PeerMessageError: The roster is malformed or exceeds a limit.
+    """
+    members = {entry.host_id: _decode_member(entry) for entry in message.members}
+    if len(members) != len(message.members):
+        raise PeerMessageError("invalid roster: a host ID appears twice")
+    for host_id in message.removed:
+        _check_length("host ID", host_id, 1, _ID_BYTES_MAX)
+    roster = Roster(message.created_at, members, dict(message.removed))
+    check_size(roster)
+    return roster
+
+
+def check_size(roster: Roster) -> None:
+    """Check the number of entries in a roster.
+
+    Raises:
+        PeerMessageError: The roster exceeds a limit.
+    """
+    if len(roster.members) > RING_MEMBERS_MAX or len(roster.removed) > REMOVED_MEMBERS_MAX:
+        raise PeerMessageError(
+            f"the roster has {len(roster.members)} members and {len(roster.removed)} removed members, but at most "
+            f"{RING_MEMBERS_MAX} and {REMOVED_MEMBERS_MAX} are supported"
+        )
+
+
+def _decode_member(entry: pb.Roster.Member) -> Member:
+    _check_length("host ID", entry.host_id, 1, _ID_BYTES_MAX)
+    _check_length("placement key", entry.placement_key, 0, _ID_BYTES_MAX)
+    _check_length("endpoint", entry.endpoint, 1, ENDPOINT_BYTES_MAX)
+    _check_length("data center", entry.datacenter, 0, _NAME_BYTES_MAX)
+    _check_length("rack", entry.rack, 0, _NAME_BYTES_MAX)
+    states = bytes(state for pair in entry.partitions for state in divmod(pair, 16))
+    if len(states) != PARTITIONS or max(states) > max(PartitionState):
+        raise PeerMessageError(f"invalid roster: the partition states of {entry.host_id} are malformed")
+    if not 1 <= entry.replication_factor <= REPLICAS_MAX:
+        raise PeerMessageError(
+            f"invalid replication factor: expected 1 to {REPLICAS_MAX}, got {entry.replication_factor}"
+        )
+    if max(entry.joined, entry.generation, entry.sequence) > _COUNTER_MAX:
+        raise PeerMessageError(f"invalid roster: the version of {entry.host_id} is out of range")
+    return Member(partitions=states, **{name: getattr(entry, name) for name in _COPIED_FIELDS})
+
+
+def _check_length(name: str, text: str, bytes_min: int, bytes_max: int) -> None:
+    if not bytes_min <= len(text.encode()) <= bytes_max:
+        raise PeerMessageError(f"invalid {name}: expected {bytes_min} to {bytes_max} bytes, got {len(text.encode())}")

@@ -1,0 +1,246 @@
+"""Keeps the rosters of all members equal, and brings what gossip knows into them.
+
+Each member publishes the digest of its roster through gossip, and exchanges rosters with peers whose digest differs.
+Gossip alone cannot carry the roster, because it forgets members that stay down, and keeps nothing across a restart of
+the whole cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Final
+
+import grpc
+
+from antientropy.cluster import codec
+from antientropy.cluster.ring import Ring
+from antientropy.core.placement import PARTITIONS
+from antientropy.core.roster import Member, PartitionState, Roster
+from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
+from antientropy.errors import PeerMessageError
+from antientropy.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
+from antientropy.rpc.transport import CallError
+from antientropy.service import RepairService
+from antientropy.v1 import repair_pb2 as pb
+from gossiper import AsyncGossiper, EndpointView, GossipError, Status
+from peerkit.logs import LogLimiter, get_logger
+
+logger = get_logger(__name__)
+
+#: The gossip key under which a member publishes the digest of its roster.
+DIGEST_KEY: Final = "antientropy.roster"
+#: The number of peers with a different roster that a member contacts per gossip interval.
+_PEERS_PER_ROUND: Final = 3
+#: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
+_TIMEOUT_SECONDS: Final = 5.0
+_GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVING, Status.REMOVED})
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """The reply of a peer that has saved this member's entry."""
+
+    member: Member
+    """The peer's own entry."""
+    watermarks: Watermarks | None
+    """The peer's watermarks after it saved the entry, if they were requested."""
+
+
+class RosterExchange:
+    """Exchanges the roster of one member with its peers.
+
+    Args:
+        ring: The roster of this member.
+        gossiper: The source of peers, removals and digests.
+        service: The repair service, whose transport and watermarks are used.
+        random: The source of randomness for choosing peers.
+        clock: A function that returns the current time in seconds since the epoch.
+    """
+
+    def __init__(
+        self, ring: Ring, gossiper: AsyncGossiper, service: RepairService, random: Random, clock: Callable[[], float]
+    ) -> None:
+        self._ring = ring
+        self._gossiper = gossiper
+        self._service = service
+        (self._keyspace,) = service.keyspaces
+        self._random = random
+        self._clock = clock
+        self._log_limiter = LogLimiter()
+        self.creation_blocker = "the node has just started"
+        """The reason why the cluster has not been created yet. It is meaningless once it has been."""
+
+    # --- calls ---
+
+    async def handle(self, request: pb.ExchangeRosterRequest) -> pb.ExchangeRosterResponse:
+        """Return the roster that results from merging the caller's into this member's.
+
+        Raises:
+            CallError: This node is not ready, or is not the one that the caller expects.
+            PeerMessageError: The request is malformed.
+        """
+        ring = self._ring
+        if not ring.host_id:
+            raise CallError(grpc.StatusCode.UNAVAILABLE, "this node is starting")
+        if (request.keyspace, request.host_id) != (self._keyspace, ring.host_id):
+            raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
+        await self._merge_from(request.caller, codec.decode_roster(request.roster))
+        response = pb.ExchangeRosterResponse(roster=codec.encode_roster(ring.roster))
+        if request.with_watermarks:
+            # Dropping a partition leaves its watermarks, so they are valid even if the state changes meanwhile.
+            watermarks = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
+            columns = (watermarks.fence, watermarks.repaired, watermarks.purge_watermarks)
+            response.watermarks.extend(encode_purge_watermarks(column, TokenRange.full()) for column in columns)
+        return response
+
+    async def _merge_from(self, host_id: str, roster: Roster) -> bool:
+        """Return True after merging the roster of the peer ``host_id``, or False if it or this member is removed.
+
+        Raises:
+            PeerMessageError: The roster lacks the peer's own entry.
+        """
+        if host_id not in roster.members:
+            raise PeerMessageError("invalid roster: it lacks the entry of its sender")
+        # On the other side of a network partition, an operator may have removed the members that are still in use here.
+        if self._ring.is_removed or self._ring.roster.is_removed(roster.members[host_id]):
+            return False
+        await self._ring.merge(roster)
+        return True
+
+    async def exchange_with(self, host_ids: Iterable[str], *, with_watermarks: bool = False) -> dict[str, Reply]:
+        """Exchange rosters with those of the given members that are alive.
+
+        Returns:
+            The reply of each member that has saved this member's current entry.
+
+        Raises:
+            StoreError: The merged roster could not be saved.
+        """
+        ring = self._ring
+        peers = {
+            host_id: ring.roster.members[host_id].endpoint
+            for host_id in sorted(set(host_ids) - {ring.host_id})
+            if ring.is_member_alive(host_id)
+        }
+        return await self._exchange_all(peers, with_watermarks=with_watermarks)
+
+    async def _exchange_all(self, peers: Mapping[str, str], *, with_watermarks: bool = False) -> dict[str, Reply]:
+        calls = (self._exchange(host_id, endpoint, with_watermarks) for host_id, endpoint in peers.items())
+        replies = {}
+        for host_id, result in zip(peers, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+            if isinstance(result, CallError | PeerMessageError):
+                is_transient = isinstance(result, CallError) and result.code is grpc.StatusCode.UNAVAILABLE
+                level = logging.DEBUG if is_transient else logging.WARNING
+                message = "cannot exchange rosters with %s: %s"
+                self._log_limiter.log(logger, level, (host_id, level), message, peers[host_id], result)
+            elif isinstance(result, BaseException):
+                raise result
+            elif result is not None:
+                replies[host_id] = result
+        return replies
+
+    async def _exchange(self, host_id: str, endpoint: str, with_watermarks: bool) -> Reply | None:
+        ring, sent_entry = self._ring, self._ring.member
+        request = pb.ExchangeRosterRequest(
+            keyspace=self._keyspace,
+            host_id=host_id,
+            caller=ring.host_id,
+            roster=codec.encode_roster(ring.roster),
+            with_watermarks=with_watermarks,
+        )
+        response = await self._service.transport.connect(endpoint).unary("ExchangeRoster", request, _TIMEOUT_SECONDS)
+        if not isinstance(response, pb.ExchangeRosterResponse):
+            raise TypeError(f"expected an ExchangeRosterResponse from the transport, got {type(response).__name__}")
+        roster = codec.decode_roster(response.roster)
+        if len(response.watermarks) != len(WATERMARK_KEYS) * with_watermarks:
+            raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
+        columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
+        if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
+            return None
+        # A peer that remembers a later entry from before a restore has not saved this one.
+        saved_entry = roster.members.get(ring.host_id)
+        if saved_entry is None or saved_entry not in (sent_entry, ring.member):
+            return None
+        return Reply(roster.members[host_id], Watermarks(*columns) if columns else None)
+
+    # --- gossip ---
+
+    async def run_round(self) -> None:
+        """Apply the removals that gossip knows, and exchange rosters with a few peers whose digest differs.
+
+        Raises:
+            StoreError: The roster could not be saved.
+        """
+        ring, gossiper = self._ring, self._gossiper
+        views = [view for view in gossiper.members() if view.endpoint != gossiper.endpoint]
+        await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
+        if removals := _find_removals(views, ring.roster):
+            await ring.merge(Roster(removed=removals))
+        peers = [
+            (view.host_id, view.endpoint)
+            for view in sorted(views, key=lambda view: view.endpoint)
+            if view.alive and view.host_id and view.get(DIGEST_KEY) not in (None, ring.digest)
+        ]
+        await self._publish()
+        await self._exchange_all(dict(self._random.sample(peers, min(len(peers), _PEERS_PER_ROUND))))
+        if not ring.roster.created_at:
+            await ring.update(self._create_cluster)
+        await self._publish()
+
+    async def _publish(self) -> None:
+        ring, gossiper = self._ring, self._gossiper
+        view = gossiper.member(gossiper.endpoint)
+        # An operator may have disabled gossip. The next round tries again.
+        with suppress(GossipError):
+            if view is not None and view.get(DIGEST_KEY) != ring.digest:
+                await gossiper.publish({DIGEST_KEY: ring.digest})
+            if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
+                gossiper.set_status(Status.LEAVING if ring.member.is_leaving else Status.NORMAL)
+
+    def _create_cluster(self, roster: Roster) -> Roster:
+        """Return the roster in which this member is the first holder of all partitions, if it is the one to do that."""
+        self.creation_blocker = self._find_creation_blocker(roster)
+        if roster.created_at or self.creation_blocker:
+            return roster
+        logger.info("creating the cluster with %d members", len(roster.members))
+        member = self._ring.member.with_states(dict.fromkeys(range(PARTITIONS), PartitionState.COMPLETE))
+        created = replace(roster, created_at=max(1, int(self._clock() * 1e6)))
+        return created.with_member(replace(member, sequence=member.sequence + 1))
+
+    def _find_creation_blocker(self, roster: Roster) -> str:
+        """Return the reason why this member must not create the cluster, or an empty string if it must.
+
+        A node that has lost its store and cannot reach the others must not answer reads from an empty cluster.
+        """
+        ring, gossiper = self._ring, self._gossiper
+        if len(roster.staying_members) < roster.replication_factor:
+            return f"waiting for {roster.replication_factor} nodes to join, of which {len(roster.staying_members)} have"
+        for view in gossiper.members():
+            may_have_rows = (
+                view.get(DIGEST_KEY) is not None or view.host_id in roster.members or not view.states_version
+            )
+            is_relevant = view.confirmed and view.status not in _GONE_STATUSES and view.endpoint != gossiper.endpoint
+            if is_relevant and may_have_rows and not (view.alive and view.get(DIGEST_KEY) == ring.digest):
+                return f"waiting for {view.endpoint}" + ("" if view.alive else ", which is down; start it or remove it")
+        if down := [member.endpoint for member in roster.members.values() if not ring.is_member_alive(member.host_id)]:
+            return f"waiting for {min(down)}, which is down; start it or remove it"
+        if (founder := min(roster.members)) != ring.host_id:
+            return f"waiting for {roster.endpoints[founder]} to create it"
+        return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
+
+
+def _find_removals(views: Iterable[EndpointView], roster: Roster) -> dict[str, int]:
+    """Return the generation of each member of ``roster`` that has left, been removed or been replaced."""
+    removals: dict[str, int] = {}
+    for view in views:
+        gone = [(view.host_id or "", view.generation)] if view.status in _GONE_STATUSES else []
+        for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
+            if host_id in roster.members and roster.members[host_id].joined <= generation:
+                removals[host_id] = max(generation, removals.get(host_id, 0))
+    return removals

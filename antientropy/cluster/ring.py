@@ -1,0 +1,294 @@
+"""Keeps the local copy of the roster in the store, and presents it to the repair service as a membership.
+
+The store rejects writes to every partition that is not writable according to the saved roster. A partition is closed
+before the roster says so, and opened afterward, so that a crash in between leaves it closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+import xxhash
+from google.protobuf.message import DecodeError
+
+from antientropy.cluster import codec
+from antientropy.core.placement import PARTITIONS
+from antientropy.core.roster import (
+    HOLDING_STATES,
+    LISTED_STATES,
+    WRITABLE_STATES,
+    Member,
+    PartitionState,
+    Roster,
+    merge_peer_roster,
+)
+from antientropy.core.tokens import BUCKET_LEVEL, node_range
+from antientropy.core.tombstones import Buckets
+from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
+from antientropy.membership import ReplicatedRange
+from antientropy.replica.indexed import in_thread
+from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowStore
+from antientropy.v1 import repair_pb2 as pb
+from gossiper import AsyncGossiper
+
+#: The metadata entries that hold the roster, and the host ID of the member to which the store belongs.
+ROSTER_KEY: Final = "roster"
+HOST_ID_KEY: Final = "host_id"
+PARTITION_RANGES: Final = tuple(node_range(BUCKET_LEVEL, partition) for partition in range(PARTITIONS))
+"""The token range of each partition."""
+REMOVED_MESSAGE: Final = (
+    "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
+    "an empty store and an empty data directory"
+)
+
+
+class Ring:
+    """The durable roster of one member, and the :class:`~antientropy.Membership` that follows from it.
+
+    Change it from the event loop only. ``roster`` is immutable and may be read from any thread.
+
+    Args:
+        gossiper: The source of this member's identity and of liveness.
+        store: The store that holds the rows and the roster.
+        executor: The executor for writes to the store's metadata.
+    """
+
+    def __init__(self, gossiper: AsyncGossiper, store: RowStore, executor: Executor) -> None:
+        self._gossiper = gossiper
+        self._store = store
+        self._executor = executor
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._closed_partitions: bytes | None = None
+        """The value of CLOSED_BUCKETS_KEY in the store, or None if it is not known."""
+        self._withdrawn: frozenset[int] = frozenset()
+        self._ranges: Sequence[ReplicatedRange] | None = None
+        self._commits: set[asyncio.Task[None]] = set()
+        self.host_id = ""
+        """The host ID of this member, or an empty string until :meth:`open` has finished."""
+        self.roster = Roster()
+        self.digest = ""
+        """A hash of the roster, by which members notice that theirs differ."""
+        self.change_counts: Final = [0] * PARTITIONS
+        """The number of changes to the local state of each partition. A repair counts only if it has not changed."""
+
+    async def open(self, replication_factor: int) -> None:
+        """Load the roster, and bring this member's entry up to date. The gossiper must have started.
+
+        Raises:
+            ClusterError: The store belongs to another member, has rows but no roster, or has been removed.
+            StoreError: The store cannot be read or written.
+        """
+        config, info = self._gossiper.config, self._gossiper.info()
+        roster = await in_thread(self._executor, self._load, info.host_id)
+        member = roster.members.get(info.host_id)
+        if member is not None and roster.is_removed(member) and any(member.partitions):
+            raise ClusterError(REMOVED_MESSAGE)
+        if member is None or roster.is_removed(member) or (config.rejoin and not any(member.partitions)):
+            view = self._gossiper.member(info.endpoint)
+            predecessors = view.replaces if view is not None and config.replace else ()
+            roster = roster.merge(Roster(removed=dict(predecessors)))
+            member = Member(
+                host_id=info.host_id,
+                endpoint=info.endpoint,
+                placement_key=predecessors[-1].host_id if predecessors else "",
+                replication_factor=replication_factor,
+                joined=info.generation,
+                generation=info.generation,
+            )
+        member = replace(
+            member,
+            endpoint=info.endpoint,
+            datacenter=info.datacenter,
+            rack=info.rack,
+            replication_factor=replication_factor,
+            generation=info.generation,
+            sequence=member.sequence + 1,
+        )
+        await self._commit(roster.with_member(member), info.host_id)
+
+    def _load(self, host_id: str) -> Roster:
+        owner, data = self._store.read_metadata(HOST_ID_KEY), self._store.read_metadata(ROSTER_KEY)
+        if data is None:
+            if self._store.row_count:
+                raise ClusterError(
+                    "the store has rows, but has never been part of a sharded cluster; start with an empty store, and "
+                    "write the rows to their replicas"
+                )
+            self._store.write_metadata(HOST_ID_KEY, host_id.encode())
+            return Roster()
+        if owner != host_id.encode():
+            raise ClusterError(
+                f"the store belongs to host ID {(owner or b'').decode(errors='replace')}, but this node is {host_id}; "
+                "give the gossiper the data_dir that it had before, or set its host_id"
+            )
+        try:
+            return codec.decode_roster(pb.Roster.FromString(data))
+        except (DecodeError, PeerMessageError) as error:
+            raise StoreCorruptError(f"the stored roster is corrupt: {error}; start with an empty store") from error
+
+    async def close(self) -> None:
+        """Wait for the changes that are being saved."""
+        await asyncio.gather(*self._commits, return_exceptions=True)
+
+    # --- state ---
+
+    @property
+    def member(self) -> Member:
+        """The entry of this member."""
+        return self.roster.members[self.host_id]
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this member has been removed from the cluster."""
+        return bool(self.host_id) and self.roster.is_removed(self.member)
+
+    def is_member_alive(self, host_id: str) -> bool:
+        """Return True if gossip has seen the member ``host_id`` itself alive at its endpoint."""
+        if host_id == self.host_id:
+            return True
+        member = self.roster.members.get(host_id)
+        view = None if member is None else self._gossiper.member(member.endpoint)
+        return view is not None and view.alive and view.host_id == host_id
+
+    async def wait_for_change(self, timeout_seconds: float) -> None:
+        """Return when the roster changes or :meth:`notify` is called, but after ``timeout_seconds`` at the latest."""
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                await self._changed.wait()
+        except TimeoutError:
+            return
+
+    def notify(self) -> None:
+        """Wake the callers of :meth:`wait_for_change`."""
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    # --- changes ---
+
+    async def update(self, change: Callable[[Roster], Roster]) -> None:
+        """Replace the roster with ``change(roster)`` once that is durable. Cancellation does not interrupt a change.
+
+        Raises:
+            StoreError: The roster could not be saved, and is unchanged.
+        """
+        task = asyncio.create_task(self._update(change), name="antientropy roster")
+        self._commits.add(task)
+        task.add_done_callback(self._forget_commit)
+        await asyncio.shield(task)
+
+    def _forget_commit(self, task: asyncio.Task[None]) -> None:
+        self._commits.discard(task)
+        if not task.cancelled():
+            task.exception()  # The caller may have been cancelled, and asyncio would log the error as unhandled.
+
+    async def _update(self, change: Callable[[Roster], Roster]) -> None:
+        async with self._lock:
+            roster = change(self.roster)
+            if roster != self.roster or self._closed_partitions is None:
+                await self._commit(roster, self.host_id)
+
+    async def update_member(self, change: Callable[[Roster], Member]) -> None:
+        """Replace this member's entry with ``change(roster)``, as :meth:`update` does."""
+
+        def change_roster(roster: Roster) -> Roster:
+            member = change(roster)
+            if member == roster.members[self.host_id]:
+                return roster
+            return roster.with_member(replace(member, sequence=member.sequence + 1))
+
+        await self.update(change_roster)
+
+    async def set_states(self, find_transitions: Callable[[Roster], Mapping[int, PartitionState]]) -> None:
+        """Make the transitions that ``find_transitions`` returns for the current roster, as :meth:`update` does."""
+        await self.update_member(lambda roster: roster.members[self.host_id].with_states(find_transitions(roster)))
+
+    async def merge(self, other: Roster) -> None:
+        """Merge the roster of a peer, as :meth:`update` does.
+
+        Raises:
+            PeerMessageError: The result would have too many members.
+        """
+
+        def change(roster: Roster) -> Roster:
+            merged, may_lack_rows = merge_peer_roster(roster, self.host_id, other)
+            codec.check_size(merged)
+            if may_lack_rows:
+                self.change_counts[:] = [count + 1 for count in self.change_counts]
+            return merged
+
+        await self.update(change)
+
+    async def _commit(self, roster: Roster, host_id: str) -> None:
+        member = roster.members[host_id]
+        was_open = np.isin(list(self.member.partitions), list(WRITABLE_STATES)) if self.host_id else None
+        is_open = np.isin(list(member.partitions), list(WRITABLE_STATES)) & (not roster.is_removed(member))
+        data = codec.encode_roster(roster).SerializeToString(deterministic=True)
+
+        def save() -> None:
+            self._write_open_partitions(is_open if was_open is None else is_open & was_open)
+            self._store.write_metadata(ROSTER_KEY, data)
+            self._write_open_partitions(is_open)
+
+        try:
+            await in_thread(self._executor, save)
+        except BaseException:
+            self._closed_partitions = None  # The next update makes the store match the roster in memory again.
+            raise
+        previous_states = self.member.partitions if self.host_id else member.partitions
+        for partition in range(PARTITIONS):
+            self.change_counts[partition] += previous_states[partition] != member.partitions[partition]
+        self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(data), None
+        self.notify()
+
+    def _write_open_partitions(self, is_open: Buckets) -> None:
+        closed_partitions = np.packbits(~is_open).tobytes()
+        if closed_partitions != self._closed_partitions:
+            self._store.write_metadata(CLOSED_BUCKETS_KEY, closed_partitions)
+            self._closed_partitions = closed_partitions
+
+    @contextmanager
+    def withdraw(self, partitions: frozenset[int]) -> Iterator[None]:
+        """Keep new repair sessions out of ``partitions`` while their release is being saved."""
+        self._withdrawn, self._ranges = partitions, None
+        try:
+            yield
+        finally:
+            self._withdrawn, self._ranges = frozenset(), None
+
+    # --- the Membership protocol ---
+
+    @property
+    def local_endpoint(self) -> str:
+        """The endpoint of this node."""
+        return self._gossiper.endpoint
+
+    def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:  # noqa: ARG002 - the node has a single keyspace
+        """Return one range for each partition that this member holds, with all listed members as its replicas."""
+        if self._ranges is None:
+            held = self.member.find_partitions(*HOLDING_STATES) if self.host_id and not self.is_removed else ()
+            self._ranges = [self._build_range(partition) for partition in held if partition not in self._withdrawn]
+        return self._ranges
+
+    def _build_range(self, partition: int) -> ReplicatedRange:
+        roster = self.roster
+        listed, holders = roster.find_members(partition, LISTED_STATES), roster.find_members(partition, HOLDING_STATES)
+        primary = next((host_id for host_id in roster.owners[partition] if host_id in holders), holders[0])
+        replicas = tuple(sorted(roster.endpoints[host_id] for host_id in listed))
+        return ReplicatedRange(PARTITION_RANGES[partition], replicas, roster.endpoints[primary])
+
+    def is_alive(self, endpoint: str) -> bool:
+        """Return True if the member that the roster lists at ``endpoint`` is up."""
+        host_id = self.roster.host_ids.get(endpoint)
+        return host_id is not None and self.is_member_alive(host_id)
+
+    def datacenter(self, endpoint: str) -> str:
+        """Return the data center of the member at ``endpoint``, or an empty string if there is none."""
+        host_id = self.roster.host_ids.get(endpoint)
+        return "" if host_id is None else self.roster.members[host_id].datacenter

@@ -1,0 +1,276 @@
+"""The roster of a sharded cluster: its members, the partitions that each of them holds, and the rules of handoff.
+
+The *owners* of a partition are computed from the members (:mod:`antientropy.core.placement`). Its *holders* are the
+members that may have rows of it. Handoff moves each partition through these states until the holders are the owners::
+
+    NONE -> ENROLLING -> FILLING -> COMPLETE -> DRAINING -> NONE
+
+All transitions are made in this module. These invariants hold:
+
+1. Only a member changes its own entry, and it saves each change before any peer can learn of it. Every member keeps
+   the whole roster in its store. Rosters are merged whole, so a member that learns of a change also learns everything
+   that its author knew.
+2. An entry disappears only when an operator removes the member or the member leaves. A timer never removes one. The
+   store of a removed member is never accepted again.
+3. A member accepts no row of a partition until two holders (one, if only one exists) have saved its ENROLLING entry and
+   it has inherited their watermarks. Only the creation of the cluster, or an operator, makes a first holder.
+4. The replicas of a partition are all members whose state is not NONE. A repair is *full* if all of them participated
+   and saw the same replicas.
+5. FILLING becomes COMPLETE only through a full repair that started in that state.
+6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
+   owner participated and reported afterward that it is COMPLETE.
+
+Why a full repair includes every holder
+---------------------------------------
+
+A holder is listed by the holders with which it enrolled (3). One of those stops being a holder only by passing its
+roster on to the owners (1 and 6), or by being removed, which the second one survives. Every holder is therefore linked
+to every other by a chain of rosters. If a repair omitted a holder, a participant on that chain would see different
+replicas and object (4). A member that enrolls after the repair has started has no rows from before it, and has
+inherited the write fence that the repair raised.
+
+The proof in :mod:`antientropy.core.tombstones` needs exactly that: a closed set of rows below the fence, and a purge
+only below the repaired watermark of every replica. An inherited repaired watermark is true of an empty partition,
+because no holder has a row that a tombstone below it shadows.
+
+Why no row is lost
+------------------
+
+The rows of a draining member are fixed, except for copies of rows that other holders have. After its full repair, every
+owner has those rows or newer ones. An owner that is COMPLETE after that repair can drop them only through a later
+repair of its own, which passes them on. Two members therefore never drop a partition in reliance on each other.
+
+Limitations
+-----------
+
+If all holders with which a member enrolled are removed or lose their stores before they have passed on their rosters,
+that member is unknown until its own roster arrives. A repair in the meantime omits it. Its rows are not lost, and it is
+rejected as stale if tombstones were purged without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from functools import cached_property
+from typing import Final
+
+from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.limits import REMOVED_MEMBERS_MAX
+
+#: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
+SPONSORS: Final = 2
+
+
+class PartitionState(IntEnum):
+    """The state of one partition on one member."""
+
+    NONE = 0
+    """The member has no rows of the partition."""
+    ENROLLING = 1
+    """The member is announcing itself to the holders, and accepts no rows yet."""
+    FILLING = 2
+    """The member accepts writes, but may lack older rows."""
+    COMPLETE = 3
+    """The member accepts writes and serves reads."""
+    DRAINING = 4
+    """The member is passing its rows on to the owners, and accepts no writes."""
+
+
+#: The states in which a member may have rows, and participates in repairs.
+HOLDING_STATES: Final = frozenset({PartitionState.FILLING, PartitionState.COMPLETE, PartitionState.DRAINING})
+WRITABLE_STATES: Final = frozenset({PartitionState.FILLING, PartitionState.COMPLETE})
+LISTED_STATES: Final = HOLDING_STATES | {PartitionState.ENROLLING}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """The entry of one member in the roster."""
+
+    host_id: str
+    endpoint: str
+    datacenter: str = ""
+    rack: str = ""
+    placement_key: str = ""
+    """The key that ranks the member for each partition, if it is not ``host_id``."""
+    replication_factor: int
+    """The replication factor with which the member is configured."""
+    is_leaving: bool = False
+    joined: int
+    """The gossip generation in which the member's store joined. A removal applies to the stores that joined before."""
+    generation: int
+    """The member's current gossip generation."""
+    sequence: int = 0
+    """The number of changes to this entry."""
+    partitions: bytes = bytes(PARTITIONS)
+    """The :class:`PartitionState` of each partition."""
+
+    @property
+    def version(self) -> tuple[int, int, int]:
+        """The precedence of this entry among those with the same host ID."""
+        # A store that was restored from a backup repeats a sequence number in a later generation. The earlier entry
+        # must win, so that the member notices.
+        return self.joined, self.sequence, -self.generation
+
+    def find_partitions(self, *states: PartitionState) -> list[int]:
+        """Return the partitions that are in one of ``states``, in ascending order."""
+        return [partition for partition, state in enumerate(self.partitions) if state in states]
+
+    def with_states(self, states: Mapping[int, PartitionState]) -> Member:
+        """Return a copy in which the given partitions have new states."""
+        return replace(self, partitions=bytes(states.get(index, old) for index, old in enumerate(self.partitions)))
+
+
+@dataclass(frozen=True)
+class Roster:
+    """An immutable view of a sharded cluster. Merging is idempotent, commutative and associative."""
+
+    created_at: int = 0
+    """The time in microseconds since the epoch at which the cluster was created, or 0 if it has not been."""
+    members: Mapping[str, Member] = field(default_factory=dict)
+    """The members by host ID."""
+    removed: Mapping[str, int] = field(default_factory=dict)
+    """The highest removed generation of each removed host ID."""
+
+    def is_removed(self, member: Member) -> bool:
+        """Return True if the store that ``member`` describes has been removed from the cluster."""
+        return member.joined <= self.removed.get(member.host_id, -1)
+
+    def merge(self, other: Roster) -> Roster:
+        """Return the roster that knows everything that this one and ``other`` know."""
+        removals = sorted([*self.removed.items(), *other.removed.items()], key=lambda item: (item[1], item[0]))
+        removed = dict(sorted(dict(removals).items(), key=lambda item: (item[1], item[0]))[-REMOVED_MEMBERS_MAX:])
+        entries = sorted([*self.members.values(), *other.members.values()], key=lambda member: member.version)
+        members = {member.host_id: member for member in entries if member.joined > removed.get(member.host_id, -1)}
+        return Roster(min(filter(None, (self.created_at, other.created_at)), default=0), members, removed)
+
+    def with_member(self, member: Member) -> Roster:
+        """Return a copy with ``member`` as the entry for its host ID."""
+        return replace(self, members={**self.members, member.host_id: member})
+
+    @cached_property
+    def staying_members(self) -> tuple[Member, ...]:
+        """The members that may own partitions, whether they are up or down."""
+        return tuple(member for member in self.members.values() if not member.is_leaving)
+
+    @property
+    def replication_factor(self) -> int:
+        """The highest replication factor of any member, so that copies are dropped only once all members agree."""
+        return max((member.replication_factor for member in self.staying_members), default=0)
+
+    @cached_property
+    def owners(self) -> tuple[tuple[str, ...], ...]:
+        """The host IDs of the owners of each partition, with the primary first."""
+        candidates = frozenset(
+            Candidate(member.host_id, member.placement_key or member.host_id, (member.datacenter, member.rack))
+            for member in self.staying_members
+        )
+        return assign_owners(candidates, self.replication_factor)
+
+    @cached_property
+    def endpoints(self) -> Mapping[str, str]:
+        """A distinct endpoint for each host ID. A member whose address has been taken over gets ``host_id:0``."""
+        by_age = sorted(self.members.values(), key=lambda member: (member.generation, member.host_id))
+        current = {member.endpoint: member.host_id for member in by_age}
+        return {
+            host_id: member.endpoint if current[member.endpoint] == host_id else f"{host_id}:0"
+            for host_id, member in self.members.items()
+        }
+
+    @cached_property
+    def host_ids(self) -> Mapping[str, str]:
+        """The host ID for each of the :attr:`endpoints`."""
+        return {endpoint: host_id for host_id, endpoint in self.endpoints.items()}
+
+    def find_members(self, partition: int, states: Collection[PartitionState]) -> list[str]:
+        """Return the sorted host IDs of the members on which ``partition`` is in one of ``states``."""
+        return sorted(host_id for host_id, member in self.members.items() if member.partitions[partition] in states)
+
+    def find_lost_partitions(self) -> list[int]:
+        """Return the partitions whose holders have all been removed or have lost their stores."""
+        partitions = range(PARTITIONS) if self.created_at else ()
+        return [partition for partition in partitions if not self.find_members(partition, HOLDING_STATES)]
+
+    def are_owners_complete(self, partition: int) -> bool:
+        """Return True if ``partition`` has owners, and all of them are known to be complete."""
+        states = {self.members[host_id].partitions[partition] for host_id in self.owners[partition]}
+        return states == {PartitionState.COMPLETE}
+
+
+# --- transitions of the local member ---
+
+
+def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Roster, bool]:
+    """Merge a peer's roster into that of the member ``host_id``, which keeps its own entry even if it was removed.
+
+    Returns:
+        The new roster, and whether the member has learned that its partitions may lack rows. That is the case if its
+        store is older than the cluster remembers, or if it belonged to a cluster that was created a second time.
+    """
+    local, merged = roster.members[host_id], roster.merge(other)
+    remembered = merged.members.get(host_id, local)
+    is_rolled_back = remembered != local and not merged.is_removed(local)
+    if not (is_rolled_back or merged.created_at < roster.created_at):
+        return merged.with_member(local), False
+    local = local.with_states(dict.fromkeys(local.find_partitions(PartitionState.COMPLETE), PartitionState.FILLING))
+    if is_rolled_back:
+        local = replace(local, joined=remembered.joined, sequence=remembered.sequence)
+    return merged.with_member(replace(local, sequence=local.sequence + 1)), True
+
+
+def follow_placement(roster: Roster, host_id: str) -> dict[int, PartitionState]:
+    """Return the transitions that the member ``host_id`` makes without consulting a peer."""
+    transitions = {}
+    for partition, state in enumerate(roster.members[host_id].partitions):
+        if host_id not in roster.owners[partition]:
+            if state == PartitionState.ENROLLING:
+                transitions[partition] = PartitionState.NONE
+            elif state in WRITABLE_STATES and roster.are_owners_complete(partition):
+                transitions[partition] = PartitionState.DRAINING
+        elif state == PartitionState.DRAINING:
+            transitions[partition] = PartitionState.FILLING
+        elif state == PartitionState.NONE and roster.find_members(partition, HOLDING_STATES):
+            transitions[partition] = PartitionState.ENROLLING
+    return transitions
+
+
+def find_sponsors(roster: Roster, partition: int, replies: Iterable[Member]) -> list[str]:
+    """Return the holders whose watermarks an enrolling member inherits, or an empty list if there are too few.
+
+    Args:
+        roster: The roster after all replies have been merged.
+        partition: The partition to enroll for.
+        replies: The entry of each peer that has saved the enrollment, as of its reply.
+    """
+    sponsors = [
+        member.host_id
+        for member in replies
+        if member.partitions[partition] in HOLDING_STATES and not roster.is_removed(member)
+    ]
+    return sponsors if len(sponsors) >= min(SPONSORS, len(roster.find_members(partition, HOLDING_STATES))) else []
+
+
+def find_pending_partitions(roster: Roster, host_id: str) -> list[int]:
+    """Return the partitions for which the member ``host_id`` needs a full repair in order to make progress."""
+    return [
+        partition
+        for partition, state in enumerate(roster.members[host_id].partitions)
+        if (state == PartitionState.FILLING and host_id in roster.owners[partition])
+        or (state == PartitionState.DRAINING and roster.are_owners_complete(partition))
+    ]
+
+
+def can_release(roster: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
+    """Return True if a draining member may drop ``partition`` after a full repair that started while it was draining.
+
+    Args:
+        roster: The roster after all replies have been merged.
+        partition: The partition to drop.
+        participants: The host IDs of the participants of the repair.
+        replies: The entries that peers have reported about themselves after the repair.
+    """
+    complete = {member.host_id for member in replies if member.partitions[partition] == PartitionState.COMPLETE}
+    return roster.are_owners_complete(partition) and complete.intersection(participants) >= set(
+        roster.owners[partition]
+    )

@@ -1,0 +1,159 @@
+"""Reads and stores the rows that a repair streams, skipping and recording those that cannot be transferred.
+
+Rows are read from the current state of the store, one page at a time, and no reader stays open between pages. A current
+row is at least as new as the one that the search found, so sending it instead is always correct.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core.rows import Row
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import is_row_expired, zero_versions
+from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
+from antientropy.limits import CHUNK_BYTES_MAX, VALUE_BYTES_MAX
+from antientropy.stores.base import RowStore, as_quarantining_store, as_scrubbing_reader, check_row
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: The maximum number of tokens per reader. A page takes a few milliseconds to read.
+_PAGE_TOKENS_MAX: Final = 1_024
+#: The number of tokens in the first page. It is small because a store may read ahead, and the rows may be large.
+_FIRST_PAGE_TOKENS: Final = 64
+
+
+def read_rows(
+    store: RowStore,
+    tokens: Sequence[int],
+    skipped: SkippedRows,
+    purge_watermarks: NDArray[np.uint64] | None = None,
+    row_bytes_max: int = VALUE_BYTES_MAX,
+) -> Iterator[Row]:
+    """Read the current rows at the given tokens. No reader is open while the caller holds a row.
+
+    A corrupt row is quarantined if possible. The next comparison then finds that it is missing, and restores it from
+    another replica.
+
+    Args:
+        store: The store to read.
+        tokens: The tokens in ascending order.
+        skipped: The collection that receives the rows that are too large, invalid, or corrupt and not quarantined.
+        purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are omitted.
+        row_bytes_max: The maximum size of a value, in bytes.
+
+    Yields:
+        The rows that can be sent, in token order.
+
+    Raises:
+        StoreError: The store cannot be read.
+    """
+    watermarks = (zero_versions() if purge_watermarks is None else purge_watermarks).tolist()
+    for page in _read_pages(store, tokens, skipped):
+        for row in page:
+            if problem := _find_problem(row, row_bytes_max):
+                skipped.add(row.token, row.key, problem)
+            elif not is_row_expired(row, watermarks):
+                yield row
+
+
+def _read_pages(store: RowStore, tokens: Sequence[int], skipped: SkippedRows) -> Iterator[list[Row]]:
+    start, page_size, quarantined_token = 0, _FIRST_PAGE_TOKENS, -1
+    while page_tokens := tokens[start : start + page_size]:
+        try:
+            rows, token_count = _read_page(store, page_tokens)
+        except StoreCorruptError as error:
+            # Halve the page until it contains only the corrupt row.
+            page_size = max(1, len(page_tokens) // 2)
+            if len(page_tokens) > 1:
+                continue
+            if page_tokens[0] != quarantined_token and _quarantine(store, page_tokens[0]):
+                # Read the token again, because it may have other rows.
+                quarantined_token = page_tokens[0]
+            else:
+                skipped.add(page_tokens[0], b"", f"is corrupt and cannot be quarantined: {error}")
+                start += 1
+        else:
+            start, page_size = start + token_count, min(2 * token_count, _PAGE_TOKENS_MAX)
+            yield rows
+
+
+def _read_page(store: RowStore, tokens: Sequence[int]) -> tuple[list[Row], int]:
+    """Return about one chunk of rows at most, and the number of ``tokens`` that they cover."""
+    rows: list[Row] = []
+    page_bytes = 0
+    with closing(store.read()) as reader:
+        for row in reader.rows_at(tokens):
+            if page_bytes >= CHUNK_BYTES_MAX and row.token != rows[-1].token:
+                return rows, max(1, bisect_left(tokens, row.token))
+            rows.append(row)
+            page_bytes += len(row.key) + len(row.value)
+    return rows, len(tokens)
+
+
+def _quarantine(store: RowStore, token: int) -> bool:
+    """Quarantine the corrupt rows at ``token``, and return whether the store was able to."""
+    with closing(store.read()) as reader:
+        quarantining_store, scrubbing_reader = as_quarantining_store(store), as_scrubbing_reader(reader)
+        if quarantining_store is None or scrubbing_reader is None:
+            return False
+        row_ids = [row_id for batch in scrubbing_reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
+    try:
+        count = quarantining_store.quarantine(row_ids)
+    except StoreClosedError:
+        raise
+    except StoreError as error:
+        logger.warning("failed to quarantine the damaged row at token %d: %s", token, error)
+        return False
+    logger.warning("quarantined %d damaged rows; the next repair restores them if another replica has them", count)
+    return True
+
+
+def apply_rows(store: RowStore, rows: Sequence[Row], skipped: SkippedRows, row_bytes_max: int) -> int:
+    """Store rows that another replica sent.
+
+    Rows that exceed ``row_bytes_max`` or that the store rejects are added to ``skipped``, and the others are stored.
+
+    Returns:
+        The number of rows that changed the store.
+
+    Raises:
+        StoreError: The write failed for a reason that does not depend on the row, such as a full disk.
+    """
+    accepted_rows = []
+    for row in rows:
+        if len(row.value) > row_bytes_max:
+            skipped.add(row.token, row.key, _find_problem(row, row_bytes_max))
+        else:
+            accepted_rows.append(row)
+    return _apply_or_split(store, accepted_rows, skipped) if accepted_rows else 0
+
+
+def _apply_or_split(store: RowStore, rows: Sequence[Row], skipped: SkippedRows) -> int:
+    try:
+        return store.apply(rows, from_repair=True)
+    except RowRejectedError as error:
+        if len(rows) == 1:
+            skipped.add(rows[0].token, rows[0].key, f"was rejected by the store: {error}")
+            return 0
+    middle = len(rows) // 2
+    return _apply_or_split(store, rows[:middle], skipped) + _apply_or_split(store, rows[middle:], skipped)
+
+
+def _find_problem(row: Row, row_bytes_max: int) -> str:
+    """Return the reason why ``row`` cannot be streamed, or an empty string if it can."""
+    if len(row.value) > row_bytes_max:
+        return f"has {len(row.value):,} bytes, more than row_bytes_max ({row_bytes_max:,})"
+    try:
+        check_row(row, row_bytes_max)
+    except RowRejectedError as error:
+        return f"cannot be sent: {error}"
+    return ""
